@@ -31,6 +31,10 @@ in_simulated_time = pytest.mark.parametrize("place", ["simulated"], indirect=Tru
 """For a test with locks, sessions or deadlines that end, or that a slow machine would let end."""
 with_real_threads = pytest.mark.parametrize("place", ["embedded", ON_REAL_NODES], indirect=True)
 """For a test of what the simulator replaces: threads, and the event loops of asyncio."""
+everywhere = pytest.mark.parametrize(
+    "place", ["simulated", "embedded", ON_REAL_NODES], indirect=True
+)
+"""For the main test of a feature, so that CI sees it work over real sockets."""
 
 
 class Place(ABC):

@@ -6,6 +6,7 @@ deals the seeds anew, so a run names those that are stale, and `./tools/seeds` r
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -55,9 +56,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
         _found.clear()
 
 
-def pytest_terminal_summary(
-    terminalreporter: TerminalReporter, exitstatus: int, config: pytest.Config
-) -> None:
+def pytest_terminal_summary(terminalreporter: TerminalReporter, config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):  # a worker of xdist knows only its own share
+        return
     known = known_seeds()
     found = dict(
         value
@@ -67,12 +68,21 @@ def pytest_terminal_summary(
     )
     stale = sorted(name for name, seed in found.items() if known.get(name) != seed)
     if config.getoption("--renew-seeds"):
-        # Only a run that has found every mistake knows which ones no longer exist.
-        is_whole = exitstatus == 0 and not config.option.keyword and not config.option.file_or_dir
-        kept = found if is_whole else known | found
-        KNOWN.write_text(_HEAD + "".join(f"{name} {kept[name]}\n" for name in sorted(kept)))
-        terminalreporter.write_line(f"{len(stale)} of {len(found)} known seeds were renewed.")
+        gone = known.keys() - found.keys() - _defined_names()
+        kept = sorted(row for row in (known | found).items() if row[0] not in gone)
+        KNOWN.write_text(_HEAD + "".join(f"{name} {seed}\n" for name, seed in kept))
+        added = len(found.keys() - known.keys())
+        terminalreporter.write_line(
+            f"Known seeds: {len(stale) - added} renewed, {added} added, {len(gone)} removed,"
+            f" {len(kept) - len(stale)} unchanged."
+        )
     elif stale:
         terminalreporter.write_line(
             f"These mistakes had to be searched for, which ./tools/seeds ends: {', '.join(stale)}"
         )
+
+
+def _defined_names() -> set[str]:
+    """The source says which mistakes still exist. A run cannot, since it may leave some out."""
+    source = "".join(path.read_text("utf-8") for path in KNOWN.parent.rglob("*.py"))
+    return set(re.findall(r"\b(?:def|class) (\w+)", source))

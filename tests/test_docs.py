@@ -144,9 +144,18 @@ def is_ours(member: Any) -> bool:
     return inspect.isroutine(function) and module.startswith("aegis_cluster")
 
 
-def test_everything_public_has_a_docstring() -> None:
-    """The reference is made of them."""
-    assert [name for name, one in public() if not (one.__doc__ or "").strip()] == []
+def test_the_reference_has_a_text_for_everything_public_and_the_errors_of_each_call() -> None:
+    """Every call to the cluster has a deadline, so each can raise at least one error."""
+    known = [f"`{kind.__name__}`" for kind in all_errors(errors.AegisError)]
+
+    def is_complete(name: str, member: Any) -> bool:
+        text = (member.__doc__ or "").strip()
+        is_call = re.match(r"aegis_cluster\.(StreamingEngine|Producer)\.(?!close$)", name)
+        if is_call and inspect.iscoroutinefunction(member):
+            return any(error in text for error in known)
+        return bool(text)
+
+    assert [name for name, member in public() if not is_complete(name, member)] == []
 
 
 def test_every_file_name_ending_is_documented_with_its_format() -> None:

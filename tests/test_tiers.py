@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -33,17 +35,9 @@ sys.exit(pytest.main(["--collect-only", "-qq"], [Lister()]))
 """
 
 
-@pytest.mark.slow
-def test_the_tiers_together_run_every_test_once(tmp_path):
-    run = {
-        name: step.command
-        for name, tier in tool.TIERS.items()
-        for step in tier.steps
-        if f"--tier={name}" in step.command
-    }
-    for command in run.values():  # nothing else narrows what they run
-        assert all(one.startswith(("-q", "-n", "--tier=", "--dist=")) for one in command[3:])
-    listing = [sys.executable, "-c", COLLECT, tmp_path / "found", *run]
+@pytest.mark.release
+def test_the_tiers_together_have_every_test_once(tmp_path):
+    listing = [sys.executable, "-c", COLLECT, tmp_path / "found", *tiers.TIERS]
     done = subprocess.run(listing, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     found = json.loads((tmp_path / "found").read_text())
@@ -54,22 +48,48 @@ def test_the_tiers_together_run_every_test_once(tmp_path):
     assert {test.partition("::")[0] for test in everything} == files
 
 
-def test_ci_runs_every_tier_but_the_matrix_of_versions():
+def tiers_run_by(*arguments):
+    chosen, installs, options = tool.parse(arguments)
+    assert (installs, options) == (True, [])
+    steps = [step for stage in tool.stages(chosen, installs) for step in stage.steps]
+    commands = [step.command for step in steps if step.name == "pytest" and not step.is_compiled]
+    words = [word for command in commands for word in command[3:]]
+    harmless = ("-q", "-n", "--tier=", "--dist=", "--no-loadscope-reorder")
+    assert all(word.startswith(harmless) for word in words), "nothing else narrows what they run"
+    return [word.removeprefix("--tier=") for word in words if word.startswith("--tier=")]
+
+
+def test_ci_and_the_command_for_a_release_together_run_every_tier_once():
     (call,) = (line for line in (ROOT / ".ci/run").read_text().splitlines() if "exec" in line)
     assert call == 'exec ./tools/test --all --install "$@"'
-    chosen, installs, options = tool.parse(["--all", "--install"])
-    assert (set(tool.TIERS) - set(chosen), installs, options) == ({"versions"}, True, [])
+    in_ci, before_a_release = tiers_run_by("--all", "--install"), tiers_run_by("--release")
+    assert in_ci[0] == "static"
+    assert before_a_release == ["release", "versions"]
+    assert sorted(in_ci + before_a_release) == sorted(tiers.TIERS)
+
+
+def test_the_listed_files_exist():
+    listed = set().union(*tiers.BY_FILE.values())
+    assert [file for file in listed if not (ROOT / file).exists()] == []
+
+
+@pytest.mark.slow
+def test_the_base_cannot_import_a_library_that_it_does_not_install():
+    code = "from tests import base; base.hide_other_libraries(); import msgpack, pluggy, django"
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
+    assert done.stderr.endswith("No module named 'django'\n")
 
 
 @pytest.mark.parametrize(
     ("arguments", "chosen", "options"),
     [
         ("", ["base"], ""),
-        ("-k clients", ["base"], "-k clients"),
-        ("tests/raft -x", ["base"], "tests/raft -x"),
+        ("-x", ["base"], "-x"),
+        ("-k clients", ["base", "unit"], "-k clients"),
+        ("tests/raft -x", ["base", "unit"], "tests/raft -x"),
         ("databases", ["databases"], ""),
         ("clients base -k system", ["base", "clients"], "-k system"),
-        ("versions --all", [*tool.TIERS], ""),
+        ("versions release --all", [*tool.TIERS], ""),
     ],
 )
 def test_arguments_name_tiers_and_then_options_of_pytest(arguments, chosen, options, monkeypatch):
@@ -80,7 +100,7 @@ def test_arguments_name_tiers_and_then_options_of_pytest(arguments, chosen, opti
 def test_a_mistyped_tier_is_refused(capsys):
     with pytest.raises(SystemExit):
         tool.parse(["database"])
-    assert '"database" is neither a tier nor a path. The tiers: base, ' in capsys.readouterr().err
+    assert '"database" is neither a tier nor a path. The tiers: static' in capsys.readouterr().err
 
 
 # ---- a project of a few tests
@@ -116,77 +136,106 @@ def test_skips_itself():
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
-    """Its tiers are the real ones with one process, and `lint` in the place of ruff and mypy."""
-    (tmp_path / "tests").mkdir()
+    """The real tiers, in one process, with empty programs in the place of the static checks."""
+    for folder in ("tests", "tools"):
+        (tmp_path / folder).mkdir()
     for module in (tiers, planted):
-        (tmp_path / "tests" / Path(module.__file__).name).write_text(
-            Path(module.__file__).read_text()
-        )
+        shutil.copy(module.__file__, tmp_path / "tests")
+    (tmp_path / "tests/base.py").write_text(
+        'FILES = {"test_sample.py"}\ndef hide_other_libraries(): ...'
+    )
+    (tmp_path / "tests/test_docs.py").write_text("def test_a_rule(): ...")
     (tmp_path / "tests/__init__.py").touch()
     (tmp_path / "tests/known_seeds.txt").touch()
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["tests.tiers", "tests.planted"]')
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p xdist")
     (tmp_path / "test_sample.py").write_text(SAMPLE)
-    (tmp_path / "lint.py").touch()
-    small = {name: tool.Tier(name, [tool.pytest(name, workers=0)]) for name in tiers.TIERS}
-    small["base"].steps.insert(0, tool.Step("lint", tool.python("lint"), is_beside=True))
+    for name in ("ruff", "mypy", "tools/__init__", "tools/prose"):
+        (tmp_path / f"{name}.py").touch()
+    real = tool.pytest
     monkeypatch.setattr(tool, "ROOT", tmp_path)
-    monkeypatch.setattr(tool, "TIERS", small)
+    monkeypatch.setattr(tool, "pytest", lambda tiers, workers: real(tiers, workers=0))
     monkeypatch.setitem(os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     return tmp_path
 
 
 @pytest.mark.slow
-def test_the_base_ends_with_the_tiers_that_it_left_out(project, capfd):
+def test_the_base_collects_only_its_files_and_names_the_tiers_that_it_left_out(project, capfd):
+    (project / "test_other.py").write_text("import no_such_library")
     assert tool.main([]) == 0
     said = capfd.readouterr().out
     assert "base: passed, 1 tests, " in said
     assert " s  test_sample.py" in said
     left_out = said.partition("Tiers that were left out")[2].splitlines()[1:]
-    assert [line.split()[0] for line in left_out] == [*tiers.TIERS[1:]]
+    assert [line.split()[0] for line in left_out] == [tier for tier in tool.TIERS if tier != "base"]
     assert not [*(project / ".tmp").iterdir()]
 
 
 @pytest.mark.slow
-def test_all_failures_are_listed_at_the_end_and_a_missing_requirement_is_one(project, capfd):
-    (project / "lint.py").write_text("raise SystemExit(3)")
-    assert tool.main(["base", "simulation", "databases", "clients"]) == 1
+@pytest.mark.parametrize("check", ["ruff.py", "mypy.py", "tests/test_docs.py"])
+def test_a_failed_static_check_ends_the_run(project, capfd, check):
+    (project / check).write_text("assert False")
+    assert tool.main(["--all"]) == 1
+    said = capfd.readouterr().out
+    assert "Failed, so nothing else was run" in said
+    assert "==== base" not in said
+
+
+@pytest.mark.slow
+def test_other_failures_are_listed_at_the_end_and_a_missing_requirement_is_one(project, capfd):
+    (project / "test_sample.py").write_text(SAMPLE + "def test_of_the_base(): assert False")
+    assert tool.main(["static", "base", "simulation", "databases"]) == 1
     listed = capfd.readouterr().out.rpartition("\nFailed:\n")[2].partition("\n\n")[0]
-    assert [line.split(": ")[:2] for line in listed.splitlines()] == [
-        ["  base", "lint ended with 3"],
-        ["  clients", "pytest ended with 5"],
-        ["  databases", "test_sample.py::test_lacks_its_server"],
-        ["  databases", "test_sample.py::test_skips_itself"],
-        ["  simulation", "test_sample.py::test_fails"],
+    assert [line.split(": ")[0] for line in listed.splitlines()] == [
+        "  test_sample.py::test_of_the_base",
+        "  test_sample.py::test_fails",
+        "  test_sample.py::test_lacks_its_server",
+        "  test_sample.py::test_skips_itself",
     ]
     assert "it needs a server" in listed
 
 
 @pytest.mark.slow
 def test_options_that_leave_no_test_are_a_failure(project, capfd):
-    assert tool.main(["-k", "lacks"]) == 1
+    assert tool.main(["static", "base", "-k", "lacks"]) == 1
     assert "The options have left no test" in capfd.readouterr().out
 
 
 @pytest.mark.slow
-def test_stale_seeds_are_named_and_renewed(project, capfd):
-    (project / "test_sample.py").write_text("""
+def test_ci_has_the_first_case_of_each_kind_and_a_release_has_the_others(project, capfd):
+    (project / "test_cases.py").write_text("""
+import pytest
+
+@pytest.mark.sampled("kind")
+@pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.parametrize("kind", "ab")
+def test_case(kind, seed): ...
+""")
+    for tier, cases in {"unit": "a-0 b-0", "release": "a-1 a-2 b-1 b-2"}.items():
+        assert tool.main([tier, "-rp"]) == 0
+        assert re.findall(r"PASSED .*\[(.*)\]", capfd.readouterr().out) == cases.split()
+
+
+MISTAKE = """
 import pytest
 from tests.planted import find
 
-def moved(): ...
-def stays(): ...
+def {0}(): ...
 
 @pytest.mark.mistakes
-@pytest.mark.parametrize("mistake", [moved, stays])
-def test_found(mistake):
-    find(mistake, lambda seed: seed in (3, 7))
-""")
+def test_found():
+    find({0}, lambda seed: seed in (3, 7))
+"""
+
+
+@pytest.mark.slow
+def test_stale_seeds_are_named_renewed_and_counted(project, capfd):
+    for name in ("left_out", "moved", "new", "stays"):
+        (project / f"tests/test_{name}.py").write_text(MISTAKE.format(name))
     known = project / "tests/known_seeds.txt"
-    known.write_text("gone 1\nmoved 5\nstays 7\n")
+    known.write_text("gone 1\nleft_out 7\nmoved 5\nstays 7\n")
     assert tool.main(["mistakes"]) == 0
-    assert "which ./tools/seeds ends: moved\n" in capfd.readouterr().out
-    assert tool.main(["mistakes", "--renew-seeds", "-k", "moved"]) == 0
-    assert known.read_text().splitlines()[1:] == ["gone 1", "moved 3", "stays 7"]
-    assert tool.main(["mistakes", "--renew-seeds", "-n1"]) == 0
-    assert known.read_text().splitlines()[1:] == ["moved 3", "stays 7"]
+    assert "which ./tools/seeds ends: moved, new\n" in capfd.readouterr().out
+    assert tool.main(["mistakes", "--renew-seeds", "-n2", "--ignore=tests/test_left_out.py"]) == 0
+    assert known.read_text().splitlines()[1:] == ["left_out 7", "moved 3", "new 3", "stays 7"]
+    assert "1 renewed, 1 added, 1 removed, 2 unchanged." in capfd.readouterr().out

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tomllib
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -108,9 +109,9 @@ def test_every_library_of_the_tests_is_pinned() -> None:
     project = tomllib.loads((TOOLS.parent / "pyproject.toml").read_text())["project"]
     lines = (TOOLS / "constraints.txt").read_text().splitlines()[1:]
     pinned = {canonicalize_name(name): at for name, at in (one.split("==") for one in lines)}
-    for line in (*project["dependencies"], *project["optional-dependencies"]["test"]):
-        wanted = Requirement(line)
-        assert pinned[canonicalize_name(wanted.name)] in wanted.specifier, "run ./tools/pin"
+    for line in chain(project["dependencies"], *project["optional-dependencies"].values()):
+        if (wanted := Requirement(line)).name != project["name"]:
+            assert pinned[canonicalize_name(wanted.name)] in wanted.specifier, "run ./tools/pin"
 
 
 def test_a_server_is_installed_once_and_a_failed_installation_is_a_failure(project: Path) -> None:

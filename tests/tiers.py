@@ -1,4 +1,4 @@
-"""Gives each test one tier, by its marks, and lets `--tier` choose among them.
+"""Gives each test one tier, by its marks or its file, and lets `--tier` choose among them.
 
 A mark may say what its test needs, as those of `tests.needs` do. Without that, the test is skipped.
 In a tier that was asked for, a skip is a failure, so that no check vanishes unnoticed.
@@ -10,18 +10,37 @@ from typing import TYPE_CHECKING, NoReturn
 
 import pytest
 
+from tests import base
+
 if TYPE_CHECKING:
     from collections.abc import Generator
+    from pathlib import Path
 
-BASE = "base"
-TIERS = (BASE, "versions", "system", "clients", "databases", "mistakes", "processes", "simulation")
-"""A test with several of these marks is in the first tier; one without any is in the base."""
+BY_MARK = (
+    "versions", "release", "system", "clients", "databases", "mistakes", "processes", "simulation",
+)  # fmt: skip
+"""A test with several of these marks is in the first tier."""
+BY_FILE = {
+    "static": {
+        *(f"tests/test_{name}.py" for name in ("architecture", "docs")),
+        *(f"tests/pages/test_{name}.py" for name in ("limits", "links", "made", "types")),
+    },
+    "base": base.FILES,
+}
+"""These tiers start quickly, because they collect no other files."""
+OTHERWISE = "unit"
+TIERS = (*BY_FILE, *BY_MARK, OTHERWISE)
 _DOES_NOT_APPLY = "does not apply: "
+_SAMPLES = pytest.StashKey[set[str]]()
 
 
 def tier_of(item: pytest.Item) -> str:
-    marks = {mark.name for mark in item.iter_markers()}
-    return next((tier for tier in TIERS if tier in marks), BASE)
+    marks, file = {mark.name for mark in item.iter_markers()}, item.nodeid.partition("::")[0]
+    if "base" in marks and file in base.FILES:
+        return "base"
+    by_mark = [tier for tier in BY_MARK if tier in marks]
+    by_file = [tier for tier, files in BY_FILE.items() if file in files]
+    return (by_mark or by_file or [OTHERWISE])[0]
 
 
 def does_not_apply(reason: str) -> NoReturn:
@@ -36,8 +55,33 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    for tier in TIERS:
+    for tier in ("base", *BY_MARK):
         config.addinivalue_line("markers", f"{tier}: the test's tier, see docs/development.md")
+    config.addinivalue_line(
+        "markers",
+        "sampled(*parameters): CI runs the test's first case, or the first for each value of these"
+        " parameters; the other cases are in the tier `release`",
+    )
+    if config.getoption("--tier") == ["base"]:
+        base.hide_other_libraries()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    chosen = config.getoption("--tier")
+    if not chosen or not set(chosen) <= BY_FILE.keys():
+        return None
+    files = (f"{config.rootpath}/{file}/" for tier in chosen for file in BY_FILE[tier])
+    return None if any(file.startswith(f"{collection_path}/") for file in files) else True
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    if mark := item.get_closest_marker("sampled"):
+        values = [item.callspec.params[name] for name in mark.args]
+        sample = f"{item.nodeid.partition('[')[0]} {values}"
+        samples = item.config.stash.setdefault(_SAMPLES, set())
+        if sample in samples:
+            item.add_marker("release")
+        samples.add(sample)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -99,8 +99,8 @@ is_usable() {
         [ "$(build_of "$VENV/bin/python")" = "$(build_of "${AEGIS_PYTHON:-$VENV/bin/python}")" ]
 }
 
-# ensure_environment [EXTRA]: creates or updates $VENV, with the project and an extra of it. That is `test`
-# unless another one is named; "" is none.
+# ensure_environment [EXTRA]: creates or updates $VENV, with the project and an extra of it. That is `test`,
+# which includes all others, unless another one is named; "" is none.
 ensure_environment() {
     local extra=${1-test} python
     local stamp=$VENV/.aegis-stamp-$extra
@@ -108,7 +108,7 @@ ensure_environment() {
         say "AEGIS_PYTHON names $AEGIS_PYTHON, which is not a Python 3.11 or newer. Install it, or name another."
         return 1
     fi
-    if [ "$(cat "$stamp" 2>/dev/null)" = "$(environment_stamp)" ] && is_usable; then
+    if grep -qsxF "$(environment_stamp)" "$stamp" "$VENV/.aegis-stamp-test" && is_usable; then
         return 0
     fi
     # An incomplete environment is created again; any other is only updated.
@@ -152,7 +152,8 @@ install_project() {
 # Tells whether an environment that could not be updated, for example without a network, is sufficient.
 has_libraries() {
     local modules=aegis_cluster,psutil,rich,zmq
-    [ "$1" != test ] || modules+=,hypothesis,mypy,pytest,pytest_timeout,xdist
+    [ -z "$1" ] || modules+=,hypothesis,pytest,pytest_timeout,xdist
+    [ "$1" != test ] || modules+=,mypy
     (cd "$ROOT" && "$VENV/bin/python" -m pip check && "$VENV/bin/python" -c "import $modules") \
         >/dev/null 2>&1
 }

@@ -1,7 +1,8 @@
-"""Runs tiers of tests, one after the other, and lists all that failed; see `./tools/test --help`.
+"""Runs tiers of tests, and lists all that failed; see `./tools/test --help`.
 
-The idea: a tier is a list of commands, most of them pytest with `--tier`. tests/tiers.py decides
-which tests these are.
+The idea: `stages` makes lists of commands from the chosen tiers, most of them pytest with `--tier`.
+tests/tiers.py decides which tests these are. Most tiers share one run of pytest, so that tests are
+collected once, and those that compute use the time in which others wait.
 """
 
 from __future__ import annotations
@@ -20,19 +21,46 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from xml.etree import ElementTree
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 NO_TESTS: Final = 5
 """pytest's exit code if the options have left no test."""
-FILES_SHOWN: Final = 5
+FILES_SHOWN: Final = 10
+
+IN_CI: Final = {
+    "static": "format, lint, types, layers, links; a failure ends the run",
+    "base": "some tests of every feature, and kills of real nodes",
+    "compiled": "the compiled modules, with a C compiler",
+    "unit": "all other tests within one process",
+    "simulation": "seeds of each workload, and the whole application",
+    "mistakes": "each checker finds a planted mistake",
+    "processes": "real nodes, commands, pages and faults",
+    "databases": "capture from PostgreSQL, MariaDB and MySQL; backups in MinIO",
+    "clients": "Kafka's clients in Java, Go, Node and C; frameworks",
+    "system": "mounts and network namespaces (as root), Docker Compose",
+}
+BEFORE_A_RELEASE: Final = {
+    "release": "what CI leaves out: more seeds, all planted mistakes, long runs on real nodes",
+    "versions": "oldest and newest libraries, further servers, peers, the optimized build",
+}
+TIERS: Final = IN_CI | BEFORE_A_RELEASE
+WITHIN_ONE_PROCESS: Final = {"base", "unit", "simulation", "mistakes"}
+"""The other tiers wait much, so they get more workers."""
+WITH_SERVERS: Final = {"databases", *BEFORE_A_RELEASE}
+
+_HOT: Final = [f"tests/{one}" for one in ("raft", "wire", "storage", "kafka/records")]
+_WARM: Final = [
+    *(f"tests/{one}" for one in ("kafka", "broker", "cluster", "engine")),
+    *(f"tests/client/test_{one}.py" for one in ("producer", "partition_queue", "engine", "events")),
+]
 
 
 class Step(NamedTuple):
     """A command.
 
     is_pytest: it takes pytest's options. is_compiled: it runs in build/compiled. is_beside: it runs
-    beside the next steps, and its output is shown after theirs.
+    beside the next step, and its output is shown after that one's.
     """
 
     name: str
@@ -42,11 +70,13 @@ class Step(NamedTuple):
     is_beside: bool = False
 
 
-class Tier(NamedTuple):
-    """has_servers: they may run as another user, who cannot enter the checkout."""
+class Stage(NamedTuple):
+    """is_gate: it takes no options, and its failure ends the run. has_servers: they may run as
+    another user, who cannot enter the checkout."""
 
-    about: str
+    name: str
     steps: Sequence[Step]
+    is_gate: bool = False
     has_servers: bool = False
 
 
@@ -54,68 +84,62 @@ def python(*arguments: str) -> list[str]:
     return [sys.executable, "-m", *arguments]
 
 
-def pytest(tier: str, *options: str, workers: int = 2, dist: str = "loadfile") -> Step:
-    """Tests that wait much get more workers. With `loadfile`, those of one file share a cluster."""
-    command = python("pytest", "-q", f"--tier={tier}", f"-n{workers}", f"--dist={dist}", *options)
+def pytest(tiers: Sequence[str], *options: str, workers: int = 2) -> Step:
+    """The tests of a file go to one worker, because they may share a cluster."""
+    spread = (f"-n{workers}", "--dist=loadfile", "--no-loadscope-reorder")
+    command = python("pytest", "-q", *(f"--tier={tier}" for tier in tiers), *spread, *options)
     return Step("pytest", command, is_pytest=True)
 
 
-def compiled(*paths: str) -> list[Step]:
+def install(tiers: Sequence[str]) -> Step:
+    return Step("installing", [str(ROOT / "tools/install"), *tiers])
+
+
+def compiled(build: str, seeds: int, *paths: str) -> list[Step]:
     """Build the compiled modules, and run quick tests and some seeds with them."""
-    quick = ("-mnot slow and not processes", "--ignore-glob=*mistakes*")
+    quick = ("-mnot slow and not processes", "--ignore-glob=*mistakes*", "tests/test_compiled.py")
+    soak = python("chaos", f"--seeds={seeds}")
     return [
-        Step("compiling", python("tools.wheel", "--compile-only", "--no-profile")),
-        pytest("base", *quick, "tests/test_compiled.py", *paths)._replace(is_compiled=True),
-        Step("compiled seeds", python("chaos", "--seeds=24", "--jobs=2"), is_compiled=True),
+        Step("compiling", python("tools.wheel", "--compile-only", build)),
+        Step("compiled seeds", soak, is_compiled=True, is_beside=True),
+        pytest(["base", "unit"], *quick, *paths)._replace(is_compiled=True),
     ]
 
 
-_HOT: Final = [f"tests/{one}" for one in ("raft", "wire", "storage", "kafka")]
-_WARM: Final = [
-    *(f"tests/{one}" for one in ("broker", "cluster", "engine")),
-    *(f"tests/client/test_{one}.py" for one in ("producer", "partition_queue", "engine", "events")),
-]
-TIERS: Final = {
-    "base": Tier(
-        "format, lint, types, tests within one process, some seeds, a few tests on real nodes",
-        [
-            Step("ruff format", python("ruff", "format", "--check", ".")),
-            Step("ruff check", python("ruff", "check", ".")),
-            Step("mypy", python("mypy"), is_beside=True),
-            pytest("base", workers=3),
-        ],
-    ),
-    "simulation": Tier("more seeds, scenarios, old age, fuzzing", [pytest("simulation")]),
-    "mistakes": Tier("planted mistakes are found", [pytest("mistakes", dist="worksteal")]),
-    "processes": Tier("real nodes, commands, pages and faults", [pytest("processes", workers=3)]),
-    "databases": Tier(
-        "capture from PostgreSQL, MariaDB and MySQL; backups in MinIO",
-        [pytest("databases", workers=3)],
-        has_servers=True,
-    ),
-    "clients": Tier("Kafka's clients in Java, Go, Node and C; frameworks", [pytest("clients")]),
-    "system": Tier("mounts and network namespaces (as root), Docker Compose", [pytest("system")]),
-    "compiled": Tier("the compiled modules, with a C compiler", compiled(*_HOT)),
-    "versions": Tier(
-        "oldest and newest libraries, further servers, peers, the whole compiled round",
-        [
-            pytest("versions"),
-            Step("oldest libraries", [str(ROOT / "tools/oldest"), "-q"], is_pytest=True),
-            Step("newest libraries", [str(ROOT / "tools/oldest"), "--newest", "-q"], True),
-            *compiled(*_HOT, *_WARM),
-        ],
-        has_servers=True,
-    ),
-}
-MATRIX: Final = "versions"
-"""The only tier outside `--all`, and so outside CI: it changes when others release something."""
+def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> Iterator[Stage]:
+    """Return what to run for these tiers, beginning with what fails soonest."""
+    if "static" in chosen or "base" in chosen:
+        format_ = Step("ruff format", python("ruff", "format", "--check", "."))
+        yield Stage("lint", [format_, Step("ruff check", python("ruff", "check", "."))], True)
+    if "static" in chosen:
+        mypy = Step("mypy", python("mypy"), is_beside=True)
+        prose = Step("prose", python("tools.prose"))
+        yield Stage("static", [mypy, pytest(["static"], workers=0), prose], is_gate=True)
+    shared = [tier for tier in chosen if tier not in ("static", "compiled")]
+    if "base" in shared and not is_narrowed:
+        shared.remove("base")
+        beside = [install(chosen)._replace(is_beside=True)] if installs else []
+        yield Stage("base", [*beside, pytest(["base"], workers=3)])
+    elif installs:
+        yield Stage("install", [install(chosen)])
+    if shared:
+        workers = 2 if WITHIN_ONE_PROCESS.issuperset(shared) else 4
+        has_servers = not WITH_SERVERS.isdisjoint(shared)
+        yield Stage(", ".join(shared), [pytest(shared, workers=workers)], has_servers=has_servers)
+    if "versions" in chosen:
+        for name, *options in (["oldest"], ["newest", "--newest"]):
+            step = Step(name, [str(ROOT / "tools/oldest"), *options, "-q"], is_pytest=True)
+            yield Stage(f"{name} libraries", [step], has_servers=True)
+        yield Stage("optimized build", compiled("--no-profile", 24, *_HOT, *_WARM))
+    elif "compiled" in chosen:
+        yield Stage("compiled", compiled("--quick", 8, *_HOT))
 
 
 @dataclass
 class Result:
-    """is_empty: pytest has found no test. files: the milliseconds of each file's tests."""
+    """is_empty: the options chose no test. files: the milliseconds of each file's tests."""
 
-    tier: str
+    stage: str
     minutes: float = 0.0
     is_empty: bool = True
     tests: int = 0
@@ -135,18 +159,18 @@ class Result:
     def __str__(self) -> str:
         verdict = f"{len(self.failures)} FAILED" if self.failures else "passed"
         count = f" {self.tests:,} tests," if self.tests else ""
-        lines = [f"{self.tier}: {verdict},{count} {self.minutes:.1f} minutes"]
+        lines = [f"{self.stage}: {verdict},{count} {self.minutes:.1f} minutes"]
         lines += [f"{ms / 1000:8.0f} s  {file}" for file, ms in self.files.most_common(FILES_SHOWN)]
         return "\n".join(lines)
 
 
-def start(step: Step, place: Path, options: Sequence[str], tier: Tier) -> subprocess.Popen[bytes]:
+def start(step: Step, place: Path, options: Sequence[str], stage: Stage) -> subprocess.Popen[bytes]:
     """Start a command, with its caches and temporary files in the checkout."""
     directory = ROOT / "build" / "compiled" if step.is_compiled else ROOT
     caches = str(Path(sys.prefix, "cache"))
     environment = os.environ | {"PYTHONPATH": str(directory)}
     environment |= {"XDG_CACHE_HOME": caches, "MPLCONFIGDIR": caches}
-    if not tier.has_servers:
+    if not stage.has_servers:
         environment["TMPDIR"] = str(place)
     if step.is_compiled:
         environment["AEGIS_COMPILED"] = "1"
@@ -169,15 +193,15 @@ def finish(step: Step, process: subprocess.Popen[bytes], place: Path, result: Re
     return process.returncode
 
 
-def run(name: str, options: Sequence[str]) -> Result:
-    """Run all steps of a tier, also after a failure. The files of a tier that failed are kept."""
-    tier, result, begun = TIERS[name], Result(name), time.monotonic()
+def run(stage: Stage, options: Sequence[str]) -> Result:
+    """Run all steps, also after a failure. The files of a stage that failed are kept."""
+    result, begun = Result(stage.name), time.monotonic()
     (ROOT / ".tmp").mkdir(exist_ok=True)
     place = Path(tempfile.mkdtemp(prefix="", dir=ROOT / ".tmp"))
     (place / "pytest.ini").touch()  # tests that run pytest must not get the project's settings
     running = []
-    for step in tier.steps:
-        running.append((step, start(step, place, options, tier)))
+    for step in stage.steps:
+        running.append((step, start(step, place, options, stage)))
         while running and not step.is_beside:
             one, process = running.pop()
             before = len(result.failures)
@@ -187,56 +211,63 @@ def run(name: str, options: Sequence[str]) -> Result:
                 result.failures.append(f"{one.name} ended with {code}")
     if not result.failures:
         shutil.rmtree(place, ignore_errors=True)
-    result.minutes = (time.monotonic() - begun) / 60
-    return result
-
-
-def install(tiers: Sequence[str]) -> Result:
-    result, begun = Result("install"), time.monotonic()
-    if subprocess.run([ROOT / "tools" / "install", *tiers], check=False).returncode:
-        result.failures.append("something could not be installed; the first lines say what")
+    result.is_empty |= stage.is_gate
     result.minutes = (time.monotonic() - begun) / 60
     return result
 
 
 def listed(names: Sequence[str]) -> str:
-    return "\n".join(f"  {name:<11} {TIERS[name].about}" for name in names)
+    return "\n".join(f"  {name:<11} {TIERS[name]}" for name in names)
 
 
 def parse(arguments: Sequence[str]) -> tuple[list[str], bool, list[str]]:
     """Return the tiers to run, whether to install for them, and the options for pytest."""
     parser = argparse.ArgumentParser(
         prog="./tools/test",
-        usage="%(prog)s [TIER ...] [--all] [--install] [options of pytest]",
+        usage="%(prog)s [TIER ...] [--all] [--release] [--install] [options of pytest]",
         description=f"Runs tiers of tests; without a name, the base.\n\n{listed([*TIERS])}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--all", action="store_true", help=f"all tiers but {MATRIX}, as CI does")
+    parser.add_argument("--all", action="store_true", help="the tiers of CI: all but the last two")
+    parser.add_argument("--release", action="store_true", help="the last two; implies --install")
     parser.add_argument(
         "--install", action="store_true", help="first install what they need, also on the machine"
     )
     own, rest = parser.parse_known_args(arguments)
-    named = set()
-    while rest and not rest[0].startswith("-") and not Path(rest[0].partition("::")[0]).exists():
+    named = {*(IN_CI if own.all else ()), *(BEFORE_A_RELEASE if own.release else ())}
+    while rest and not rest[0].startswith("-") and not is_path(rest[0]):
         if rest[0] not in TIERS:
             parser.error(f'"{rest[0]}" is neither a tier nor a path. The tiers: {", ".join(TIERS)}')
         named.add(rest.pop(0))
-    chosen = [one for one in TIERS if one in named or (own.all and one != MATRIX)]
-    return chosen or ["base"], own.install, rest
+    if not named:
+        named = {"base", "unit"} if is_narrowing(rest) else {"base"}
+    return [tier for tier in TIERS if tier in named], own.install or own.release, rest
+
+
+def is_narrowing(options: Sequence[str]) -> bool:
+    """Whether they have a path or an expression, which may choose tests outside the base."""
+    return not all(option.startswith("-") for option in options)
+
+
+def is_path(argument: str) -> bool:
+    return Path(argument.partition("::")[0]).exists()
 
 
 def main(arguments: Sequence[str]) -> int:
     chosen, installs, options = parse(arguments)
-    results = [install(chosen)] if installs else []
-    for name in chosen:
-        print(f"\n==== {name}: {TIERS[name].about}", flush=True)
-        results.append(run(name, options))
+    results = []
+    for stage in stages(chosen, installs, is_narrowed=is_narrowing(options)):
+        print(f"\n==== {stage.name}", flush=True)
+        results.append(run(stage, () if stage.is_gate else options))
         print(results[-1], flush=True)
-    if len(results) > 1:
+        if stage.is_gate and results[-1].failures:
+            print("\nFailed, so nothing else was run:", *results[-1].failures, sep="\n  ")
+            return 1
+    if len(results) > 2:
         print(f"\n==== {sum(one.minutes for one in results):.1f} minutes", *results, sep="\n")
-    failures = [f"  {one.tier}: {failure}" for one in results for failure in one.failures]
-    if not failures and all(one.is_empty for one in results):
+    failures = [f"  {failure}" for one in results for failure in one.failures]
+    if chosen != ["static"] and not failures and all(one.is_empty for one in results):
         failures = ["  The options have left no test in these tiers. Name its tier, or add --all."]
     if failures:
         print("\nFailed:", *failures, sep="\n")

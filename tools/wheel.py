@@ -51,6 +51,8 @@ PROFILED: Final = (
     "-fprofile-partial-training",  # what the benchmark does not run is optimized as usual
     "-Wno-missing-profile",
 )
+BUILDS: Final = {"quick": ("-O0",), "optimized": (), "profiled": PROFILED}
+"""The compiler's further options for each kind of build. A later one serves for an earlier one."""
 TRAINING: Final = ("latency", "partitions", "publish_many", "send", "read_messages", "events")
 """The scenarios of `aegis bench` that make the profile."""
 
@@ -93,31 +95,32 @@ def translate() -> list[Extension]:
     )
 
 
-def build(extensions: Iterable[Extension], profile: Sequence[str] = ()) -> set[Path]:
+def build(extensions: Iterable[Extension], flags: Sequence[str] = ()) -> set[Path]:
     """Compile and link on all processors; return all compiled modules.
 
-    profile: the options that make or use a profile.
+    flags: further options of the compiler, such as those that make or use a profile.
     """
     built = set()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for one in extensions:
             options = [*one.extra_compile_args, *DIRECT_CALLS]
             options += [f"-I{place}" for place in one.include_dirs]
-            objects = pool.map(partial(compile_c, options=options, profile=profile), one.sources)
+            objects = pool.map(partial(compile_c, options=options, flags=flags), one.sources)
             target = COMPILED / (one.name.replace(".", "/") + SUFFIX)
-            link([*profile, *objects], target)
+            link([*flags, *objects], target)
             built.add(target)
     return built
 
 
-def compile_c(source: str, options: list[str], profile: Sequence[str]) -> str:
+def compile_c(source: str, options: list[str], flags: Sequence[str]) -> str:
     """Compile a C file, unless that was done since it or its headers have changed."""
     target = Path(source).with_suffix(SUFFIX)  # each Python has its own
-    target = target.with_suffix(".profiled.o" if profile else ".o")
+    has_profile = any(flag.startswith("-fprofile") for flag in flags)
+    target = target.with_suffix(".profiled.o" if has_profile else f".plain{''.join(flags)}.o")
     includes = target.with_suffix(".d")
     known = includes.read_text().replace("\\\n", " ").split()[1:] if includes.exists() else [""]
-    if profile or not is_newer(target, [*known, __file__]):
-        command = [*setting("CC"), *setting("CFLAGS"), *setting("CCSHARED"), *options, *profile]
+    if has_profile or not is_newer(target, [*known, __file__]):
+        command = [*setting("CC"), *setting("CFLAGS"), *setting("CCSHARED"), *options, *flags]
         command += ["-MMD", f"-I{sysconfig.get_path('include')}", "-c", source, "-o", str(target)]
         subprocess.run(command, check=True)
     return str(target)
@@ -145,11 +148,12 @@ def setting(name: str) -> list[str]:
 # ---- the compiled package
 
 
-def ensure_compiled(*, profiled: bool) -> None:
-    """Bring `build/compiled` up to date. profiled: use a profile, if the compiler is GCC."""
-    profiled = profiled and is_gcc()
-    stamp, wanted = COMPILED / ".stamp", checksum() + (" profiled" if profiled else "")
-    if stamp.exists() and stamp.read_text().startswith(wanted):
+def ensure_compiled(kind: str) -> None:
+    """Bring `build/compiled` up to date. kind: one of `BUILDS`; only GCC uses a profile."""
+    kind = "optimized" if kind == "profiled" and not is_gcc() else kind
+    stamp, sources, profiled = COMPILED / ".stamp", checksum(), kind == "profiled"
+    sufficient = [f"{sources} {name}" for name in BUILDS][[*BUILDS].index(kind) :]
+    if stamp.exists() and stamp.read_text() in sufficient:
         return
     stamp.unlink(missing_ok=True)
     how = " twice, which takes about five minutes" if profiled else ""
@@ -160,8 +164,8 @@ def ensure_compiled(*, profiled: bool) -> None:
             old.unlink()
         lay_out(build(extensions, COUNTING))
         train()
-    lay_out(build(extensions, PROFILED if profiled else ()))
-    stamp.write_text(wanted)
+    lay_out(build(extensions, BUILDS[kind]))
+    stamp.write_text(f"{sources} {kind}")
 
 
 def is_gcc() -> bool:
@@ -246,9 +250,11 @@ def main() -> None:
     parser.add_argument("--pure", action="store_true", help="without compiled modules")
     parser.add_argument("--compile-only", action="store_true", help="only build/compiled")
     parser.add_argument("--no-profile", action="store_true", help="in less than half the time")
+    parser.add_argument("--quick", action="store_true", help="without optimization, for tests")
     options = parser.parse_args()
     if not options.pure:
-        ensure_compiled(profiled=not options.no_profile)
+        optimized = "optimized" if options.no_profile else "profiled"
+        ensure_compiled("quick" if options.quick else optimized)
     if not options.compile_only:
         target = ROOT / "dist"
         target.mkdir(exist_ok=True)

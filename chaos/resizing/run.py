@@ -41,6 +41,7 @@ class Run:
     """Carries out a run in a new directory. tell: called with a line about each step.
 
     gap_max_s: the time limit for a write. sizes: those of the clusters made from the backup.
+    is_short: only one node is replaced, before the backup.
     """
 
     seed: int
@@ -50,6 +51,7 @@ class Run:
     gap_max_s: float = GAP_MAX_S
     keys: bool = True
     sizes: Sequence[int] = (1, 3)
+    is_short: bool = False
 
     def run(self) -> tuple[Rolled, list[Judgement]]:
         """Run everything; return what was seen and the results of the checks."""
@@ -68,22 +70,24 @@ class Run:
         stage, shop = Stage(cluster, self.seed, self.tell), Shop(self.directory)
         rng = random.Random(self.seed)
         first = rng.sample(list(cluster.nodes), len(cluster.nodes))
+        count = 1 if self.is_short else ADDED
         with stage.loaded({"client-a": TODAY, "client-b": TODAY}, self.pause_s, self.gap_max_s):
             with shop.captured(cluster.bootstrap):
-                self._grow(cluster, stage)
-                self._shrink(cluster, stage, first[:ADDED])
+                self._grow(cluster, stage, count)
+                self._shrink(cluster, stage, first[:count])
             taken_us = self._back_up(cluster, stage, shop)
-            with shop.captured(cluster.bootstrap):
-                self._grow(cluster, stage)
-                newer = rng.choice([name for name in cluster.nodes if name not in first])
-                self._shrink(cluster, stage, [first[-1], newer])
-            if left := cluster.nodes.keys() & set(first):
+            if not self.is_short:
+                with shop.captured(cluster.bootstrap):
+                    self._grow(cluster, stage, ADDED)
+                    newer = rng.choice([name for name in cluster.nodes if name not in first])
+                    self._shrink(cluster, stage, [first[-1], newer])
+            if left := cluster.nodes.keys() & set(first[:1] if self.is_short else first):
                 stage.not_healed(f"of the first nodes, {', '.join(sorted(left))} is left")
             self._check_end(cluster, stage, shop)
         return taken_us
 
-    def _grow(self, cluster: RollingCluster, stage: Stage) -> None:
-        for _ in range(ADDED):
+    def _grow(self, cluster: RollingCluster, stage: Stage, count: int) -> None:
+        for _ in range(count):
             stage.begin(f"a node is added to {', '.join(cluster.nodes)}")
             cluster.aegis("node", "add", *WAIT)
 

@@ -18,6 +18,7 @@ PARTITIONS = 2
 LONG_S = 30.0
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(300)

@@ -255,6 +255,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("exchange", "mistake"), MISTAKES, ids=lambda one: one.__name__)
 def test_a_planted_mistake_is_found(
     exchange: Callable[[Cluster, int], None],

@@ -58,6 +58,7 @@ MISTAKES: Final[list[tuple[Mistake, Callable[[int], Plan]]]] = [
 ]
 
 
+@pytest.mark.sampled("plan")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("mistake", "plan"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES])
 def test_some_seed_finds_the_planted_mistake(
@@ -71,6 +72,7 @@ def test_some_seed_finds_the_planted_mistake(
     find(mistake, is_found, SEEDS_MAX)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_an_unknown_end_that_is_told_as_an_abort_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients give up sooner than usual here, because few outages last long enough."""

@@ -25,6 +25,7 @@ def run(seed):
     return run_seed(seed, scenario(seed, COMPACTING, nodes=3))
 
 
+@pytest.mark.sampled("says")
 @pytest.mark.mistakes
 @pytest.mark.parametrize(("mistake", "says"), MISTAKES, ids=[one.__name__ for one, _ in MISTAKES])
 def test_some_seed_finds_the_planted_mistake(mistake, says, monkeypatch):
@@ -36,6 +37,7 @@ def test_some_seed_finds_the_planted_mistake(mistake, says, monkeypatch):
     find(mistake, is_found)
 
 
+@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))
 def test_without_a_mistake_all_promises_are_kept(seed):

@@ -20,6 +20,7 @@ def problems_of(seed):
         return Run(seed, patch).play()
 
 
+@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(4))
 def test_every_reader_gets_what_was_committed(seed):
@@ -72,6 +73,7 @@ MISTAKES = (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.__name__)
 def test_some_seed_finds_the_planted_mistake(mistake, monkeypatch):

@@ -19,6 +19,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "steps", "says"), MISTAKES, ids=lambda value: getattr(value, "__name__", "")
@@ -35,6 +36,7 @@ def test_three_nodes_become_five_and_three_others():
     assert report.verdict is Verdict.OK, report.problems
 
 
+@pytest.mark.release
 @pytest.mark.simulation
 def test_five_founders_bear_the_loss_of_two():
     report = run_seed(1, ("lose_two",), founders=5)

@@ -13,6 +13,7 @@ from tests.planted import find
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
 
 
+@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(4))
 def test_nodes_leave_whoever_dies_at_a_step(seed):
@@ -20,6 +21,7 @@ def test_nodes_leave_whoever_dies_at_a_step(seed):
     assert report.verdict is Verdict.OK, describe(report)
 
 
+@pytest.mark.sampled("finding")
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "finding"),

@@ -12,6 +12,7 @@ from tests.planted import find
 pytestmark = pytest.mark.usefixtures("quiet")
 
 
+@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [0, 7])
 def test_a_user_gets_its_quota_and_the_others_do_not_wait(seed):
@@ -32,6 +33,7 @@ def deadlines_run_while_a_quota_delays(patch):
     patch.setattr(Delays, "note", lambda *_: None)
 
 
+@pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     "mistake",

@@ -15,11 +15,13 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
-SEEDS = 8
+SEEDS = (3, 0, 1, 2, 4, 5, 6, 7)
 
 
 @pytest.mark.simulation
 @pytest.mark.timeout(300)
+@pytest.mark.sampled("faults")
+@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     "faults",
     [
@@ -55,9 +57,7 @@ SEEDS = 8
         "full-tables",
     ],
 )
-def test_promises_are_kept(faults: Mapping[str, int]) -> None:
-    for seed in range(SEEDS):
-        report = run_seed(
-            seed, scenarios.scenario(seed, faults, nodes=4 if faults is scenarios.MOVES else 3)
-        )
-        assert report.verdict is Verdict.OK, describe(report)
+def test_promises_are_kept(faults: Mapping[str, int], seed: int) -> None:
+    nodes = 4 if faults is scenarios.MOVES else 3
+    report = run_seed(seed, scenarios.scenario(seed, faults, nodes=nodes))
+    assert report.verdict is Verdict.OK, describe(report)

@@ -62,6 +62,7 @@ def is_found(seed: int, faults: dict[str, int], load: dict[str, Any]) -> bool:
     return run_seed(seed, plan).verdict is Verdict.SAFETY
 
 
+@pytest.mark.sampled
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("mistake", "faults", "load"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES]
@@ -76,6 +77,7 @@ def test_some_seed_finds_the_planted_mistake(
     find(mistake, lambda seed: is_found(seed, faults, load), SEEDS_MAX)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_the_same_seeds_pass_without_a_mistake() -> None:
     for mistake, faults, load in MISTAKES:

@@ -1,5 +1,5 @@
 """The same tests run in three places: on three simulated nodes, with an engine embedded in this
-process, and on three real nodes (marked `processes`). Those about time run only in the first.
+process, and on three real nodes. CI uses the first, unless a mark of `tests.places` names others.
 
 `engine_run` opens an engine, passes it to an async function and closes it. Tests that open engines
 themselves take `place`. `topic` and `group` are names that no other test uses.
@@ -14,7 +14,7 @@ import pytest
 
 from aegis_cluster.node.free_ports import free_base_port
 from tests.cluster_directory import Directory
-from tests.places import ON_REAL_NODES, place_for
+from tests.places import place_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,7 +32,12 @@ def cluster_address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     directory.run("cluster", "down")
 
 
-@pytest.fixture(params=["simulated", "embedded", ON_REAL_NODES])
+@pytest.fixture(
+    params=[
+        "simulated",
+        *(pytest.param(name, marks=pytest.mark.release) for name in ("embedded", "cluster")),
+    ]
+)
 def place(request: pytest.FixtureRequest) -> Iterator[Place]:
     yield from place_for(request)
 

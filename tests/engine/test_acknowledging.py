@@ -21,6 +21,7 @@ from aegis_cluster import (
 )
 from aegis_cluster.errors import RequestTimeout
 from tests.engine.members import fill, member, read, until
+from tests.places import everywhere
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -186,6 +187,7 @@ def test_messages_in_hand_of_another_task_are_delivered_again(
     assert ("ZeroDivisionError" in caplog.text) == (end == "fails")
 
 
+@everywhere
 def test_a_cancelled_task_commits_the_acknowledged_messages(
     engine_run: Run, topic: str, group: str
 ) -> None:

@@ -16,6 +16,7 @@ from aegis_cluster.errors import (
     NotEnoughReplicas,
     TopicNotFound,
 )
+from tests.places import everywhere
 
 if TYPE_CHECKING:
     from tests.places import Run
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
 
 
+@everywhere
 def test_altering_a_topic_changes_only_the_given_settings(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic, TopicConfig(retention="1h", retention_bytes="1GB"))

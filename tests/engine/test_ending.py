@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, Subscriber, TopicConfig
+from tests.places import everywhere
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -19,6 +20,7 @@ async def fill(engine: StreamingEngine, topic: str) -> None:
     await engine.publish_many(topic, range(3))
 
 
+@everywhere
 def test_an_engine_is_closed_although_a_callback_raises(
     place: Place, topic: str, group: str
 ) -> None:

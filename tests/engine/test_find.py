@@ -9,6 +9,7 @@ from aegis_cluster import Message, Offset
 from aegis_cluster.client.message import ReceivedMessage
 from aegis_cluster.client.read.search import Conditions
 from aegis_cluster.errors import Misuse, TopicNotFound
+from tests.places import everywhere
 
 ORDER = {"id": 7, "paid": True, "a.b": None, "lines": [{"sku": "Ünder"}, {"sku": "8"}]}
 
@@ -42,6 +43,7 @@ def test_conditions(payload, conditions, matches):
     assert Conditions(**conditions).matches(message) is matches
 
 
+@everywhere
 def test_messages_are_found_by_all_conditions(engine_run, topic):
     async def test(engine):
         now = datetime.now(UTC)

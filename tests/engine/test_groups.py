@@ -41,7 +41,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import INTERNAL_TOPICS
 from tests.engine.members import fill, member, read, until
-from tests.places import in_simulated_time
+from tests.places import everywhere, in_simulated_time
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from tests.places import Run
 
 
+@everywhere
 def test_a_restarted_consumer_continues_at_its_position(
     engine_run: Run, topic: str, group: str
 ) -> None:
@@ -63,6 +64,7 @@ def test_a_restarted_consumer_continues_at_its_position(
     engine_run(work)
 
 
+@everywhere
 def test_a_group_that_has_read_everything_has_no_lag(
     engine_run: Run, topic: str, group: str
 ) -> None:

@@ -35,7 +35,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.wire.partitioner import partition_for
-from tests.places import in_simulated_time
+from tests.places import everywhere, in_simulated_time
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -74,6 +74,7 @@ async def fill(engine: StreamingEngine, topic: str, count: int, partitions: int 
     await engine.publish_many(topic, range(count), keys=[str(n % 10) for n in range(count)])
 
 
+@everywhere
 def test_only_unacknowledged_messages_are_delivered_again(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 30, partitions=3)

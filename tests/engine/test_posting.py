@@ -27,6 +27,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, mute, run, run_on_sockets, topic_info, until
 from tests.engine.endings import forked, no_tasks_left
+from tests.places import everywhere
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ def test_a_posted_message_comes_back_equal(
     engine_run(work)
 
 
+@everywhere
 def test_a_message_has_the_value_that_it_had_at_the_call(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)

@@ -33,6 +33,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
     UnsupportedPayload,
 )
+from tests.places import everywhere
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ async def read(engine: StreamingEngine, topic: str, count: int) -> list[Any]:
     return found
 
 
+@everywhere
 def test_topics_can_be_created_listed_described_and_deleted(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic, TopicConfig(partitions=3, retention="1h"))
@@ -70,6 +72,7 @@ def test_topics_can_be_created_listed_described_and_deleted(engine_run: Run, top
     engine_run(work)
 
 
+@everywhere
 def test_a_receipt_has_the_place_and_time_of_its_message(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)

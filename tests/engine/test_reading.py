@@ -34,6 +34,7 @@ from aegis_cluster.errors import (
     OffsetOutOfRange,
     TopicNotFound,
 )
+from tests.places import everywhere
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ async def nothing_comes(subscriber: Subscriber, seconds: float = 0.2) -> bool:
     return not await subscriber.poll(timeout=seconds)
 
 
+@everywhere
 def test_a_received_message_has_its_content_and_its_place(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
@@ -81,6 +83,7 @@ def test_a_received_message_has_its_content_and_its_place(engine_run: Run, topic
     engine_run(work)
 
 
+@everywhere
 def test_reading_starts_at_the_given_offset_or_time(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)

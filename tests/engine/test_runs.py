@@ -12,6 +12,7 @@ from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.errors import CorruptRecord, MemberInUse
 from aegis_cluster.wire.records import RecordColumns
 from tests.client.fake_node import until
+from tests.places import everywhere
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ def test_closing_ends_the_loop_at_any_message(
     engine_run(work)
 
 
+@everywhere
 def test_positions_are_committed_while_slow_handlers_work(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)

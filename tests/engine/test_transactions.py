@@ -33,7 +33,7 @@ from aegis_cluster.errors import (
     RequestTimeout,
     TransactionAborted,
 )
-from tests.places import in_simulated_time
+from tests.places import everywhere, in_simulated_time
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -56,6 +56,7 @@ def exactly_once(group: str) -> SubscribeConfig:
     )
 
 
+@everywhere
 def test_a_transaction_publishes_all_of_its_messages_or_none(
     engine_run: Run, topic: str, name: str
 ) -> None:
@@ -90,6 +91,7 @@ def test_a_transaction_publishes_all_of_its_messages_or_none(
     engine_run(work)
 
 
+@everywhere
 def test_messages_of_several_tasks_keep_the_order_of_the_calls(
     engine_run: Run, topic: str, name: str
 ) -> None:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "source",
     [

@@ -146,6 +146,7 @@ def flip(path: Path, position: int) -> None:
         file.write(bytes([byte ^ 1]))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("where", ["middle", "end", "index", "truncated"])
 def test_a_damaged_segment_is_repaired_from_the_other_nodes(
     whole: RunningCluster, where: str
@@ -209,6 +210,7 @@ def test_an_emptied_node_joins_as_a_new_member(whole: RunningCluster) -> None:
     whole.up()
 
 
+@pytest.mark.release
 def test_a_data_directory_of_another_cluster_is_refused(
     whole: RunningCluster, tmp_path: Path
 ) -> None:
@@ -240,6 +242,7 @@ def test_a_second_process_cannot_use_a_data_directory(whole: RunningCluster) -> 
     assert len(whole.alive()) == 3
 
 
+@pytest.mark.release
 def test_two_emptied_nodes_of_three_are_refused_and_no_record_is_lost(tmp_path: Path) -> None:
     with cluster(tmp_path) as nodes:
         payloads = publish(nodes, "kept", 500)
@@ -369,6 +372,7 @@ def test_a_failed_sync_ends_the_shard_and_loses_no_record(
         assert sorted(read(nodes, "kept")) == sorted(acknowledged)
 
 
+@pytest.mark.release
 def test_a_node_with_a_large_log_reads_only_a_small_part_at_its_start(tmp_path: Path) -> None:
     """The node starts from checkpoints, without a full scan."""
     with cluster(tmp_path, nodes=1) as nodes:

@@ -135,6 +135,7 @@ def test_concurrent_appends_are_linearizable_while_leaders_are_killed(
     run(test(), seconds=150)
 
 
+@pytest.mark.release
 def test_appends_to_several_partitions_are_atomic_while_leaders_are_killed(
     nodes: RunningCluster,
 ) -> None:

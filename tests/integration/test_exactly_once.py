@@ -132,6 +132,7 @@ def die_at_every_step(place: Place, mode: str, steps: tuple[str, ...]) -> list[i
     return list(map(int, printed.split()))
 
 
+@pytest.mark.release
 def test_each_delivery_mode_keeps_its_guarantee_wherever_the_consumer_is_killed(
     place: Place,
 ) -> None:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
+@pytest.mark.release
 def test_carriers_are_counted_exactly_once_while_workers_are_killed(tmp_path: Path) -> None:
     script = ROOT / "examples" / "flights_exactly_once.py"
     with cluster(tmp_path / "cluster") as nodes:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
+@pytest.mark.release
 def test_a_cluster_under_attack_loses_no_message_and_keeps_its_leaders(tmp_path: Path) -> None:
     with cluster(tmp_path) as running:
         siege = Siege(running.path, running.bootstrap, seed=1)

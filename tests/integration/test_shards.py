@@ -45,6 +45,7 @@ def test_nodes_with_two_shards_each_keep_all_messages_through_a_kill(tmp_path: P
         run(_check(running, "wide", 2))
 
 
+@pytest.mark.release
 def test_changing_the_number_of_shards_keeps_all_messages(tmp_path: Path) -> None:
     with cluster(tmp_path / "change", nodes=1, shards=1) as running:
         run(_publish(running, "kept", create=True))

@@ -124,6 +124,7 @@ def test_an_election_hands_over_to_the_first_replica_if_that_can_lead(broker, wi
     assert elect(wire, kind=1) == ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE
 
 
+@pytest.mark.release
 @Java.needs
 @pytest.mark.timeout(900)
 def test_kafkas_tools_and_ours_move_partitions_on_real_nodes(tmp_path, capsys):

@@ -12,7 +12,7 @@ import pytest
 from tests.pages.blocks import ROOT, UNNAMED, blocks, save
 from tests.pages.test_programs import PAGES
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 TYPED = ROOT / "tests" / "pages" / "typed_program.py"
 MISTAKES = """from aegis_cluster.sync import StreamingEngine
@@ -57,6 +57,7 @@ def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
     assert {line for _, line, _ in found} == {4, 5, 6, 7}
 
 
+@pytest.mark.release
 def test_mypy_knows_the_payloads_of_readers_with_a_type(tmp_path):
     program = tmp_path / "program.py"
     program.write_bytes(TYPED.read_bytes())

@@ -21,6 +21,7 @@ def test_everything_goes_on(case):
     assert run_seed(1, case) == []
 
 
+@pytest.mark.sampled("words")
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "case", "words"), MISTAKES, ids=[m[0].__name__ for m in MISTAKES]

@@ -108,6 +108,7 @@ def test_new_logs_are_counted_with_the_connections():
     assert not disk.count.has_room_for_logs(584)
 
 
+@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))
 def test_a_cluster_keeps_its_guarantees_while_nearly_all_files_are_closed(seed, monkeypatch):

@@ -36,6 +36,7 @@ async def write(engine, topic, count):
                 await block.send(topic, value, key=key)
 
 
+@pytest.mark.release
 def test_a_changelog_is_as_small_and_as_quickly_restored_as_one_write_to_each_key(
     tmp_path, monkeypatch
 ):

@@ -62,6 +62,7 @@ def in_order(rows):
     return sorted(sorted(row.items()) for row in rows)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kills", [[], [1]], ids=["cold start", "killed"])
 def test_flights_find_their_planes(tmp_path, kills):
     flights, planes = tables(ROOT / "tests" / "data" / "flights-sample.csv.gz", 1_000, 5_000)

@@ -16,22 +16,20 @@ from chaos.soak import ROOT, describe
 
 SEEDS = 200
 CHUNK = 20
-LATER = [pytest.param(at, marks=pytest.mark.simulation) for at in range(CHUNK, SEEDS, CHUNK)]
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "start",
-    [0, *(pytest.param(at, marks=pytest.mark.simulation) for at in range(CHUNK, SEEDS, CHUNK))],
-)
+@pytest.mark.simulation
+@pytest.mark.sampled
+@pytest.mark.parametrize("start", range(0, SEEDS, CHUNK))
 def test_promises_are_kept(start: int) -> None:
     for seed in range(start, start + CHUNK):
         report = run_seed(seed)
         assert report.verdict is Verdict.OK, describe(report)
 
 
+@pytest.mark.release
 @pytest.mark.simulation
 def test_a_replica_has_time_for_a_long_backlog_in_small_appends() -> None:
     report = run_seed(449)
@@ -59,6 +57,7 @@ EVERYTHING = Plan(
 )
 
 
+@pytest.mark.release
 @pytest.mark.simulation
 def test_string_hashing_does_not_change_a_run() -> None:
     code = (

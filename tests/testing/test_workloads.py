@@ -40,8 +40,8 @@ def run(seed: int, name: str) -> Report:
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param([0], id="one", marks=pytest.mark.slow),
-        pytest.param(range(1, 10), id="more", marks=pytest.mark.simulation),
+        pytest.param([0], id="one", marks=pytest.mark.simulation),
+        pytest.param(range(1, 10), id="more", marks=pytest.mark.release),
     ],
 )
 def test_promises_are_kept(name: str, seeds) -> None:
@@ -50,7 +50,7 @@ def test_promises_are_kept(name: str, seeds) -> None:
         assert report.verdict is Verdict.OK, describe(report)
 
 
-@pytest.mark.simulation
+@pytest.mark.release
 @pytest.mark.parametrize("name", sorted(WORKLOADS))
 def test_a_seed_gives_the_same_run_in_every_process(name: str) -> None:
     seeds = (1,) if name in THROUGH_GATEWAYS else (0, 1, 4, 6)  # these take longer
@@ -116,6 +116,7 @@ MISTAKES: Final[list[tuple[Mistake, str]]] = [
 ]
 
 
+@pytest.mark.sampled("name")
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "name"), MISTAKES, ids=[mistake.__name__ for mistake, _ in MISTAKES]

@@ -112,16 +112,19 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.sampled("checker")
 @pytest.mark.parametrize(
-    ("mistake", "plan", "says"), MISTAKES, ids=[row[0].__name__ for row in MISTAKES]
+    ("mistake", "plan", "says", "checker"),
+    [(*row, row[2].partition(":")[0]) for row in MISTAKES],
+    ids=[row[0].__name__ for row in MISTAKES],
 )
-def test_a_planted_mistake_is_found(mistake, plan, says, monkeypatch):
+def test_a_planted_mistake_is_found(mistake, plan, says, checker, monkeypatch):
     mistake(monkeypatch)
 
     def is_found(seed):
         report = run_seed(seed, plan)
         is_named = any(re.match(says, problem) for problem in report.problems)
-        return is_named and report.verdict is CHECKERS[says.partition(":")[0]]
+        return is_named and report.verdict is CHECKERS[checker]
 
     find(mistake, is_found, seeds=3)
 

@@ -24,6 +24,7 @@ def reports():
         logging.disable(logging.NOTSET)
 
 
+@pytest.mark.release
 def test_months_pass_with_every_trouble_and_without_a_new_fault(reports):
     for report in reports:
         assert report.problems == []
@@ -33,12 +34,14 @@ def test_months_pass_with_every_trouble_and_without_a_new_fault(reports):
     assert {"power_cut", "the last burst", *(one.__name__ for one in TROUBLES)} <= steps
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("checker", CHECKERS)
 def test_a_checker_finds_nothing_new(reports, checker):
     found = [one for report in reports for one in report.findings if one.checker == checker]
     assert [one for one in found if one.known_as is None] == []
 
 
+@pytest.mark.release
 def test_nodes_gateways_and_clients_are_all_counted(reports):
     clients = {"host", *(kind.name for kind in RESIDENTS if kind.is_ours)}
     for report in reports:
@@ -52,6 +55,7 @@ def test_nodes_gateways_and_clients_are_all_counted(reports):
         assert owners["tasks"] >= {"gateway", *clients}
 
 
+@pytest.mark.release
 def test_a_fault_that_no_longer_shows_is_not_listed_as_known(reports):
     shown = {one.known_as for report in reports for one in report.findings}
     assert shown - {None} == set(KNOWN)

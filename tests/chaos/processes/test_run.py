@@ -69,6 +69,7 @@ def test_a_queue_keeps_every_promise_under_mixed_faults(tmp_path: Path) -> None:
     assert [one for one in found if one.verdict is not Verdict.VALID] == [], describe(found)
 
 
+@pytest.mark.release
 def test_transactions_keep_every_promise(tmp_path: Path) -> None:
     repeat = Fault("repeat", pairs=FROM_CLIENTS, amount=0.2)
     found, report = run(

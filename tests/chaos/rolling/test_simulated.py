@@ -70,6 +70,7 @@ def test_both_releases_use_the_same_slice_size_for_their_states(monkeypatch) -> 
     assert report.verdict is Verdict.OK, report.problems
 
 
+@pytest.mark.release
 def test_a_seed_always_gives_the_same_run() -> None:
     traces = {RolledSimulation(3, plan()).run().trace for _ in range(2)}
     assert len(traces) == 1

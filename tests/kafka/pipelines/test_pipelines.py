@@ -56,14 +56,14 @@ def test_a_framework_of_python_reads_a_compacted_topic(kafka_module, table, tmp_
     assert json.loads(run(FRAMEWORKS, HERE / "with_table.py", *arguments, cwd=tmp_path)) == table
 
 
-@needs("clients", "Flink", JARS.exists)
+@needs("release", "Flink", JARS.exists)
 def test_flink_reads_a_compacted_topic_to_its_end(kafka_module, table):
     java = ("java", "-XX:TieredStopAtLevel=1", "-cp", f"{JARS}/*", HERE / "ReadTable.java")
     said = run(*java, kafka_module.bootstrap_servers, "table")
     assert sorted(said.split()) == sorted(table.values())
 
 
-@needs("clients", "Flink", JARS.exists)
+@needs("release", "Flink", JARS.exists)
 def test_flink_counts_each_late_flight_once_although_its_job_fails(kafka, lines, tmp_path):
     for topic in ("flights", "totals"):
         kafka.engine.create_topic(topic, partitions=3)

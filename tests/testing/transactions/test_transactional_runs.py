@@ -12,6 +12,7 @@ from chaos.soak import describe
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", [77, 79, 108])
 def test_promises_are_kept(seed: int) -> None:
     """With seed 77, a worker thaws after its group has given its partitions to others. With seed
@@ -44,6 +45,7 @@ def test_a_run_without_faults_exercises_every_checked_operation() -> None:
         assert any(segment.header.compactions for log in logs for segment in log.segments)
 
 
+@pytest.mark.release
 def test_a_seed_always_gives_the_same_run() -> None:
     traces = {Simulation(14, transactional(14)).run().trace for _ in range(2)}
     assert len(traces) == 1
