@@ -9,7 +9,19 @@ RELEASES = sorted(FOLDER.glob("*/"))
 """A folder for each."""
 
 
-def every(*names: str):
-    """Give a test the argument `file`: each of these files, of every release that has it."""
-    files = [release / name for release in RELEASES for name in names if (release / name).exists()]
-    return pytest.mark.parametrize("file", files, ids=lambda one: f"{one.parent.name}/{one.name}")
+def every(*names: str, older=()):
+    """Give a test the argument `file`: each of these files, of every release that has it.
+
+    older: marks for all releases but the last.
+    """
+    files = [
+        pytest.param(
+            release / name,
+            id=f"{release.name}/{name}",
+            marks=() if release == RELEASES[-1] else older,
+        )
+        for release in RELEASES
+        for name in names
+        if (release / name).exists()
+    ]
+    return pytest.mark.parametrize("file", files)

@@ -200,6 +200,22 @@ OF_THE_MACHINE = "doctor --all --json"
 """Its exit code tells whether this machine is fit."""
 
 
+def has_loads(status) -> bool:
+    return all(part.get("load") for node in status["nodes"] for part in (node, *node["shards"]))
+
+
+REPEATED_UNTIL = {
+    "cluster status --json": has_loads,
+    "cluster status --all --partitions --json": has_loads,
+    "log inspect orders/0 --json": lambda log: any(
+        segment["records"] for segment in log["partitions"][0]["segments"]
+    ),
+    "cdc status --json": lambda feeds: feeds and feeds[0].get("is_current"),
+    "GET /topics/bank": lambda answer: "error_code" in answer,
+}
+"""Lines that show what the cluster learns a moment later."""
+
+
 def shape(value: Any) -> Any:
     """Return the names and types of a JSON value; the elements of a list are merged."""
     if isinstance(value, dict):
@@ -276,11 +292,17 @@ def program():
             yield engine.publish("jobs", {"n": 1}, key="k", delay="1h").id
 
 
+def answer_to(line: str, values: dict[str, str]) -> tuple[int, Any]:
+    words = re.sub("|".join(values), lambda word: values[word[0]], line).split()
+    return http(values["HTTP"], *words) if words[0].isupper() else aegis(words)
+
+
 def play(lines: str, values: dict[str, str]):
     """Yield each line with its code and the shape of its output. values: of words in capitals."""
     for line in lines.strip().splitlines():
-        words = re.sub("|".join(values), lambda word: values[word[0]], line).split()
-        code, output = http(values["HTTP"], *words) if words[0].isupper() else aegis(words)
+        if line in REPEATED_UNTIL:
+            wait_until(lambda line=line: REPEATED_UNTIL[line](answer_to(line, values)[1]), line)
+        code, output = answer_to(line, values)
         if line.startswith("user token add"):
             values["TOKEN"] = output["id"]
         told = None if output is None else shape(output)

@@ -27,7 +27,9 @@ def by_the_recipe(release: int) -> str:
     return text
 
 
-@pytest.mark.parametrize("release", [versions.NEWEST + 1, versions.NEWEST + 2])
+@pytest.mark.parametrize(
+    "release", [pytest.param(versions.NEWEST + 1, marks=pytest.mark.release), versions.NEWEST + 2]
+)
 def test_a_later_release_continues_with_the_data_and_clients_of_the_first(release, tmp_path):
     unpack(FOLDER / versions.FIRST_PROGRAM / "data.tar.gz", tmp_path / "data")
     (tmp_path / "versions.py").write_text(by_the_recipe(release))

@@ -22,7 +22,7 @@ async def write_and_read(bootstrap: str) -> list:
         return [one.payload for one in await program.read_all(engine, "plain")]
 
 
-@every("cluster.tar.gz")
+@every("cluster.tar.gz", older=pytest.mark.release)
 def test_its_old_clients_continue_with_everything_and_it_is_finalized_in_one_step(file, tmp_path):
     try:
         old = released(file.parent.name)

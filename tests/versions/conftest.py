@@ -6,7 +6,7 @@ from aegis_cluster import versions
 from aegis_cluster.node.identity import read_identity, write_identity
 from aegis_cluster.node.in_process import new_identity
 from aegis_cluster.storage.files.disk import RealDisk
-from chaos.rolling.programs import COMMITS, NotThere, released
+from chaos.rolling.programs import COMMITS, PREVIOUS, NotThere, released
 
 
 class Upgraded:
@@ -26,7 +26,15 @@ class Upgraded:
         return identity.release
 
 
-@pytest.fixture(scope="module", params=COMMITS)
+IN_CI = versions.FIRST_PROGRAM, PREVIOUS
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(name, marks=() if name in IN_CI else pytest.mark.release) for name in COMMITS
+    ],
+)
 def old(request):
     """The program of each release. The test is skipped if the git history lacks it."""
     try:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster import StreamingEngine
+from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.kafka.messages.cluster import MetadataRequest
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.node_files import Wanted, bootstrap_of, load_nodes, write_nodes
@@ -22,7 +22,8 @@ from tests.waiting import wait_until
 @pytest.mark.simulation
 def test_the_clients_of_a_release_pass_over_the_listeners_of_a_node(old) -> None:
     info = NodeInfo(1, "new", "node-1", "host", 7100, 1, "boot", (Listener("", "host", 9092),))
-    theirs = load(old.version, "cluster.metadata").node_from_fields(node_to_fields(info))
+    module = "cluster.metadata" if versions.release_of(old.version) < 3 else "wire.descriptions"
+    theirs = load(old.version, module).node_from_fields(node_to_fields(info))
     assert (theirs.host, theirs.base_port, theirs.boot_id) == ("host", 7100, "boot")
 
 

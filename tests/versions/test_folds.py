@@ -97,5 +97,7 @@ def test_both_releases_fold_every_log_to_the_same_state(old, logs) -> None:
 def test_a_release_refuses_the_command_that_finalizes_at_this_one_with_a_reason(old) -> None:
     value = CODEC.encode(Finalize(versions.NEWEST))
     reason = rf"reads up to {versions.release_of(old.version)}\. Run a newer aegis-cluster"
+    theirs = load(old.version, "cluster.metadata")
+    decode = theirs.decode_command if versions.release_of(old.version) < 3 else theirs.CODEC.decode
     with pytest.raises(CorruptRecord, match=reason):
-        load(old.version, "cluster.metadata").decode_command(value)
+        decode(value)

@@ -24,7 +24,8 @@ def numbered() -> list[str]:
     """Return the files that define a version as a number of their own."""
     found = []
     for path in sorted(PACKAGE.rglob("*.py")):
-        for node in ast.parse(path.read_text(encoding="utf-8")).body:
+        text = path.read_text(encoding="utf-8")
+        for node in ast.parse(text).body if "VERSION" in text or "FORMAT" in text else ():
             names = [node.target] if isinstance(node, ast.AnnAssign) else []
             names += node.targets if isinstance(node, ast.Assign) else []
             is_version = any(
