@@ -85,6 +85,7 @@ def live(seed: int, seconds: float, keys: bool) -> int:
             report = Siege(Path(name), bootstrap_of(running), seed=seed).run(seconds=seconds)
         finally:
             local.down()
+    report.judge_memory()
     print(report)
     return 1 if report.problems else 0
 

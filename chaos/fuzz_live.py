@@ -59,6 +59,11 @@ class Report:
     log_bytes: int = 0
     problems: list[str] = field(default_factory=list)
 
+    def judge_memory(self) -> None:
+        """Only the command asks for this, because real memory depends on the machine."""
+        if self.growth_bytes > GROWTH_BYTES_MAX:
+            self.problems.append(f"a shard grew by {self.growth_bytes >> 20} MB")
+
     def __str__(self) -> str:
         return "\n".join(
             (
@@ -177,8 +182,6 @@ class Siege:
         for what in ("boots", "terms") if self._report.stall_s < STALL_S_MAX else ("boots",):
             if before[what] != after[what]:
                 problems.append(f"{what} changed from {before[what]} to {after[what]}")
-        if self._report.growth_bytes > GROWTH_BYTES_MAX:
-            problems.append(f"a shard grew by {self._report.growth_bytes >> 20} MB")
         if self._report.longest_write_s > PAUSE_S_MAX:
             problems.append(f"a write took {self._report.longest_write_s:.1f} s")
         found: set[Any] = set()

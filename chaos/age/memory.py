@@ -31,11 +31,14 @@ _NOT_SHARED: Final = ("__", "_SENDING")
 
 
 def held(
-    roots: Iterable[tuple[str, object]], part_of: Callable[[object], str] = lambda _: ""
+    roots: Iterable[tuple[str, object]],
+    part_of: Callable[[object], str] = lambda _: "",
+    without: tuple[type, ...] = (),
 ) -> Counter[str]:
     """The memory behind the named roots, by the nearest attribute of one of the product's classes.
 
     part_of: names an object under which to list all that is reached through it; "" for others.
+    without: classes whose objects are not followed.
     """
     found: Counter[str] = Counter()
     waiting = deque(("", holder, root) for holder, root in roots)
@@ -43,7 +46,7 @@ def held(
     while waiting:
         part, holder, one = waiting.popleft()
         kind: type = type(one)
-        if kind in _PLAIN or id(one) in seen or _is_outside(kind):
+        if kind in _PLAIN or id(one) in seen or _is_outside(kind) or issubclass(kind, without):
             continue
         seen[id(one)] = one
         if isinstance(one, _DATA):
@@ -57,6 +60,11 @@ def held(
             found[part + holder] += len(referents)
             waiting += ((part, holder, value) for value in referents)
     return found
+
+
+def held_bytes(*roots: object, without: tuple[type, ...] = ()) -> int:
+    """The sum of `held` in bytes. Unlike real memory, it depends on no allocator."""
+    return UNIT_BYTES * held((("", root) for root in roots), without=without).total()
 
 
 def shared_roots() -> Iterator[tuple[str, object]]:
@@ -80,7 +88,7 @@ def _is_outside(kind: type) -> bool:
     """Whether such objects belong to the interpreter, the simulator or the scenario."""
     if issubclass(kind, type | ModuleType | CodeType | logging.Logger):
         return True
-    is_simulated = kind.__module__.startswith(("aegis_cluster.testing", "chaos"))
+    is_simulated = kind.__module__.startswith(("aegis_cluster.testing", "chaos", "tests."))
     return is_simulated and not issubclass(kind, asyncio.Task)
 
 
@@ -103,5 +111,5 @@ def _slots(kind: type) -> list[str]:
         name
         for base in kind.__mro__
         for name, value in vars(base).items()
-        if isinstance(value, MemberDescriptorType)
+        if isinstance(value, MemberDescriptorType) or name in vars(base).get("__mypyc_attrs__", ())
     ]

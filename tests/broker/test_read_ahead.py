@@ -12,10 +12,10 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import psutil
 import pytest
 import zmq
 
@@ -26,6 +26,7 @@ from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.network import flood_guard, zmtp
 from aegis_cluster.security.handshakes import connect_with
 from aegis_cluster.security.keys import KeyList, NodeKeys, new_pair, write_public
+from chaos.age.memory import held_bytes
 from chaos.hostile import greet
 from tests.waiting import PATIENCE_S, wait_until
 
@@ -59,11 +60,12 @@ def stranger(shard: Sockets) -> socket.socket:
 
 
 def flood(raw: socket.socket, chunk: bytes, ends: threading.Event) -> None:
+    """Send half as much again as the bound, so that a later cut would never come."""
     raw.settimeout(0.1)
-    left = chunk
-    while not ends.is_set():
+    left = memoryview(chunk * (3 * BOUND // 2 // len(chunk)))
+    while left and not ends.is_set():
         try:
-            left = left[raw.send(left) :] or chunk
+            left = left[raw.send(left) :]
         except TimeoutError:
             continue
         except OSError:
@@ -94,8 +96,6 @@ def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: byte
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     honest = context.socket(zmq.DEALER)
     honest.connect(shard.address(Listener.DATA))
-    before = psutil.Process().memory_info().rss
-    most = before
     ends = threading.Event()
     raw = stranger(shard)
     thread = threading.Thread(target=flood, args=(raw, chunk, ends))
@@ -107,7 +107,6 @@ def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: byte
         while not told and time.monotonic() < until and taken < 200_000:
             found, told = turn(shard, limit=64)
             taken += len(found)
-            most = max(most, psutil.Process().memory_info().rss)
         assert bool(told) is not can_wait
         assert all("was cut" in one for one in told)
         heard: list[bytes] = []
@@ -120,12 +119,24 @@ def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: byte
 
         wait_until(answered, "who sends what it should is heard")
         assert heard.count(b"x") < 20_000, "the others' messages do not wait for all of its own"
-        assert most - before < 50 * BOUND
+        assert held_bytes(shard) < BOUND
     finally:
         ends.set()
         thread.join()
         raw.close()
         context.destroy(linger=0)
+
+
+def test_an_idle_connection_holds_no_buffer(shard: Sockets) -> None:
+    before, heard = held_bytes(shard), []
+    with zmq.Context() as context, ExitStack() as stack:
+        context.linger = 0
+        for _ in range(20):
+            client = stack.enter_context(context.socket(zmq.DEALER))
+            client.connect(shard.address(Listener.DATA))
+            client.send(bytes(50 * KIB))
+        wait_until(lambda: heard.extend(turn(shard)[0]) or len(heard) == 20, "all have sent")
+        assert 0 < held_bytes(shard) - before < 20 * 16 * KIB
 
 
 def test_a_burst_below_the_bound_is_delivered_whole(shard: Sockets) -> None:

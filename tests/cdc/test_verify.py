@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import json
 import sqlite3
-import tracemalloc
+import sys
+import traceback
 from contextlib import closing
 from typing import TYPE_CHECKING
 
@@ -24,7 +25,9 @@ from aegis_cluster.cdc.sqlite import source as sqlite_source
 from aegis_cluster.cdc.verify import comparison, probe, repair, requests, schedule
 from aegis_cluster.cdc.verify.checkpoints import Checkpoints
 from aegis_cluster.cli.app import run as aegis
+from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import ConfigError, Misuse, SourceError
+from chaos.age.memory import UNIT_BYTES, held_bytes
 from tests.waiting import PATIENCE_S, wait_until
 
 if TYPE_CHECKING:
@@ -348,33 +351,28 @@ def test_a_table_whose_end_the_feed_has_missed_is_reported(tmp_path, shop, conne
     run(tmp_path, work)
 
 
-@pytest.mark.simulation
+@pytest.mark.slow
 def test_ten_times_the_rows_need_no_more_memory(tmp_path, shop, connection, monkeypatch):
     monkeypatch.setattr(probe, "CHUNK_ROWS_MAX", 100)
     monkeypatch.setattr(comparison, "POLL_RECORDS", 100)
-    modules = [tracemalloc.Filter(True, "*/cdc/*"), tracemalloc.Filter(True, "*/wire/payload.py")]
+    others = (StreamingEngine, ClusterClient, CDCEngine, Connector, asyncio.AbstractEventLoop)
+    sizes = {}
 
     async def work(engine):
-        sizes = []
-
         def measure():
-            sizes[-1].append(
-                sum(t.size for t in tracemalloc.take_snapshot().filter_traces(modules).traces)
-            )
+            frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+            ours = [f.f_locals for f in frames if "cdc.verify." in f.f_globals["__name__"]]
+            sizes[count] = held_bytes(*ours, without=others)
 
         async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
-            for count in (500, 4_500):
+            for count in (200, 1_800):
                 rows = ", ".join(["('someone', 'some@where')"] * count)
                 connection.execute(f"INSERT INTO users (name, mail) VALUES {rows}")
                 await cdc.verify("orders")
-                sizes.append([])
-                tracemalloc.start()
-                try:  # at the last checkpoint, all rows of feed and table are stored
-                    report = await cdc.verify("users", on_progress=at_step("waiting", measure))
-                finally:
-                    tracemalloc.stop()
+                # At the last checkpoint, all rows of feed and table are stored.
+                report = await cdc.verify("users", on_progress=at_step("waiting", measure))
                 assert report.verdict == "equal"
-        assert sizes[1][-1] < sizes[0][-1] + 4_500 * 10, "ten bytes for each further row"
+        assert 0 < sizes[1_800] < sizes[200] + 1_800 * UNIT_BYTES / 2, "no reference for each row"
 
     run(tmp_path, work)
 

@@ -270,11 +270,9 @@ def interrupted(directory: Directory, arguments: list[str], after: float, **opti
 
 
 def _has_begun(process: psutil.Process) -> bool:
-    """Return whether the process has loaded more than the bare interpreter. An interrupt before
-    that makes Python itself print a traceback."""
-    with open(f"/proc/{process.pid}/status", encoding="ascii") as file:
-        fields = dict(line.split(":\t", 1) for line in file if ":\t" in line)
-    return len(process.memory_maps()) > 0 and int(fields["VmRSS"].split()[0]) > 14_000
+    """Return whether the process has loaded one of our libraries. An interrupt while the
+    interpreter starts makes Python itself print a traceback."""
+    return any("site-packages" in mapped.path for mapped in process.memory_maps())
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -128,7 +128,10 @@ async def test_each_limit_ends_a_query_with_a_sentence(site, ann, monkeypatch):
     large = {"query": "SELECT repeat('x', 1000000) FROM range(70)"}
     assert "may have 64 MB" in (await ann("POST /sql?format=csv", large)).text
     assert (await ann("POST /sql", {"query": " " * route.BODY_BYTES_MAX})).status == 413
-    for name, limit, words in (("MEMORY_BYTES_MAX", 2**25, "32 MB"), ("QUERY_S", 0.01, "0.01 s")):
+    for name, limit, words in (
+        ("MEMORY_BYTES_MAX", 0, "0 MB of memory"),
+        ("QUERY_S", 0.01, "0.01 s"),
+    ):
         with monkeypatch.context() as patch:
             patch.setattr(talk, name, limit)
             answer = await ann("POST /sql", ENDLESS)

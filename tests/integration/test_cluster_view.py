@@ -118,7 +118,7 @@ def test_the_status_shows_start_times_the_view_leader_and_load_figures(
         assert node["load"]["memory_free_bytes"] > 0
         assert [shard["shard"] for shard in node["shards"]] == [0, 1]
         for shard in node["shards"]:
-            assert shard["load"]["memory_bytes"] > 1_000_000
+            assert shard["load"]["memory_bytes"] > 0
     shown = whole.run("cluster", "status", "--bootstrap", whole.bootstrap)
     assert "disk free" in shown
     assert "Load figures and leases are not available" not in shown

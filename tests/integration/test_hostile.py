@@ -1,6 +1,6 @@
 """Hostile clients attack every socket of a real cluster while another client writes and reads.
 
-`./tools/fuzz --live --minutes 10` runs the same checks for longer.
+`./tools/fuzz --live --minutes 10` runs the same checks for longer, and also limits real memory.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import json
 import os
-import tracemalloc
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aegis_cluster.cli.records import BadInput, Source, read_rows
+from chaos.age.memory import held_bytes
 from tests.cli.records.reading import opened, rows, values
 
 ANY_JSON = st.recursive(
@@ -94,18 +94,13 @@ def test_json_input_is_resumed_by_the_number_of_the_value() -> None:
     assert rows(b"[10, 20, 30]", "json", first=3) == [(3, 30)]
 
 
-@pytest.mark.slow
 def test_memory_does_not_grow_with_an_array_on_one_line() -> None:
-    item = json.dumps({"text": "x" * 200}).encode() + b","
-    content = b"[" + item * 20_000 + b"0]"
-    tracemalloc.start()
-    try:
-        count = sum(1 for _ in read_rows(opened(content), "json"))
-        peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-    assert count == 20_001
-    assert peak < len(content) / 2
+    item = json.dumps({"text": "x" * 2_000}).encode() + b","
+    content = b"[" + item * 2_000 + b"0]"
+    reader = read_rows(opened(content), "json")
+    sizes = [held_bytes(reader, without=(io.BytesIO,)) for row in reader if row.line % 200 == 1]
+    assert len(sizes) == 11
+    assert len(item) < max(sizes) < len(content) / 2
 
 
 class TestLossesInJson:
