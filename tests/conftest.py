@@ -31,7 +31,7 @@ def module_path(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Path]:
     """Create a directory for all tests of a module, and remove it after the last one unless one
-    has failed: three real nodes take half a gigabyte, and a test of memory takes three."""
+    has failed: three real nodes take half a gigabyte."""
     path = tmp_path_factory.mktemp("module")
     failed = request.session.testsfailed
     yield path
