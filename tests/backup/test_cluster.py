@@ -265,19 +265,26 @@ def refuse_as_busy(_):
     raise NotReady("Not now.")
 
 
-def test_a_topic_that_is_deleted_meanwhile_is_not_in_the_backup(site):
+@pytest.mark.parametrize("made_again", [(), ("orders",)])
+def test_a_topic_that_is_deleted_meanwhile_is_not_in_the_backup(site, made_again):
     orders(site)
     site.fill(30)
+
+    async def change(engine):
+        await engine.delete_topic("orders")
+        for name in made_again:
+            await engine.create_topic(name)
 
     def delete(step):
         if isinstance(step, ReadFrames) and step.first > 1:
             site.on_step = lambda _: None
-            site.start(lambda engine: engine.delete_topic("orders"))
+            site.start(change)
             return 1
         return 0
 
     site.on_step = delete
-    assert site.do(site.backup).topics == ()
+    taken = site.do(site.backup)
+    assert (taken.topics, taken.size_bytes < 3_000) == (made_again, True)
 
 
 def test_a_partition_without_a_leader_is_named(site):
@@ -371,6 +378,7 @@ def test_holds_grow_longer_while_shards_answer_too_late(site):
     ("kind", "error", "says"),
     [
         (ReadState, NotReady("Gone."), "20 times.* its leader did not keep its state"),
+        (ReadFrames, log_copy.Diverged(), "20 times.* its frames have changed"),
         (ReadState, Forbidden("Not you."), "^Not you"),
         (PinLogs, NotReady("Too many."), r"No backup was taken\. Too many"),
     ],

@@ -13,8 +13,9 @@ import pytest
 from aegis_cluster import errors
 from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
 from aegis_cluster.broker.later import checks, planning, requests, scheduler, space, timetable
-from aegis_cluster.broker.later.arrivals import Shipper
+from aegis_cluster.broker.later.arrivals import Shipper, append_to_topic
 from aegis_cluster.broker.later.commands import Note
+from aegis_cluster.broker.later.follower import Follower
 from aegis_cluster.broker.subscriptions import dispatcher, shelving
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch
@@ -162,6 +163,20 @@ def test_a_round_whose_frame_is_refused_is_repeated_after_a_pause(site, rounds, 
     assert (site.arrived(), answers(exchange)) == (["late"], [errors.DiskFull])
 
 
+@pytest.mark.parametrize("news", ["a cancel", "an arrival"])
+def test_what_cannot_begin_a_round_at_once_is_taken_up_by_a_tick(site, news, rounds):
+    site.scheduler._shipper = shipper = Mock()
+    site.publish("slow", 0)
+    site.wait(2.5)
+    rounds.reset_mock()
+    site.scheduler._not_before_ms = site.shard.env.now_ms + 300
+    cancel(site, site.distant) if news == "a cancel" else shipper.send.call_args.args[2](None)
+    site.wait(0.2)
+    assert not rounds.called
+    site.wait(0.3)
+    assert len(site.do(lambda engine: engine.list_waiting("mail"))) == 1
+
+
 def test_the_log_shrinks_although_its_first_message_still_waits(site, monkeypatch):
     monkeypatch.setattr(space, "SLACK_BYTES", 4_000)
     for number in range(20):
@@ -197,6 +212,13 @@ def test_a_shipment_without_a_reply_arrives_once_and_holds_up_no_other(
     deaf.clear()
     site.wait(1.5)
     assert (site.arrived(), site.scheduler._failing) == ([1, 2], {})
+
+
+def test_a_topic_may_replace_the_timestamp_by_the_time_of_arrival():
+    env, partition = Mock(), Mock(**{"time.now.return_value": 77})
+    env.settings_of().kafka_configs = [("message.timestamp.type", "LogAppendTime")]
+    append_to_topic(env, partition, batch_of([b"due"]), Note())
+    assert batch_header(partition.append.call_args.args[0]).max_timestamp == 77
 
 
 def test_a_shipment_that_is_under_way_is_not_sent_again(site, rounds):
@@ -343,6 +365,21 @@ def test_a_replica_whose_log_cannot_be_read_is_repaired(site):
     assert site.arrived() == ["kept"]
     assert old not in site.followers
     assert [each.reached for each in site.followers] == [site.scheduler.partition.applied] * 3
+
+
+@pytest.mark.parametrize("change", [{"stands": False}, {"log.resetting": True}, {"is_open": False}])
+def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(change):
+    env = Mock(now_ms=0, has=lambda partition: partition.is_open)
+    partition = Mock(applied=1, **{"log.resetting": False})
+    follower = Follower(env, partition, Mock(follow=lambda *_: 1))
+    follower.run(id, done := Mock())
+    follower.tick()
+    partition.configure_mock(**change)
+    step, finish = env.transport.read_later.call_args.args
+    finish(step())
+    follower.tick()
+    done.assert_called_once_with(partition.not_leader())
+    assert (follower.reached, env.transport.read_later.call_count) == (0, 1)
 
 
 def test_the_timetable_goes_once_its_replica_has_left_the_node(site, tmp_path):

@@ -157,11 +157,13 @@ def test_a_child_is_known_by_its_reports_and_takes_its_group_along(monkeypatch):
     assert child.trouble == ""
     now = 211
     assert child.trouble == "Its event loop has not answered for 11 s."
+    monkeypatch.setattr(parent, "_POLL_S", PATIENCE_S)
+    child._listener.join = join = Mock(wraps=child._listener.join)
     os.close(child.process.pipe)
     child.process.poll = lambda: 3
     assert [child.exit_code(), child.exit_code()] == [3, 3]
     system.kill_rest_of_group.assert_called_once_with(77)
-    wait_until(lambda: not child._listener.is_alive(), "the end of the pipe")
+    assert (join.called, child._listener.is_alive()) == (True, False)
 
 
 @pytest.mark.parametrize("is_probed", [False, True])

@@ -185,6 +185,18 @@ def test_a_second_cancel_gives_the_jobs_back_at_once():
     assert queue.events == {0: [(0, "begin"), (0.75, "give back")]}
 
 
+@pytest.mark.parametrize("end", [KeyboardInterrupt, GeneratorExit])
+def test_the_end_of_the_program_is_no_failure_of_a_job(end):
+    async def main():
+        worker, job = Runner(Mock(), asyncio.sleep, RunConfig(), None), runner.Job(0)
+        job.task, work = "another task", worker._work(job, False)
+        work.send(None)
+        with pytest.raises(end):
+            work.throw(end)
+
+    run_simulated(main())
+
+
 def test_a_suspect_is_left_to_other_workers_while_this_one_is_busy():
     queue = Queue([Script(), Script(is_suspect=True)])
 

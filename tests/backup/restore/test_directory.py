@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import random
+from contextlib import suppress
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,9 +20,11 @@ from aegis_cluster.backup.restore.metadata import replicas_for, table_for
 from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.node.identity import cluster_id_in
+from aegis_cluster.node.identity import RESTORE_NAME, cluster_id_in
 from aegis_cluster.node.node_files import Wanted, load_nodes, new_nodes
 from aegis_cluster.storage.files.disk import RealDisk
+from aegis_cluster.testing.simulator.disk import SimulatedCrash
+from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.wire.descriptions import NodeInfo
 from tests.backup.held import Held
 
@@ -77,6 +82,38 @@ def test_a_disk_without_room_is_refused_before_anything_is_written(orders, monke
     monkeypatch.setattr(RealDisk, "free_bytes", lambda *_: 10)
     assert "the disk has 10." in orders.restore_embedded(code=1)
     assert not list(orders.new.iterdir())
+
+
+def test_a_disk_that_fails_is_named_and_nothing_stays(orders, monkeypatch):
+    monkeypatch.setattr(RealDisk, "free_bytes", Mock(side_effect=OSError(5, "Broken", "there")))
+    assert "there cannot be written: Broken" in orders.restore_embedded(code=1)
+    assert not list(orders.new.iterdir())
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_after_any_crashes_the_directory_has_the_files_of_one_restore(seed):
+    rng = random.Random(seed)
+
+    def attempt(disk, name, steps):
+        disk.before = Mock(side_effect=[*[None] * steps, *[SimulatedCrash] * 99])
+        has_returned = False
+        with suppress(SimulatedCrash):
+            with staging.staged(disk, "/node") as folder:
+                for file in ("identity", name):
+                    disk.open(f"{folder}/{file}", create=True).close()
+                disk.sync_dir(folder)
+            has_returned = True
+        disk.crash(rng)
+        names = set(disk.list_dir("/node"))
+        if has_returned or "identity" in names:
+            assert names - (set() if has_returned else {RESTORE_NAME}) == {"identity", name}
+        else:
+            assert RESTORE_NAME in names or not names
+        return "identity" in names
+
+    for steps in range(30):
+        disk, tries = new_disk(), {"one": steps, "two": rng.randrange(30), "three": 99}
+        assert any(attempt(disk, *each) for each in tries.items())
 
 
 class Killed(BaseException):

@@ -8,19 +8,23 @@ from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
+from aiokafka import AIOKafkaConsumer
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
+from aegis_cluster.backup.restore import replicas
 from aegis_cluster.backup.restore.endings import Endings
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.broker.feeds.table import FeedPoint, FeedTable
+from aegis_cluster.broker.groups.table import GroupFold
 from aegis_cluster.broker.replica.settled import NOTHING_SETTLED
 from aegis_cluster.broker.transactions.markers import MarkerSender
 from aegis_cluster.broker.transactions.table import TransactionFold
 from aegis_cluster.broker.upkeep import compaction
 from aegis_cluster.cluster import controller
 from aegis_cluster.event import Event, EventStore
+from aegis_cluster.ids import HardState
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.archive import MemoryArchive
 from aegis_cluster.testing.simulator.machine import new_disk
@@ -128,6 +132,44 @@ def test_a_held_job_comes_at_once_with_all_its_tries_and_a_delayed_one_waits():
         return tries
 
     assert after_restore(saved_amid(hold), fail_all) == [("held", 2), ("held", 3)]
+
+
+def test_the_checkpoint_has_all_frames_as_committed_in_a_new_term(monkeypatch):
+    monkeypatch.setattr(replicas, "write_layout", written := Mock())
+    restore(saved := saved_amid(lambda engine, _: engine.publish("t", 1)), new_disk(), 1)
+    states = {state.log_id: state for state in written.call_args.args[-1]}
+    for log in saved.backup.manifest.logs:
+        state = states[log.log_id]
+        assert state.commit_index == state.durable.index == log.end.index + 2
+        assert state.hard_state == HardState(log.end.term + 1, None)
+
+
+def test_members_of_kafka_do_not_stay_in_their_groups():
+    async def member(_, world):
+        async with AIOKafkaConsumer("t", group_id="g", bootstrap_servers=world.kafka) as consumer:
+            await consumer.getone()
+
+    log = replay(saved_amid(member, 5), "__groups")
+    group = log.state.of(GroupFold).table.groups["g"]
+    assert group.hosted.members
+    Endings(1).end(log)
+    assert not group.hosted.members
+
+
+def test_a_dead_letter_on_its_way_is_stored_once(monkeypatch):
+    async def fail(engine, _=None):
+        await engine.publish("t", "job")
+        async with engine.persistent_subscription("t", "workers", dead_letter="dead") as jobs:
+            await (await anext(aiter(jobs))).nack(retry=False)
+            await asyncio.sleep(3)
+            return len(await jobs.dead_letters())
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MarkerSender, "send", Mock())
+        log = replay(saved := saved_amid(fail), "__subscriptions")
+    assert after_restore(saved, fail) == 2
+    (endings := Endings(1)).end(log)  # as if the coordinator had not decided
+    assert len(endings.aborted) == 1
 
 
 def test_a_feed_notes_the_restore_and_compaction_begins_again():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore import topic
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.errors import InvalidBatch, InvalidTopic
+from aegis_cluster.ids import SCHEMAS_TOPIC
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.archive import MemoryArchive
 from aegis_cluster.wire.batch import check_client_batch, encode_batch, with_header
@@ -93,6 +95,32 @@ def test_a_record_of_somebody_else_stops_the_restore_instead_of_hiding_one(monke
     in_cluster(work)
 
 
+@pytest.mark.parametrize("can_be_cut", [True, False])
+@pytest.mark.parametrize("start", range(5))
+def test_the_log_may_start_anywhere_in_a_batch(start, can_be_cut, monkeypatch):
+    if not can_be_cut:  # as with records that have no timestamp
+        monkeypatch.setattr(topic, "with_records", lambda *_: None)
+
+    async def work(engine, info):
+        for batch in ([0, 1], [2, 3]):
+            await engine.publish_many("orders", batch)
+        await topic._ask(engine.cluster, info, 0, 10, lambda log: DeleteRecords(log, start))
+        assert await (await restorer(engine))() == 4 - start or not can_be_cut
+        assert [record.payload for record in await records(engine, "again")] == [*range(start, 4)]
+
+    in_cluster(work)
+
+
+def test_a_leader_that_does_not_take_the_batches_stops_the_restore(monkeypatch):
+    async def work(engine, _):
+        await engine.publish("orders", 0)
+        with pytest.raises(InvalidTopic, match="has changed while"):
+            await (await restorer(engine))()
+
+    monkeypatch.setattr(topic, "_ask", AsyncMock(return_value=Mock(end=0)))
+    in_cluster(work)
+
+
 def test_offsets_may_begin_far_beyond_the_sequence_numbers():
     async def work(engine, info):
         batches = list(empty_batches(0, 2**34))
@@ -128,7 +156,8 @@ def test_the_command_names_what_it_cannot_restore(orders):
         engine.backup(orders.backups)
     there = ("--bootstrap", orders.old, "--topic")
     assert "is an event store" in orders.restore(*there, "events", "--as", "other", code=1)
-    assert "orders" in orders.restore(*there, "order", code=1)
+    assert "Did you mean 'orders'" in orders.restore(*there, "order", code=1)
+    assert "schema registry" in orders.restore(*there, "orders", "--as", SCHEMAS_TOPIC, code=1)
     assert "exists already" in orders.restore(*there, "orders", code=1)
     assert "as again: 1 record" in orders.restore(*there, "orders", "--as", "again", "--backup", 1)
     assert "exists already" in orders.restore(*there, "orders", "--as", "again", code=1)
