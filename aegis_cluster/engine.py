@@ -531,7 +531,9 @@ class StreamingEngine(EarlierCalls):
         from aegis_cluster.client.message import PartitionOffsets
         from aegis_cluster.client.read.offsets import list_offsets
 
-        bounds = await list_offsets(self.cluster, arguments.name(topic), self.deadline(timeout))
+        topic, deadline = arguments.name(topic), self.deadline(timeout)
+        await self.cluster.look_again(topic, deadline)
+        bounds = await list_offsets(self.cluster, topic, deadline)
         return {
             partition: PartitionOffsets(
                 offsets.log_start, offsets.high_watermark, offsets.last_stable_offset

@@ -169,7 +169,13 @@ class EventLink:
 
         async def find() -> TopicInfo:
             nonlocal count
-            info = await self._cluster.topic(self._topic, deadline)
+            try:
+                info = await self._cluster.topic(self._topic, deadline)
+            except TopicNotFound:  # "create it" would give a plain topic
+                raise TopicNotFound(
+                    f"The event store {self._topic!r} was deleted. Call again to begin a new one.",
+                    topic=self._topic,
+                ) from None
             if count not in (0, len(info.partitions)):
                 raise TopicNotFound(
                     f"Topic {self._topic!r} was deleted and created again with"

@@ -993,7 +993,7 @@ def _not_found(key: Key) -> SubscriptionNotFound:
 def _topic_deleted(key: Key) -> TopicNotFound:
     return TopicNotFound(
         f"Topic {key.topic!r} was deleted, and with it the subscription {key.name!r} and all"
-        " messages that it had not settled.",
+        " messages that it had not settled. Once it has been created again, subscribe again.",
         topic=key.topic,
         subscription=key.name,
     )

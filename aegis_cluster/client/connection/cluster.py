@@ -309,6 +309,14 @@ class ClusterClient:
         else:
             self.renew_aside(self._loop.time())
 
+    async def look_again(self, topic: str, deadline: float) -> None:
+        """Learn of new partitions, before a call that has to cover a whole topic. If no node tells
+        soon, the known ones count, since their leaders may still answer."""
+        if topic in self.metadata.topics:
+            with contextlib.suppress(Unavailable):
+                wait_s = min(NODE_REPLY_S, (deadline - self.now()) / 2)
+                await self.catch_up([topic], self.deadline(wait_s))
+
     def renew_aside(self, now: float) -> None:
         """Refresh the metadata in the background if it is older than `RENEW_S`, because topics may
         have changed."""
@@ -638,7 +646,9 @@ class ClusterClient:
         """The error for messages to a topic that was deleted or hidden meanwhile."""
         if name in self.metadata.hidden:
             return hidden_topic(name)
-        return TopicNotFound(f"Topic {name!r} was deleted.", topic=name)
+        return TopicNotFound(
+            f"Topic {name!r} was deleted. Once it has been created again, call again.", topic=name
+        )
 
     async def new_producer_id(self, deadline: float) -> int:
         """Get a producer id that was never used before."""

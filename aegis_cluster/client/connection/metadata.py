@@ -37,6 +37,10 @@ SWEEP_SHARE: Final = 8
 whenever an eighth of them has been deleted."""
 
 
+def no_topic(name: str) -> TopicNotFound:
+    return TopicNotFound(f"There is no topic {name!r}. Create it, or check the name.", topic=name)
+
+
 def hidden_topic(name: str) -> Forbidden:
     """The error for a topic that the rules do not let this client see."""
     return Forbidden(
@@ -269,7 +273,7 @@ class Metadata:
             return self.topics[name]
         except KeyError:
             self.require_sight(name)
-            raise TopicNotFound(f"There is no topic {name!r}.", topic=name) from None
+            raise no_topic(name) from None
 
     def require_sight(self, name: str) -> None:
         """Raise `Forbidden` if a topic is missing here because the rules hide it."""

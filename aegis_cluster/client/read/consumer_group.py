@@ -162,6 +162,7 @@ class ConsumerGroup:
             raise Misuse(f"Group {self.name} has no positions yet; name the topics to set some.")
         positions: dict[TopicPartition, int] = {}
         for topic in wanted:
+            await cluster.look_again(topic, deadline)
             ends = await offsets_at(cluster, topic, deadline, time_ms=to.time_ms)
             for number, offsets in ends.items():
                 partition = TopicPartition(topic, number)

@@ -532,9 +532,15 @@ class Fetcher:
         loop = asyncio.get_running_loop()
         try:
             await self._cluster.refresh([topic], loop.time() + 1.0)
+            if topic not in self._cluster.metadata.topics:
+                raise self._cluster.topic_gone(topic)
             fresh = self._cluster.metadata.topic(topic)
             if self.log_id_of(topic) not in (None, fresh.partitions[0].log_id):
-                raise TopicNotFound(f"Topic {topic!r} was deleted and created again.", topic=topic)
+                raise TopicNotFound(
+                    f"Topic {topic!r} was deleted and created again. To read the new one,"
+                    " subscribe again.",
+                    topic=topic,
+                )
             self._follow(fresh)
         except (TopicNotFound, Forbidden) as error:
             if topic in self._required:

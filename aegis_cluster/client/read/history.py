@@ -63,8 +63,9 @@ async def last_messages(
     it would have to read the whole topic. If some offsets have no message (markers, aborted
     messages), it starts again at an earlier offset.
     """
-    info = await cluster.topic(topic, deadline)
+    await cluster.look_again(topic, deadline)
     offsets = await list_offsets(cluster, topic, deadline)
+    info = await cluster.topic(topic, deadline)  # the offsets may be of a new topic
     stored: list[tuple[int, Record]] = []
     back = dict.fromkeys(offsets, count)
     while back:
@@ -94,8 +95,9 @@ async def messages_after(
     cluster: ClusterClient, topic: str, time_ms: int, deadline: float, typed: Typed | None = None
 ) -> AsyncIterator[ReceivedMessage]:
     """All messages with this timestamp or a later one, in the order in which partitions answer."""
-    info = await cluster.topic(topic, deadline)
+    await cluster.look_again(topic, deadline)
     offsets = await list_offsets(cluster, topic, deadline, time_ms=time_ms)
+    info = await cluster.topic(topic, deadline)  # the offsets may be of a new topic
     ranges = {
         partition: (bounds.at_time, bounds.last_stable_offset)
         for partition, bounds in offsets.items()

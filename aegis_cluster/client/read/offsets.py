@@ -16,13 +16,13 @@ from aegis_cluster.basics.backoff import Pauses, asked_s
 from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.failures import better, is_passing
 from aegis_cluster.client.connection.leaders import why_no_leader
+from aegis_cluster.client.connection.metadata import no_topic
 from aegis_cluster.client.connection.retries import RETRY
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
     PeerViolation,
     RequestTimeout,
-    TopicNotFound,
     Unavailable,
 )
 from aegis_cluster.ids import TopicPartition
@@ -50,7 +50,7 @@ async def list_offsets(
     await cluster.topic(topic, deadline)
     by_topic = await _of_known_topics(cluster, [topic], deadline, time_ms)
     if topic not in by_topic:
-        raise TopicNotFound(f"There is no topic {topic!r}.", topic=topic)
+        raise no_topic(topic)
     return by_topic[topic]
 
 
@@ -68,6 +68,7 @@ async def _of_known_topics(
 ) -> dict[str, dict[int, FoundOffsets]]:
     known = cluster.metadata.topics
     counts = {topic: len(known[topic].partitions) for topic in topics if topic in known}
+    logs = {topic: known[topic].partitions[0].log_id for topic in counts}
     missing = [TopicPartition(topic, n) for topic, count in counts.items() for n in range(count)]
     offsets: dict[TopicPartition, FoundOffsets] = {}
     failures: dict[TopicPartition, AegisError] = {}
@@ -99,6 +100,8 @@ async def _of_known_topics(
         for topic in waiting:
             if topic not in known:
                 del counts[topic]
+            elif known[topic].partitions[0].log_id != logs[topic]:  # it was created again
+                return await _of_known_topics(cluster, topics, deadline, time_ms)
         missing = [partition for partition in missing if partition.topic in counts]
     topic = missing[0].topic
     numbers = [partition.partition for partition in missing if partition.topic == topic]

@@ -253,6 +253,7 @@ class Searcher:
     async def _ranges(self) -> Ranges:
         search = self._search
         time_ms = search.start.time_ms
+        await self._cluster.look_again(search.topic, self._deadline())
         offsets = await list_offsets(self._cluster, search.topic, self._deadline(), time_ms=time_ms)
         if search.partition is not None:
             if search.partition not in offsets:

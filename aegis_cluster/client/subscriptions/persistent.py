@@ -645,6 +645,7 @@ class PersistentSubscription(Generic[ModelT]):
         `TopicNotFound`, `RequestTimeout`."""
         cluster, deadline = self._session.cluster, self._session.deadline(timeout)
         state = await self._calls.ask(DescribeSubscription(self.topic, self.name), deadline)
+        await cluster.look_again(self.topic, deadline)
         ends = await list_offsets(cluster, self.topic, deadline)
         if starts := tuple((n, end.log_start) for n, end in ends.items() if end.log_start):
             request = DescribeSubscription(self.topic, self.name, starts)
@@ -786,8 +787,9 @@ class PersistentSubscription(Generic[ModelT]):
         """
         to = Offset.of(to)
         cluster, deadline = self._session.cluster, self._session.deadline(timeout)
-        info = await cluster.topic(self.topic, deadline)
+        await cluster.look_again(self.topic, deadline)
         ends = await offsets_at(cluster, self.topic, deadline, time_ms=to.time_ms)
+        info = await cluster.topic(self.topic, deadline)  # the offsets may be of a new topic
         positions = {
             partition: resolved(to, partition, offsets)
             for number, offsets in ends.items()
