@@ -162,6 +162,7 @@ def keys_have_moved(topology: Topology, topic: str, kept: int, count: int) -> Co
     return ConfigError(
         f"Topic {topic} had {kept} partitions when the state of {topology.application_id} began,"
         f" and has {count} now: keys have moved to other partitions, and their state has not. Give"
-        " the application another application_id to start without state.",
+        " the application another application_id to start without state. Add a key_by() before"
+        " its steps with state, too, or a key whose records are in two partitions has two states.",
         key="application_id",
     )

@@ -67,6 +67,14 @@ class Held:
             self._ranks[writer] = rank
         return rank
 
+    @property
+    def writers(self) -> Iterable[str]:
+        return self._ranks.keys()
+
+    def forget(self, writer: str) -> None:
+        """Wait no longer for a writer."""
+        self._ranks.pop(writer, None)
+
     def add(self, writer: str, stamp: int, offset: int, value: bytes, *, is_lookup: bool) -> None:
         """Hold an encoded record."""
         rank = self.note(writer, stamp, is_lookup=is_lookup)

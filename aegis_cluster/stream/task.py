@@ -66,7 +66,7 @@ from aegis_cluster.wire.payload import encode_payload
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from aegis_cluster.stream.state import Store
     from aegis_cluster.stream.steps import FailedWindow, Step
@@ -256,6 +256,20 @@ class Task:
     def writers(self) -> Mapping[str, int]:
         """The watermarks of the tasks that write to this repartition topic, by name."""
         return self._writers
+
+    @property
+    def awaited(self) -> set[str]:
+        """The writers for which its event time or its held records wait."""
+        return {*self._writers, *(self.held.writers if self.held else ())}
+
+    async def forget(self, writers: Iterable[str]) -> None:
+        """Go on without writers whose partitions no longer exist."""
+        for writer in writers:
+            self._writers.pop(writer, None)
+            if self.held:
+                self.held.forget(writer)
+        self.watermark = max(self.watermark, min(self._writers.values()))
+        await self._finish()
 
     @property
     def is_stamping_source(self) -> bool:

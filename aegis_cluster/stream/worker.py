@@ -435,6 +435,7 @@ class Worker:
                 await self._release(due)
                 is_tick = loop.time() >= tick_at and not self._stopping
                 if is_tick:
+                    await self._forget_deleted_partitions()
                     await self._follow(subscriber)
                     self._notices.tell(loop.time())
                     tick_at = loop.time() + TICK_S
@@ -481,6 +482,8 @@ class Worker:
         job = self._jobs.get(partition)
         if job is None:
             raise MemberFenced(f"This worker does not run the task of {partition}.")
+        if job.store is not None:
+            self._require_all_partitions(batch.topic)
         new = _not_before(batch, job.task.position)
         if new is None:
             return
@@ -681,6 +684,37 @@ class Worker:
         waits = {task.name: task.held.awaited for task in tasks.values() if task.held}
         awaited = {name: wait for name, wait in waits.items() if wait is not None}
         self._notices.tell_of_waits(awaited, asyncio.get_running_loop().time())
+
+    # ---- sources that were created again with fewer partitions
+
+    def _require_all_partitions(self, topic: str) -> None:
+        """Raise `ConfigError` if keys have left the partitions that have their state."""
+        info, kept = self._engine.cluster.metadata.topics.get(topic), self._layout.partitions[topic]
+        if info is not None and len(info.partitions) < kept:
+            raise keys_have_moved(self._layout.topology, topic, kept, len(info.partitions))
+
+    async def _forget_deleted_partitions(self) -> None:
+        """Their tasks would hold back the joins and windows behind a repartition for ever."""
+        if not self._unknown_writers():
+            return
+        cluster = self._engine.cluster
+        try:  # they may be new ones instead
+            await cluster.catch_up(self._layout.topology.source_topics, cluster.deadline(LAG_S))
+        except AegisError:  # the next tick retries
+            return
+        deleted = self._unknown_writers()
+        for partition, job in self._jobs.items():
+            if deleted & job.task.awaited:
+                await job.task.forget(deleted)
+                self._cycle.add(job.task, None)
+                self._changed.add(partition)
+
+    def _unknown_writers(self) -> set[str]:
+        """Return the source partitions that tasks wait for, and that the metadata lacks."""
+        awaited = set[str]().union(*(job.task.awaited for job in self._jobs.values()))
+        topics = self._layout.topology.source_topics
+        unknown = awaited.difference(map(str, self._sources()))
+        return {name for name in unknown if name.rpartition("/")[0] in topics}
 
     # ---- event time
 
