@@ -16,6 +16,7 @@ from aegis_cluster.testing.simulation import Report
 from chaos import growth, later, moves, quotas, scenarios, workers
 from chaos.age import run as old_age
 from chaos.age.plan import can_lower_limits
+from chaos.application import run as application
 from chaos.backups import simulation as backups
 from chaos.gateways import simulation as gateways
 from chaos.recovery import run as recovery
@@ -89,6 +90,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "quotas": Row(5, reporting(lambda seed: quotas.Run(seed).play())),
     "acls": Row(5, _of_tests("tests.rights.test_simulated:faults_of")),
     "fetch_sessions": Row(5, _of_tests("tests.chaos.test_fetch_sessions:problems_of")),
+    "application": Row(10, reporting(application.problems_of), seconds_max=300),
     "old_age": Row(1, _old_age, seconds_max=1_200, obstacle=_compiled),
 }
 

@@ -183,9 +183,9 @@ def restore_until(
     return NODES_DIRECTORY in names
 
 
-def start_from(world: World, disk: SimulatedDisk) -> None:
-    """Give each node its restored directory, a month after the backup."""
-    world.scheduler.skip(MONTH_US)
+def start_from(world: World, disk: SimulatedDisk, after_us: int = MONTH_US) -> None:
+    """Give each node its restored directory, some time after the backup."""
+    world.scheduler.skip(after_us)
     files = disk.files()
     for node in world.nodes:
         source, own = f"{DIRECTORY}/{DATA_DIRECTORY}/{node.name}", new_disk()
@@ -206,6 +206,7 @@ def start_from(world: World, disk: SimulatedDisk) -> None:
         for directory in (NODE_DIR, *directories):
             own.sync_dir(directory)
         node.give_back(own, identity.member)
+        node.cluster_id = identity.cluster_id
     for node in world.nodes:
         node.start()
     world.run(asyncio.sleep(5))  # retention and compaction have their turn

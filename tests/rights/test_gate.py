@@ -17,8 +17,9 @@ from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.protocol import Api, encode_request
+from chaos.users import HOST
 from tests.broker.harness import Client, Cluster, batch, hello
-from tests.rights.world import HOST, allow, everything, keyed
+from tests.rights.world import allow, everything, keyed
 
 
 @pytest.fixture

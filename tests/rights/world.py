@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
-from dataclasses import replace
-
-import pytest
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.connection.rights import change_rules, set_mode
@@ -20,13 +17,8 @@ from aegis_cluster.rights.model import (
     name_and_pattern,
     principal_of,
 )
-from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.simulator.machine import Machine
-from aegis_cluster.testing.simulator.network import CLIENTS_FROM
-from aegis_cluster.testing.simulator.process import SimulatedProcess
-
-HOST = "10.0.0.7"
+from chaos.users import Users
 
 
 def allow(user, operations, kind, name=CLUSTER_NAME, effect=Effect.ALLOW):
@@ -47,15 +39,7 @@ def everything(user):
     return rules + allow(user, "all", "cluster")
 
 
-class Keyed:
-    """keys: the owners whose keys the nodes list. Node n has the gateway key `gateway-n`."""
-
-    def __init__(self):
-        self.world = None
-        self.keys = {"admin"}
-        self.owners = {}
-        """The owner of the key of each connection."""
-
+class Keyed(Users):
     def start(self, user, work):
         """Start `work(engine)` in a program of this user. Returns its task."""
 
@@ -106,36 +90,5 @@ class Keyed:
 @contextmanager
 def keyed(seed=0, **options):
     cluster = Keyed()
-    owners = cluster.owners
-    context, requested, request = (
-        Machine.context,
-        SimulatedProcess.requested,
-        SimulatedProcess._request,
-    )
-
-    def with_keys(machine, shard, boot):
-        return replace(
-            context(machine, shard, boot),
-            gateway_key=f"key-of-gateway-{machine.number}",
-            client_keys=lambda: {f"key-of-{name}": name for name in cluster.keys},
-        )
-
-    def note_owner(process, listener, origin, message):
-        machine = process._network.machine_of(origin) or 0
-        if machine > CLIENTS_FROM:
-            owners[origin] = cluster.world._programs.all[machine - CLIENTS_FROM - 1].name
-        requested(process, listener, origin, message)
-
-    def with_proof(process, listener, origin, message):
-        if listener == "peers":
-            request(process, listener, origin, message)
-        elif (name := owners.get(origin)) is not None:  # nobody can repeat what is encrypted
-            proof = str(KeyOwner(name, "" if name == "operator" else f"key-of-{name}", HOST))
-            process.shard.client_api.handle(listener, origin, message, proof)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Machine, "context", with_keys)
-        patch.setattr(SimulatedProcess, "requested", note_owner)
-        patch.setattr(SimulatedProcess, "_request", with_proof)
-        with simulated(seed, **options) as cluster.world:
-            yield cluster
+    with cluster.with_keys(), simulated(seed, **options) as cluster.world:
+        yield cluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.connection.joining import add_node
 from aegis_cluster.cluster.address_book import of_newcomer
@@ -17,20 +17,28 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.simulation import Simulation
 
 
-def new_node(simulation: Simulation, join: NodeAddress) -> SimulatedNode:
-    """Create the machine of the next node, which does not run. join: the address in its file."""
-    like, number = simulation.nodes[-1], len(simulation.nodes) + 1
+def next_node(like: SimulatedNode, seed: int, join: NodeAddress, **rest: Any) -> SimulatedNode:
+    """Create the machine of the node after this one, which does not run. join: the address in its
+    file. rest: see `SimulatedNode`."""
+    number = like.number + 1
     node = SimulatedNode(
         number=number,
         founders=(),
-        scheduler=simulation.scheduler,
-        network=simulation.network,
-        rng=random.Random(f"node {number} of {simulation.seed}"),
+        scheduler=like.scheduler,
+        network=like.network,
+        rng=random.Random(f"node {number} of {seed}"),
         limits=like.limits,
         shards=like.shards,
-        on_turn=simulation.watch.look,  # type: ignore[arg-type]  # it gets this node
+        **rest,
     )
-    node.run_job, node.join = simulation.interruptions.run, (join,)
+    node.cluster_id, node.join = like.cluster_id, (join,)
+    return node
+
+
+def new_node(simulation: Simulation, join: NodeAddress) -> SimulatedNode:
+    """Create the next node of a simulation, whose checks look into it."""
+    node = next_node(simulation.nodes[-1], simulation.seed, join, on_turn=simulation.watch.look)
+    node.run_job = simulation.interruptions.run
     return node
 
 

@@ -44,6 +44,7 @@ class Machine:
         shards: int = 1,
         finalized: int = versions.NEWEST,
     ) -> None:
+        self.cluster_id = CLUSTER_ID
         self.number = number
         self.name = f"node-{number}"
         self.member = Member(NodeId(number), f"incarnation-{number}")
@@ -114,7 +115,7 @@ class Machine:
     def context(self, shard: int, boot: int) -> ShardContext:
         """The start parameters of a shard's process."""
         return ShardContext(
-            cluster_id=CLUSTER_ID,
+            cluster_id=self.cluster_id,
             me=self.member,
             name=self.name,
             address=self.address,

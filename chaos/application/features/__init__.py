@@ -1,0 +1,36 @@
+"""The table of features. Each comes after those that it needs."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.network.gateway_arguments import HTTP_LIBRARIES
+from chaos.application.features import capture, event_store, messaging, processors, schemas
+
+if TYPE_CHECKING:
+    from chaos.application.feature import Feature
+
+FEATURES: Final[dict[str, type[Feature]]] = {
+    "producer": messaging.Producer,
+    "group": messaging.Group,
+    "queue": messaging.Queue,
+    "delays": messaging.Delays,
+    "transactions": messaging.Transactions,
+    "events": event_store.Events,
+    "aggregates": event_store.Aggregates,
+    "outgoing": event_store.OutgoingMessages,
+    "projection": event_store.Purchases,
+    "joining_projection": event_store.Deliveries,
+    "database": capture.Database,
+    "feed": capture.Feed,
+    "mirror": capture.Mirror,
+    "outbox": capture.Outbox,
+    "totals": processors.Totals,
+    "rekeyed_totals": processors.RekeyedTotals,
+    "windows": processors.Windows,
+    "feed_totals": processors.FeedTotals,
+    "schemas": schemas.Schemas,
+}
+if not all(map(find_spec, HTTP_LIBRARIES)):  # the extra `http`
+    del FEATURES["schemas"]

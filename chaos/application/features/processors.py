@@ -1,0 +1,132 @@
+"""Stream processors: totals by key, a join with a window, and totals of a captured table."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.client.message import to_ms
+from aegis_cluster.stream import Aggregator, StreamProcessor, changes
+from chaos.application.feature import Fact, Feature
+from chaos.application.features.capture import Captured
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from aegis_cluster import StreamingEngine
+    from aegis_cluster.stream import Stream
+    from aegis_cluster.stream.running import Running
+
+STATE: Final = "state"
+WINDOW_MS: Final = 2_000
+
+
+class Terms(Aggregator):
+    """A sum that keeps its terms."""
+
+    def initial(self) -> list[Any]:
+        return []
+
+    def add(self, state: list[Any], value: Any) -> list[Any]:
+        return [*state, value]
+
+
+class Processor(Feature):
+    """Its group is its application id. By default, its result is the last total of each key."""
+
+    needs, source = ("producer",), "orders"
+    topics = ("of-{group}",)
+    acls = ("--processor {group} --topic orders --topic customers --output of-{group}",)
+    running: Running | None = None
+
+    def steps(self, app: StreamProcessor) -> Stream:
+        raise NotImplementedError
+
+    async def run(self, engine: StreamingEngine) -> None:
+        self.running = None
+        app = StreamProcessor(engine, self.group, state_dir=self.shop.directory / STATE)
+        self.steps(app).sink(f"of-{self.group}")
+        async with await app.start() as self.running:
+            await self.running.wait()
+
+    def result(self) -> Iterable[Fact]:
+        totals = {total.key: total.payload for total in self.cluster.records(f"of-{self.group}")}
+        return [(number, key) for key, terms in totals.items() for number in terms]
+
+    def start_anew(self) -> None:
+        super().start_anew()
+        self.group = f"new-{self.group}"
+        self.install()
+
+
+class Totals(Processor):
+    """The orders of each customer. Later versions have a join before the named step."""
+
+    group = "totals"
+    has_key_by = False
+
+    def steps(self, app: StreamProcessor) -> Stream:
+        orders = app.source("orders")
+        if self.has_key_by:
+            orders = orders.key_by(lambda number: self.shop.placed[number].customer)
+        if self.shop.version > 1:
+            customers = app.table("customers", name="customers")
+            orders = orders.join(customers, lambda order, _: order, how="left", name="lookup")
+        return orders.aggregate(Terms(), name="totals")
+
+
+class RekeyedTotals(Processor):
+    """The orders of each warehouse, which is another key than the topic's. Each version has one
+    more step without state."""
+
+    group = "warehouses"
+
+    def steps(self, app: StreamProcessor) -> Stream:
+        orders = app.source("orders")
+        for _ in range(1, self.shop.version):
+            orders = orders.map(int)
+        return orders.key_by(self.warehouse).aggregate(Terms(), name="totals")
+
+    def expected(self) -> Iterable[Fact]:
+        return [(order.number, self.warehouse(order.number)) for order in self.inputs()]
+
+    def warehouse(self, number: int) -> str:
+        return f"warehouse-{number % 3}"
+
+
+class Windows(Processor):
+    """Joins each order with its customer's country, and collects these in windows."""
+
+    group = "windows"
+
+    def steps(self, app: StreamProcessor) -> Stream:
+        customers = app.table("customers", name="customers")
+        joined = app.source("orders").join(customers, lambda *both: [*both], name="lookup")
+        return joined.window(f"{WINDOW_MS}ms").aggregate(Terms(), name="windows")
+
+    def result(self) -> Iterable[Fact]:
+        sent = self.cluster.records(f"of-{self.group}")
+        windows = [(to_ms(each.timestamp), each.payload) for each in sent if each.timestamp]
+        newest = self.shop.placed[-1].time_ms // WINDOW_MS * WINDOW_MS  # no other may be open
+        for key in sorted({order.customer for order in self.inputs() if order.time_ms >= newest}):
+            if self.running:
+                state = self.cluster.run(self.running.query(key, timeout=1), self.program)
+                windows.append((newest, state.get("windows", {}).get(newest, [])))
+        for time_ms, terms in windows:
+            yield from ((number, (country, time_ms // WINDOW_MS)) for number, country in terms)
+
+    def expected(self) -> Iterable[Fact]:
+        return [
+            (order.number, (order.country, order.time_ms // WINDOW_MS)) for order in self.inputs()
+        ]
+
+
+class FeedTotals(Captured, Processor):
+    """The orders of each customer, from the inserts into the captured table."""
+
+    group = "sales"
+    acls = ("--processor {group} --topic shop --output of-{group}",)
+
+    def steps(self, app: StreamProcessor) -> Stream:
+        inserts = app.source(changes("shop", "orders")).filter(lambda each: each["op"] == "insert")
+        rows = inserts.map(lambda insert: insert["after"]).key_by("customer")
+        return rows.map(lambda row: row["id"]).aggregate(Terms(), name="totals")

@@ -1,0 +1,64 @@
+"""Gives a simulated cluster keys: each program has the key of the user whose name it has."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.security.key_owner import KeyOwner
+from aegis_cluster.testing.simulation import replaced
+from aegis_cluster.testing.simulator.machine import Machine
+from aegis_cluster.testing.simulator.network import CLIENTS_FROM
+from aegis_cluster.testing.simulator.process import SimulatedProcess
+
+if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
+    from aegis_cluster.broker.context import ShardContext
+    from aegis_cluster.testing.world import World
+
+HOST: Final = "10.0.0.7"
+
+
+class Users:
+    """keys: the owners whose keys the nodes list. Node n has the gateway key `gateway-n`."""
+
+    world: World
+
+    def __init__(self) -> None:
+        self.keys = {"admin"}
+        self.owners: dict[bytes, str] = {}
+        """The owner of the key of each connection."""
+
+    def with_keys(self) -> AbstractContextManager[None]:
+        """Return the block within which `world` has to be created and run."""
+        context = Machine.context
+        requested, request = SimulatedProcess.requested, SimulatedProcess._request
+
+        def list_keys(machine: Machine, shard: int, boot: int) -> ShardContext:
+            return replace(
+                context(machine, shard, boot),
+                gateway_key=f"key-of-gateway-{machine.number}",
+                client_keys=lambda: {f"key-of-{name}": name for name in self.keys},
+            )
+
+        def note_owner(process: Any, listener: Any, origin: bytes, message: Any) -> None:
+            machine = process._network.machine_of(origin) or 0
+            if machine > CLIENTS_FROM:
+                self.owners[origin] = self.world._programs.all[machine - CLIENTS_FROM - 1].name
+            requested(process, listener, origin, message)
+
+        def with_proof(process: Any, listener: Any, origin: bytes, message: Any) -> None:
+            if listener == "peers":
+                request(process, listener, origin, message)
+            elif name := self.owners.get(origin):  # nobody can repeat what is encrypted
+                proof = str(KeyOwner(name, "" if name == "operator" else f"key-of-{name}", HOST))
+                process.shard.client_api.handle(listener, origin, message, proof)
+
+        return replaced(
+            [
+                (Machine, "context", list_keys),
+                (SimulatedProcess, "requested", note_owner),
+                (SimulatedProcess, "_request", with_proof),
+            ]
+        )

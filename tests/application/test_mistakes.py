@@ -1,0 +1,102 @@
+"""The rule can fail: mistakes are planted in results, in errors and in their advice."""
+
+from __future__ import annotations
+
+import pytest
+
+from aegis_cluster.cdc.mirror.mirror import Mirror
+from aegis_cluster.client.subscriptions.notices import Notices
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.event import ProjectionRunner
+from aegis_cluster.rights import sets
+from aegis_cluster.stream import layout, worker
+from chaos.application.__main__ import main
+from chaos.application.known import known_as
+from chaos.application.run import Plan, run
+
+pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
+
+
+def state_is_not_restored(patch):
+    async def restore(*_):
+        pass
+
+    patch.setattr(worker, "restore", restore)
+
+
+def new_revision_keeps_the_rows(patch):
+    def begin(self, *, force=False):
+        with self._target.transaction() as db:
+            if self._target.progress(self._projection.name) is None:
+                self._projection.create(db)
+            self._target.note_progress(self._projection.name, self._projection.revision, "")
+
+    patch.setattr(ProjectionRunner, "_begin", begin)
+
+
+def mirror_deletes_nothing(patch):
+    patch.setattr(Mirror, "_delete", lambda *_: None)
+
+
+def queue_skips_in_silence(patch):
+    patch.setattr(Notices, "skips_lost", property(lambda _: True, lambda *_: None), raising=False)
+
+
+def moved_keys_say(patch, text):
+    for module in (layout, worker):
+        patch.setattr(module, "keys_have_moved", lambda *_: ConfigError(text))
+
+
+def error_has_no_advice(patch):
+    moved_keys_say(patch, "Keys have moved.")
+
+
+def advice_leads_to_a_wrong_result(patch):
+    moved_keys_say(patch, "Keys have moved. Give the application another application_id.")
+
+
+def advice_changes_nothing(patch):
+    moved_keys_say(patch, "The group is moved there with `aegis group reset`.")
+
+
+def consumers_set_lacks_its_group(patch):
+    consumer = sets.consumer
+    patch.setattr(sets, "consumer", lambda topics, *_, **__: consumer(topics))
+
+
+@pytest.mark.parametrize(
+    ("mistake", "feature", "events", "symptom"),
+    [
+        (state_is_not_restored, "totals", "compaction", "lacks old"),
+        (new_revision_keeps_the_rows, "projection", "new_version", "repeats old"),
+        (mirror_deletes_nothing, "mirror", "", "keeps new"),
+        (queue_skips_in_silence, "queue", "absence", "lacks deleted"),
+        (error_has_no_advice, "totals", "more_partitions", "stops, and it gives no advice"),
+        (advice_leads_to_a_wrong_result, "totals", "more_partitions new_machine", "lacks"),
+        (
+            advice_changes_nothing,
+            "totals",
+            "more_partitions",
+            "stops, and its advice does not help",
+        ),
+    ],
+)
+def test_a_planted_mistake_is_found(monkeypatch, mistake, feature, events, symptom):
+    mistake(monkeypatch)
+    (finding,) = run(Plan(0, tuple(events.split()), (feature,))).findings
+    assert finding.symptom.startswith(symptom)
+    assert known_as(finding) is None
+
+
+def test_acls_are_enforced_and_the_command_of_a_refusal_is_pasted(monkeypatch):
+    consumers_set_lacks_its_group(monkeypatch)
+    lines = []
+    assert run(Plan(0, ("acls", "new_machine"), ("group",)), lines.append).findings == []
+    assert any("group stops with Forbidden" in line for line in lines)
+
+
+def test_the_command_shrinks_a_failure(monkeypatch, capsys):
+    state_is_not_restored(monkeypatch)
+    events = ["acls", "new_machine", "migration"]
+    assert main(["--seed", "0", "--events", *events, "--features", "group", "totals"]) == 1
+    assert "--seed 0 --events new_machine --features totals\n" in capsys.readouterr().out

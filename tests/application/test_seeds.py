@@ -1,0 +1,78 @@
+"""Drawn seeds find no fault in the whole application but the known ones, and each of those."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from chaos.application.events import EVENTS
+from chaos.application.features import FEATURES
+from chaos.application.findings import Finding
+from chaos.application.known import KNOWN, Known, known_as, some_of
+from chaos.application.run import EVENTS_PER_SEED, Plan, draw_plan, problems_of, run
+
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
+
+SEEDS = (20, 34, 144, 230, 279)
+BEFORE_A_RELEASE = [
+    pytest.param(seed, marks=pytest.mark.release) for seed in range(7) if seed not in SEEDS
+]
+TRIES = 4
+"""For a known fault, the plans of each length."""
+
+
+def test_these_seeds_draw_every_event():
+    assert {event for seed in SEEDS for event in draw_plan(seed).events} == EVENTS.keys()
+
+
+@pytest.mark.parametrize("seed", [*SEEDS, *BEFORE_A_RELEASE])
+def test_a_seed_finds_only_known_faults(seed):
+    assert problems_of(seed) == []
+
+
+@pytest.mark.parametrize(
+    "features",
+    [("windows", "projection", "outbox"), pytest.param(tuple(FEATURES), marks=pytest.mark.release)],
+)
+def test_a_plan_gives_the_same_run_again(features):
+    plan = Plan(0, ("restore",), features)
+    assert run(plan) == run(plan)
+
+
+class StillThere(Exception):
+    pass
+
+
+def plans_that_may_show(known):
+    """The beginnings of drawn plans that end with its cause, with one of its features."""
+    features = tuple(FEATURES.keys() & known.features[:1]) or ("producer",)
+    for length in range(1, EVENTS_PER_SEED + 1):
+        plans = (Plan(seed, draw_plan(seed).events[:length], features) for seed in range(400))
+        yield from itertools.islice((p for p in plans if known.may_follow(p.events)), TRIES)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(
+            name, marks=pytest.mark.xfail(reason=known.fact, raises=StillThere, strict=True)
+        )
+        for name, known in KNOWN.items()
+    ],
+)
+def test_a_known_fault_is_mended(name):
+    for plan in plans_that_may_show(KNOWN[name]):
+        findings = run(plan).findings
+        assert all(map(known_as, findings)), plan.command
+        if name in map(known_as, findings):
+            raise StillThere(plan.command)
+
+
+def test_a_known_fault_explains_no_other_feature_cause_or_symptom():
+    known = Known("", ("totals",), after="reset", symptom=some_of("repeats old", "repeats undone"))
+    finding = Finding("totals", ("start", "kill", "reset"), "repeats old, repeats undone")
+    assert known.explains(finding)
+    assert not known.explains(finding._replace(feature="group"))
+    assert not known.explains(finding._replace(events=("start", "reset", "kill")))
+    assert not known.explains(finding._replace(symptom="lacks new, repeats old"))
