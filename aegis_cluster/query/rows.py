@@ -65,8 +65,10 @@ class Slices(NamedTuple):
     def object_lines(self) -> Any:
         """The values, one in each line. Raises `ValueError` unless each is in braces: no JSON value
         has "}" before "{", so none can then reach from one line into the next."""
+        if self.sizes.min() < len("{}"):
+            raise ValueError("a value is null, or too short for an object")
         firsts, lasts = self.data[self.starts], self.data[self.starts + self.sizes - 1]
-        if not ((firsts == ord("{")) & (lasts == ord("}")) & (self.sizes > 1)).all():
+        if not ((firsts == ord("{")) & (lasts == ord("}"))).all():
             raise ValueError("a value is no object")
         starts = self.starts - self.starts[0]
         ends = starts + self.sizes

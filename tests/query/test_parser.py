@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+from concurrent.futures import Future
 
 import pytest
 
@@ -68,3 +69,10 @@ def test_threads_keep_the_order_and_take_few_items_in_advance():
     results = itertools.islice(in_threads(str, numbers), 100)
     assert list(results) == [(n, str(n)) for n in range(100)]
     assert next(numbers) < 110
+
+
+@pytest.mark.parametrize(("is_done", "taken"), [(True, 1), (False, 7)])
+def test_items_are_taken_in_advance_only_while_the_first_is_not_done(monkeypatch, is_done, taken):
+    monkeypatch.setattr(Future, "done", lambda _: is_done)
+    numbers = itertools.count()
+    assert (next(in_threads(str, numbers)), next(numbers)) == ((0, "0"), taken)

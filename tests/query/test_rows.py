@@ -89,3 +89,21 @@ def test_changed_bytes_with_a_right_checksum_give_no_other_records(headers):
                 expected = decoded([whole])
             assert records == expected, (at, byte)
     assert refused > 10
+
+
+@pytest.mark.parametrize("headers", [[], [("aegis", b"j")], [("abcde", None), ("", b"")] * 32])
+@pytest.mark.parametrize("sizes", [range(140), range(8_000, 8_200, 9), [2**20]], ids=str)
+def test_records_of_all_lengths_are_taken_apart_without_the_codec(monkeypatch, sizes, headers):
+    batches = [bytes(encode_batch([(2 ** (n % 54), None, bytes(n), headers) for n in sizes]))]
+    expected = decoded(batches)
+    monkeypatch.delattr(rows, "decode_columns")
+    if max(sizes) < 1_000:
+        monkeypatch.delattr(rows, "_end")
+    assert taken(batches) == expected
+
+
+def test_small_batches_are_joined_up_to_a_limit(monkeypatch):
+    small, large = (bytes(encode_batch([(0, None, bytes(size), [])])) for size in (1, 999))
+    monkeypatch.setattr(rows, "TOGETHER_BYTES", 2 * len(small))
+    assert [len(part.offsets) for part in rows.rows_of([small] * 5)] == [2, 2, 1]
+    assert [len(part.offsets) for part in rows.rows_of([large, small])] == [1, 1]

@@ -13,7 +13,7 @@ import pytest
 
 from aegis_cluster import Message, StreamingEngine
 from aegis_cluster.errors import Forbidden, Misuse, QueryFailed, TopicNotFound
-from aegis_cluster.event import Event, EventStore
+from aegis_cluster.event import Event, EventStore, SubjectKeys
 from aegis_cluster.query.source import Source
 
 FLIGHTS = Path(__file__).parents[1] / "data" / "flights-sample.csv.gz"
@@ -258,19 +258,25 @@ def test_mistakes_about_an_empty_topic_with_a_dot(engine):
 
 def test_events_have_their_streams_and_versions(tmp_path):
     async def test():
-        async with StreamingEngine.open(tmp_path) as engine:
-            store = EventStore(engine, "bank")
+        async with StreamingEngine.open(tmp_path / "data") as engine:
+            store = EventStore(engine, "bank", subject_keys=keys)
             await store.append("a", [Event("Opened", {}), Event("Paid", {"sum": 5}, {"by": "me"})])
             await store.append("b", [Event("Paid", {"sum": 7})])
+            await store.append("b", [Event("Paid", {"sum": 9}, subject="ann")])
             await store.configure("b", max_count=5)
+            hidden = await engine.sql("SELECT stream, metadata FROM bank WHERE payload IS NULL")
+            assert hidden.to_pylist() == [{"stream": "b", "metadata": "{}"}]
             query = """SELECT stream, version, event_type, sum, metadata->>'by' AS by FROM bank
                 ORDER BY ALL"""
             return [tuple(row.values()) for row in (await engine.sql(query)).to_pylist()]
 
-    assert asyncio.run(test()) == [
+    with closing(SubjectKeys(tmp_path / "keys")) as keys:
+        events = asyncio.run(test())
+    assert events == [
         ("a", 0, "Opened", None, None),
         ("a", 1, "Paid", 5, "me"),
         ("b", 0, "Paid", 7, None),
+        ("b", 1, "Paid", None, None),
     ]
 
 

@@ -1,0 +1,75 @@
+"""Topics that are lists of batches, so that a test chooses gaps, times and the start of the log."""
+
+import json
+from types import SimpleNamespace
+
+from aegis_cluster.client.read.scan import Piece
+from aegis_cluster.errors import TopicNotFound
+from aegis_cluster.query.sql import run_query
+from aegis_cluster.wire.batch import decode_columns, with_header
+from aegis_cluster.wire.layout import batch_header
+from tests.kafka import batches
+
+
+def batch_of(records, codec="none"):
+    """records: offset, time, key, value and headers of each."""
+    base, first_ms, *_ = records[0]
+    body = b"".join(
+        batches.record(offset - base, value, key=key, delay=time - first_ms, headers=headers)
+        for offset, time, key, value, headers in records
+    )
+    max_ms = max(record[1] for record in records)
+    batch = batches.around(body, len(records), first_ms=first_ms, max_ms=max_ms, codec=codec)
+    place = {"base_offset": base, "last_offset_delta": records[-1][0] - base}
+    return with_header(batch, batch_header(batch)._replace(**place))
+
+
+class StoredTopic:
+    """The topic "t" as a source of queries. logs: the offsets and the batches of each partition.
+    readings: the offsets of each reading, apart from samples."""
+
+    def __init__(self, logs, kind="log"):
+        self._logs, self._kind = logs, kind
+        self.readings, self.samples = [], []
+
+    @classmethod
+    def of(cls, *partitions):
+        """Each partition is one batch of these JSON values, whose times are their offsets."""
+        listed = (
+            [(n, n, None, json.dumps(value).encode(), ()) for n, value in enumerate(values)]
+            for values in partitions
+        )
+        return cls([(range(len(each)), [batch_of(each)] if each else []) for each in listed])
+
+    def sql(self, query, parameters=None):
+        return run_query(self, query, parameters, lambda result: result.read_all())
+
+    def topic(self, name):
+        if name != "t":
+            raise TopicNotFound(name)
+        settings = SimpleNamespace(kind=self._kind, holds_events=False)
+        return SimpleNamespace(name=name, settings=settings)
+
+    def registry(self):
+        raise AssertionError("no record names a schema")
+
+    def offsets(self, _topic, time_ms=None):
+        return {
+            number: SimpleNamespace(
+                log_start=offsets.start,
+                last_stable_offset=offsets.stop,
+                at_time=None if time_ms is None else _first_at(stored, time_ms),
+            )
+            for number, (offsets, stored) in enumerate(self._logs)
+        }
+
+    def pieces(self, _info, ranges, *, is_counted=True):
+        wanted = {number: offsets for number, offsets in ranges.items() if offsets}
+        (self.readings if is_counted else self.samples).append(wanted)
+        for number, offsets in wanted.items():
+            yield Piece(number, offsets, [SimpleNamespace(batch=b) for b in self._logs[number][1]])
+
+
+def _first_at(stored, time_ms):
+    records = (record for batch in stored for record in decode_columns(batch).records())
+    return next((offset for offset, time, *_ in records if time >= time_ms), None)

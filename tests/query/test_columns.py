@@ -1,0 +1,179 @@
+"""Which columns payloads make, at the edge of each limit, and how much is read for them."""
+
+import json
+from functools import reduce
+
+import pyarrow as pa
+import pyarrow.dataset as ds
+import pytest
+
+from aegis_cluster.query.bounds import Bounds, bounds_of
+from aegis_cluster.query.fields import Fields
+from aegis_cluster.query.rows import rows_of
+from aegis_cluster.query.shapes import MIXED, Misfit, fitted, widened
+from aegis_cluster.query.table import OF_RECORDS, whole_table
+from aegis_cluster.wire.batch import with_append_time
+from tests.query.stored import StoredTopic, batch_of
+
+OFFSET, PARTITION = ds.field("offset"), ds.field("partition")
+
+
+def nested(inner, depth, wrap=lambda item: [item]):
+    return reduce(lambda item, _: wrap(item), range(depth), inner)
+
+
+def in_object(item):
+    return {"a": item}
+
+
+def wide(count, value=1):
+    return {f"f{n}": value for n in range(count)}
+
+
+@pytest.mark.parametrize(
+    ("values", "shape"),
+    [
+        ([None, True, None, False], bool),
+        ([True, 1], MIXED),
+        ([1, "a", 1], MIXED),
+        ([-(2**63), 2**63 - 1], int),
+        ([2**63], MIXED),
+        ([-(2**63) - 1], MIXED),
+        ([1, 0.5, 2**53 - 1, 1 - 2**53], float),
+        ([0.5, 2**53], MIXED),
+        ([0.5, -(2**53)], MIXED),
+        ([[], [0.5], [1, None]], [float]),
+        ([[], {}], MIXED),
+        ([{}, []], MIXED),
+        ([{"a": 1}, {"b": "x"}], {"a": int, "b": str}),
+        ([{"a": 1}, {"A": 1}], MIXED),
+        ([{"": 1}], MIXED),
+        ([{"\n": 1}], MIXED),
+        ([wide(200)], wide(200, int)),
+        ([wide(201)], MIXED),
+        ([nested(1, 9)], nested(MIXED, 8)),
+        ([nested(1, 9, in_object)], nested(MIXED, 8, in_object)),
+    ],
+)
+def test_values_get_the_narrowest_shape_that_they_fit(values, shape):
+    assert reduce(widened, values, None) == shape
+    if "object" not in repr(shape):
+        assert [fitted(value, shape) for value in values] == values
+
+
+@pytest.mark.parametrize(
+    ("value", "shape"),
+    [
+        (1, bool),
+        (True, int),
+        (1, str),
+        (1, None),
+        (2**53, float),
+        ({"b": 1}, {}),
+        ([], {}),
+        ({}, [int]),
+    ],
+)
+def test_no_value_is_forced_into_a_shape(value, shape):
+    with pytest.raises(Misfit):
+        fitted(value, shape)
+
+
+def test_text_is_compact_and_valid():
+    assert fitted({"é": [1, 2]}, MIXED) == '{"é":[1,2]}'
+    assert (fitted("é\ud800", str), fitted({}, {})) == ("é\\ud800", "{}")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "columns"),
+    [
+        (7, {"n": 1}, ["n", "payload"]),
+        ({"": 1}, {"n": 1}, ["n", "payload"]),
+        ({"n": 1}, 7, ["n", "payload"]),
+        ({"m": 1}, {"n": 1}, ["n", "m"]),
+        (wide(1_000), {}, list(wide(1_000))),
+        (wide(1_001), {}, [*wide(1_000), "payload"]),
+    ],
+)
+def test_all_columns_show_all_of_an_old_payload(old, new, columns):
+    table = whole_table(StoredTopic.of([old, *[new] * 32]), "t", None, Bounds())
+    assert table.column_names == [*OF_RECORDS, *columns]
+    assert "payload" not in columns or json.loads(table["payload"][0].as_py()) == old
+
+
+@pytest.mark.parametrize("value", [None, b"", b"{"])
+def test_a_batch_of_one_record_without_an_object_is_a_row_of_nulls(value):
+    batches = [
+        batch_of([(n, 0, b"k", data, [(b"h", None)])]) for n, data in enumerate([value, b'{"n":1}'])
+    ]
+    table = StoredTopic([(range(2), batches)]).sql("SELECT n, headers['h'] AS h FROM t")
+    assert table.to_pydict() == {"n": [None, 1], "h": [None, None]}
+
+
+@pytest.mark.parametrize(
+    ("query", "sampled", "readings"),
+    [
+        ("SELECT N, key, payload FROM t", [1], 1),
+        ("SELECT count(*) FROM t", [1], 1),
+        ("SELECT second FROM t", [1, 2, 3, 4], 1),
+        ("SELECT old FROM t", [1, 2, 3, 4], 2),
+        ("FROM t", [1, 2, 3, 4], 3),
+        ("DESCRIBE t", [1, 2, 3, 4], 1),
+    ],
+)
+def test_a_query_reads_no_more_than_it_needs(query, sampled, readings):
+    first, others = [{"old": 1}, *[{"n": 1, "second": None}] * 32], [{"second": 2}] * 33
+    topic = StoredTopic.of([], first, *[others] * 4)
+    topic.sql(query)
+    assert [pair for each in topic.samples for pair in each.items()] == [
+        (n, range(1, 33)) for n in sampled
+    ]
+    assert topic.readings == [dict.fromkeys(range(1, 6), range(33))] * readings
+
+
+def test_usual_payloads_are_not_read_one_by_one(monkeypatch):
+    monkeypatch.delattr(Fields, "columns")
+    monkeypatch.delattr(Fields, "text_of")
+    topic = StoredTopic.of([{"old": 1}, {}, *[{"n": [0.5]}] * 32])
+    assert topic.sql("SELECT sum(n[1]) s, max(payload) p FROM t").to_pylist() == [
+        {"s": 16, "p": "{}"}
+    ]
+    assert StoredTopic.of([1, "text"]).sql("SELECT count(*) n FROM t").to_pylist() == [{"n": 2}]
+
+
+def test_a_named_column_is_looked_for_in_old_payloads_only_if_need_be():
+    topic = StoredTopic.of([{"old": 1}, *[{"n": 1}] * 32])
+    assert len(whole_table(topic, "t", [*OF_RECORDS, "n"], Bounds())) == 33
+    assert len(topic.readings) == 1
+    assert whole_table(topic, "t", ["old"], Bounds(end_offset=2)).to_pydict() == {"old": [1, None]}
+
+
+@pytest.mark.parametrize(
+    ("condition", "bounds"),
+    [
+        (None, Bounds()),
+        ((OFFSET > 3) & (OFFSET <= 2**40), Bounds(None, 4, 2**40 + 1)),
+        ((OFFSET < 3) & (PARTITION != 1), Bounds(frozenset({0, 2}), None, 3)),
+        (ds.field("time") >= pa.scalar(5, OF_RECORDS["time"]), Bounds(first_ms=5)),
+    ],
+)
+def test_bounds_are_as_narrow_as_their_condition(condition, bounds):
+    assert bounds_of(condition, pa.schema(OF_RECORDS), range(3)) == bounds
+
+
+def test_batches_outside_the_times_are_not_decoded(monkeypatch):
+    def noted(batches):
+        decoded[:] = batches
+        return rows_of(decoded)
+
+    times, decoded = [[5], [3, 4], [9], [7, 7], [9, 8], [8]], []
+    batches = [
+        batch_of([(2 * n + at, time, None, b"{}", ()) for at, time in enumerate(each)])
+        for n, each in enumerate(times)
+    ]
+    batches[3] = with_append_time(batches[3], 9)
+    monkeypatch.setattr("aegis_cluster.query.table.rows_of", noted)
+    table = whole_table(
+        StoredTopic([(range(11), batches)]), "t", None, Bounds(first_ms=5, end_ms=9)
+    )
+    assert (table["offset"].to_pylist(), decoded) == ([0, 9, 10], [batches[0], *batches[4:]])

@@ -1,0 +1,155 @@
+"""A query over a topic, with all its shortcuts, equals the same query on a plain table."""
+
+import json
+import random
+from contextlib import suppress
+
+import pytest
+
+from aegis_cluster import Message
+from aegis_cluster.query import table
+from aegis_cluster.query.bounds import Bounds
+from aegis_cluster.wire.batch import with_append_time
+from aegis_cluster.wire.descriptions import FEED_KIND
+from tests.query.plain import CHANGED, TYPICAL, PlainTable, counted, moment, some_payload
+from tests.query.stored import StoredTopic, batch_of
+
+pytestmark = pytest.mark.slow
+
+SEEDS = [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(3, 20))]
+NOW_MS = 4_000_000_000_000
+KEYS = [None, "", "k1", "k2", "é" * 70]
+
+
+def some_log(chance, first_ms, rows, *, is_feed, partition, changed):
+    """Return offsets and batches with gaps, late and append times, tombstones, and records
+    beyond both ends. Those that a query sees are added to the rows. changed: the field that
+    old messages have in another form."""
+    odd = 0.1 if partition == 1 else 0  # one odd record takes its neighbours off the quick way
+    offsets, batches, offset = range(chance.choice([0, 3]), [60, 50, 5][partition]), [], 0
+    while offset < offsets.stop:
+        records, appended = [], first_ms + offset if chance.random() < 2 * odd else None
+        for _ in range(chance.choice([1, 1, 2, 3, 9])):
+            time = max(0, first_ms + offset + chance.choice([0, 0, 1, -30, 30]))
+            key, headers = chance.choice(KEYS), chance.choice([{}, {"h": "v", "i": "é"}])
+            payload = (
+                None
+                if chance.random() < odd
+                else some_payload(chance, [changed] * (offset < offsets.stop - 32))
+            )
+            payload = TYPICAL if offset == offsets[-1] else payload
+            value = None if payload is None else json.dumps(payload).encode()
+            pairs = [(name.encode(), text.encode()) for name, text in headers.items()]
+            records.append((offset, time, None if key is None else key.encode(), value, pairs))
+            if offset in offsets and not (is_feed and payload is None):
+                own = {"partition": partition, "offset": offset, "key": key, "headers": headers}
+                rows.append(
+                    own | {"time": time if appended is None else appended} | (payload or {})
+                )
+            offset += 2 if offset < offsets.stop - 2 and chance.random() < odd else 1
+        batch = batch_of(records, chance.choice(["none", "none", "lz4"]))
+        batches.append(batch if appended is None else with_append_time(batch, appended))
+    return offsets, batches
+
+
+def some_topic(seed):
+    chance, rows, is_feed = random.Random(seed), [], seed % 3 == 2
+    first_ms, changed = NOW_MS if seed % 2 else 0, list(CHANGED)[seed % 3]
+    logs = [
+        some_log(chance, first_ms, rows, is_feed=is_feed, partition=n, changed=changed)
+        for n in range(3)
+    ]
+    topic = StoredTopic([*logs, (range(0), [])], FEED_KIND if is_feed else "log")
+    return chance, topic, PlainTable(rows)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_queries(seed):
+    chance, topic, plain = some_topic(seed)
+    plain.check_random_queries(topic, chance)
+
+
+def check_bounds(seed):
+    chance, topic, plain = some_topic(seed)
+    read = table.Table(topic, "t", (), wants_all=False)
+    for _ in range(60):
+        edges = [
+            chance.choice(plain.rows)[name] + chance.randrange(2) if chance.random() < 0.4 else None
+            for name in ("offset", "offset", "time", "time")
+        ]
+        bounds = Bounds(chance.choice([None, None, frozenset({0, 2})]), *edges)
+        expected = [
+            {"partition": row["partition"], "offset": row["offset"]}
+            for row in plain.rows
+            if row["partition"] in (bounds.partitions or range(3))
+            and is_within(row["offset"], *edges[:2])
+            and is_within(row["time"], *edges[2:])
+        ]
+        batches = read.batches(["partition", "offset"], bounds)
+        assert [row for batch in batches for row in batch.to_pylist()] == expected, bounds
+
+
+def is_within(number, first, end):
+    return (first is None or first <= number) and (end is None or number < end)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_bounds_leave_exactly_the_rows_within_them(seed):
+    check_bounds(seed)
+
+
+def test_a_shortcut_that_loses_late_messages_is_found(monkeypatch):
+    def by_latest_time(header, bounds):
+        return bounds.end_ms is None or header.max_timestamp < bounds.end_ms
+
+    monkeypatch.setattr(table, "_may_have", by_latest_time)
+    with pytest.raises(AssertionError):
+        check_bounds(0)
+    _, topic, plain = some_topic(0)
+    with pytest.raises(AssertionError):
+        plain.check(topic, f"SELECT count(*) FROM t WHERE time < '{moment(30)}'")
+
+
+def test_random_queries_over_an_engine_with_transactions(engine):
+    chance, rows = random.Random(0), []
+    engine.create_topic("t", partitions=2)
+
+    def send(transaction, number):
+        payload = some_payload(chance, CHANGED if number < 2 else ()) | {
+            "x": 0.5,
+            "o": TYPICAL["o"],
+        }
+        own = {"key": f"k{chance.randrange(6)}", "headers": {"h": str(number)}}
+        time = NOW_MS + 5 * number + chance.randrange(-20, 20)
+        sent = transaction.send("t", Message(payload=payload, timestamp=moment(time), **own))
+        return sent, own | payload | {"time": time}
+
+    with engine.producer(transactional_id="t") as producer:
+        for number in range(9):
+            with suppress(KeyError), producer.transaction() as transaction:
+                sent = [send(transaction, number) for _ in range(12)]
+                stored = [(future.result(), row) for future, row in sent]
+                if number % 3 == 1:
+                    raise KeyError
+                rows += [
+                    row | {"partition": at.partition, "offset": at.offset} for at, row in stored
+                ]
+        with producer.transaction() as still_open:
+            send(still_open, 9)[0].result()
+            plain, start = PlainTable(rows), moment(chance.choice(rows)["time"])
+            plain.check_random_queries(engine, chance)
+            since = plain.sql(f"FROM t WHERE time >= '{start}'")
+            assert counted(engine.to_arrow("t", start=start)) == counted(since)
+
+
+@pytest.mark.xfail(reason="the columns are guessed from the newest messages", raises=AssertionError)
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT count(*) FROM t WHERE wider * 2 = 3",
+        "SELECT count(*) FROM range(9) r(gone) WHERE gone IN (SELECT gone FROM t)",
+    ],
+)
+def test_an_answer_does_not_depend_on_the_newest_messages(query):
+    payloads = [{"wider": 1.5, "gone": 5}, *[{"wider": 1}] * 40]
+    PlainTable(payloads).check(StoredTopic.of(payloads), query)
