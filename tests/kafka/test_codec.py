@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
 import zlib
 from collections.abc import Sequence  # noqa: TC003 - the codec reads the annotations
 from contextlib import suppress
@@ -28,6 +27,7 @@ from aegis_cluster.kafka.messages.records import (
     ProduceRequest,
     TopicProduceData,
 )
+from chaos.age.memory import UNIT_BYTES, held
 from chaos.decoders.kafka_messages import REQUESTS, random_message
 from tests.kafka.encodings import ENCODINGS
 
@@ -94,12 +94,10 @@ def test_old_and_compact_encoding():
     ("version", "count"), [(4, b"\x7f\xff\xff\xff"), (9, b"\xff\xff\xff\xff\x07")]
 )
 def test_a_length_takes_no_memory_that_its_bytes_do_not_pay_for(version, count):
-    decode(MetadataRequest, version, written(MetadataRequest(), version))
-    tracemalloc.start()
-    with pytest.raises(PeerViolation, match="left"):
+    with pytest.raises(PeerViolation, match="1000 are left") as refused:  # before the first item
         decode(MetadataRequest, version, count + bytes(1_000))
-    assert tracemalloc.get_traced_memory()[1] < 50_000
-    tracemalloc.stop()
+    variables = [pair for frame in refused.traceback[1:] for pair in frame.locals.items()]
+    assert held(variables).total() * UNIT_BYTES < 50_000
 
 
 class Empty(Part):

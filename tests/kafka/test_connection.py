@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-import tracemalloc
 from contextlib import suppress
 from random import Random
 
@@ -21,6 +20,7 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataResponse,
 )
 from aegis_cluster.kafka.messages.records import ProduceRequest, ProduceResponse
+from chaos.age.memory import UNIT_BYTES, held
 from chaos.decoders.kafka_messages import REQUESTS, random_message
 from tests.kafka.wire import framed
 
@@ -117,12 +117,10 @@ def test_the_writes_under_way_are_limited():
 
 
 def test_an_announced_size_takes_no_memory():
-    tracemalloc.start()
-    try:
-        assert calls(fed(struct.pack(">i", limits.KAFKA_REQUEST_BYTES_MAX) + bytes(100))) == []
-        assert tracemalloc.get_traced_memory()[1] < 100_000
-    finally:
-        tracemalloc.stop()
+    connection = fed(struct.pack(">i", limits.KAFKA_REQUEST_BYTES_MAX) + bytes(100))
+    assert calls(connection) == []
+    assert (connection.unread, connection.lacking) == (104, limits.KAFKA_REQUEST_BYTES_MAX - 100)
+    assert held([("", connection)]).total() * UNIT_BYTES < 100_000
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import tracemalloc
 from contextlib import asynccontextmanager
 from random import Random
 
@@ -18,7 +17,7 @@ class Sender(asyncio.Protocol):
         self.lost = asyncio.Event()
 
     def connection_made(self, transport):
-        self.outlet = Outlet(transport)
+        self.transport, self.outlet = transport, Outlet(transport)
 
     def pause_writing(self):
         self.is_paused = True
@@ -73,11 +72,11 @@ def test_what_waits_is_counted_and_not_copied_and_a_broken_connection_ends():
 
     async def main():
         async with connected() as (sender, far):
-            tracemalloc.start()
             sender.outlet.send(pieces)
-            peak = tracemalloc.get_traced_memory()[1]
-            tracemalloc.stop()
-            assert peak < MIB < sender.outlet.waiting
+            rest, tail = sender.outlet._pieces
+            assert rest.obj is pieces[1]
+            assert sender.outlet.waiting == len(rest) + len(tail) > MIB
+            assert sender.transport.get_write_buffer_size() == 1
             far.close()
             await sender.lost.wait()
             sender.outlet.flush()
