@@ -130,7 +130,7 @@ def consume(
         if data.error_code:
             return seen | {"error_code": code_name(data.error_code)}
         end = data.last_stable_offset if committed else data.high_watermark
-        after, count = _take(data, offset, seen["records"])
+        after, count = take_records(data, offset, seen["records"])
         if after >= end:
             bounds = data.log_start_offset, data.last_stable_offset, data.high_watermark
             return seen | dict(zip(("start", "stable", "end"), bounds, strict=True))
@@ -141,7 +141,7 @@ def consume(
     return seen | {"stuck_at": offset}
 
 
-def _take(data: wire.PartitionData, offset: int, records: dict[int, Any]) -> tuple[int, int]:
+def take_records(data: wire.PartitionData, offset: int, records: dict[int, Any]) -> tuple[int, int]:
     """Add the records of an answer. Returns the next offset, and the records in its batches."""
     aborted = sorted(data.aborted_transactions or (), key=lambda listed: listed.first_offset)
     aborting: set[int] = set()
