@@ -32,7 +32,7 @@ def plain(value: Any, *without: str) -> Any:
         }
     if isinstance(value, list | tuple):
         return [plain(item, *without) for item in value]
-    return value
+    return bytes(value) if isinstance(value, memoryview) else value
 
 
 def has_code(value: Any, codes: Collection[int]) -> bool:

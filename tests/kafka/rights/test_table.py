@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from aegis_cluster.kafka.config_values import AFTER_MS, BEFORE_MS, CONFIGS
 from aegis_cluster.kafka.connection import BEFORE_LOGIN
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.messages.cluster import DescribeClusterRequest
 from aegis_cluster.kafka.messages.records import ProduceRequest
 from aegis_cluster.kafka.needs import NEEDS
 from chaos.kafka.rights.samples import SAMPLES
-from chaos.kafka.rights.table import play
+from chaos.kafka.rights.table import faults, play
+from tests.kafka.recorded.answers import STALE, oldest_and_newest, recorded
 
 
 def test_every_request_declares_what_it_needs():
@@ -25,7 +29,12 @@ def test_the_table_has_everything_that_is_declared():
 
 
 @pytest.mark.simulation
-def test_each_request_is_refused_or_served_as_it_declares(guarded):
-    rows = list(play(guarded.bootstrap_servers, guarded.wire, lambda all: {all[0], all[-1]}))
+def test_each_request_is_refused_or_served_as_it_declares_and_as_in_kafka(guarded, monkeypatch):
+    monkeypatch.setitem(CONFIGS, AFTER_MS, CONFIGS[BEFORE_MS])  # the samples have today's time
+    rows = list(play(guarded.bootstrap_servers, guarded.wire, oldest_and_newest))
     assert [f"{row}: {row.response}" for row in rows if not row.is_as_declared] == []
     assert len(rows) > 3 * len(SAMPLES)
+    names, answers = zip(*recorded("rights"), strict=True)
+    assert tuple(map(str, rows)) == names, STALE
+    differences = list(faults(rows, [SimpleNamespace(answer=answer) for answer in answers]))
+    assert not differences, "\n".join(differences)
