@@ -27,7 +27,7 @@ from aegis_cluster.kafka.messages.records import (
     ProduceRequest,
     TopicProduceData,
 )
-from chaos.age.memory import UNIT_BYTES, held
+from chaos.age.memory import held_bytes
 from chaos.decoders.kafka_messages import REQUESTS, random_message
 from tests.kafka.encodings import ENCODINGS
 
@@ -96,8 +96,7 @@ def test_old_and_compact_encoding():
 def test_a_length_takes_no_memory_that_its_bytes_do_not_pay_for(version, count):
     with pytest.raises(PeerViolation, match="1000 are left") as refused:  # before the first item
         decode(MetadataRequest, version, count + bytes(1_000))
-    variables = [pair for frame in refused.traceback[1:] for pair in frame.locals.items()]
-    assert held(variables).total() * UNIT_BYTES < 50_000
+    assert held_bytes(*(dict(frame.locals) for frame in refused.traceback[1:])) < 50_000
 
 
 class Empty(Part):

@@ -20,7 +20,7 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataResponse,
 )
 from aegis_cluster.kafka.messages.records import ProduceRequest, ProduceResponse
-from chaos.age.memory import UNIT_BYTES, held
+from chaos.age.memory import held_bytes
 from chaos.decoders.kafka_messages import REQUESTS, random_message
 from tests.kafka.wire import framed
 
@@ -120,7 +120,7 @@ def test_an_announced_size_takes_no_memory():
     connection = fed(struct.pack(">i", limits.KAFKA_REQUEST_BYTES_MAX) + bytes(100))
     assert calls(connection) == []
     assert (connection.unread, connection.lacking) == (104, limits.KAFKA_REQUEST_BYTES_MAX - 100)
-    assert held([("", connection)]).total() * UNIT_BYTES < 100_000
+    assert held_bytes(connection) < 100_000
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,6 @@ def play(seed, nodes, count=300):
         model = Model(world)
         steps = steps_of(model)
         for step in model.chance.choices(list(steps), list(steps.values()), k=count):
-            print(f"{world.now:.3f} {step.__qualname__}")
             step()
         assert not any(gateway.failures for node in world.nodes for gateway in node.gateways)
     return model.seen
@@ -71,7 +70,7 @@ def test_each_answer_equals_that_of_the_model(seed, nodes):
         (Reading, "isolate", lambda *_: None),
         (Reading, "_note_change", lambda self, cursor: self.changed.setdefault(cursor)),
         (Access, "view", None),
-        (TopicRules, "are_current", lambda self, partitions: partitions[0][0] in self._rules),
+        (TopicRules, "_drop_changed", lambda self: setattr(self, "_index", self._metadata.index)),
     ],
 )
 def test_something_that_is_remembered_for_too_long_is_found(monkeypatch, owner, name, stale):
