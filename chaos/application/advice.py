@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from chaos.application.features.capture import TABLES
 from chaos.application.features.messaging import Queue
 from chaos.application.features.processors import Totals
 
@@ -57,6 +58,13 @@ def start_anew_with_key_by(feature: Feature) -> None:
     feature.start_anew()
 
 
+def refill_mirror(feature: Feature, command: str) -> None:
+    feature.start_anew()
+    if feature.shop.deleted[feature.source]:
+        for table in TABLES:
+            feature.aegis(f"{command} {table} --feed {feature.source}")
+
+
 def restart(feature: Feature) -> None:
     """Do nothing more than after every advice."""
 
@@ -69,7 +77,7 @@ ADVICE: Final[dict[str, Callable[..., None]]] = {
     r"another application_id": start_anew,
     r"was deleted.* (?:[Cc]all|subscribe) again": restart,
     r"There is no topic '(.+)'. Create it": create_topic,
-    r"To start again, empty its tables, also aegis_cdc_offsets": start_anew,
+    r"empty its tables.* If retention .* `aegis (cdc snapshot)` for each table": refill_mirror,
 }
 """Each function gets the feature, and the groups of its pattern."""
 

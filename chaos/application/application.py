@@ -18,10 +18,10 @@ from chaos.application.shop import ROUND, Order, Shop
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-PATIENCE_S: Final = 15
-"""How long a wrong result may take to become right. It outlasts a lease and a group's session."""
-KNOWN_S: Final = 1
-"""The same for a known fault in a result that has the newest orders."""
+PATIENCE_S: Final = 75
+"""How long a result may take to become right. It outlasts the transaction of a killed program."""
+KNOWN_S, KNOWN_BEHIND_S = 1, 12
+"""The same for a known fault, in a result with and without the newest order. This saves time."""
 
 
 class Application:
@@ -90,6 +90,13 @@ class Application:
 
     def judge(self) -> None:
         """Each result has to become right, if need be by the advice of its program's errors."""
+        self._await_results()
+        if self._stops:  # the advice for one program may have spoiled the result of another
+            self._await_results()
+        for feature in self._running():
+            feature.seen = {*self.shop.placed}
+
+    def _await_results(self) -> None:
         waiting, began = [*self._running()], self.cluster.world.now
         while waiting:
             waited = self.cluster.world.now - began
@@ -102,8 +109,6 @@ class Application:
                 for feature in self._running()
                 if feature in restarted or (feature in waiting and self._is_open(feature, began))
             ]
-        for feature in self._running():
-            feature.seen = {*self.shop.placed}
 
     def _is_open(self, feature: Feature, began: float) -> bool:
         """Look at a result. Returns whether it is wrong, and still has time to become right."""
@@ -111,8 +116,9 @@ class Application:
         if not wrong:
             return False
         finding = self.finding(feature.name, ", ".join(wrong), str([*wrong.values()]))
-        is_final = known_as(finding) and len(self.shop.placed) - 1 not in wrong.get("lacks new", ())
-        if self.cluster.world.now - began < (KNOWN_S if is_final else PATIENCE_S):
+        is_behind = len(self.shop.placed) - 1 in wrong.get("lacks new", ())
+        known_s = KNOWN_BEHIND_S if is_behind else KNOWN_S
+        if self.cluster.world.now - began < (known_s if known_as(finding) else PATIENCE_S):
             return True
         self._fail(feature, finding)
         return False

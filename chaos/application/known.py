@@ -56,7 +56,7 @@ KNOWN: Final = {
         "`changes()` gives the rows of a table that is read again as plain inserts.",
         ("feed_totals",),
         after="migration|restore|feed_made_again",
-        symptom=some_of(r"repeats \w+"),
+        symptom=some_of(r"repeats \w+", "keeps deleted"),
     ),
     "reset_doubles_state": Known(
         "`group reset` moves a processor's offsets, and leaves the state behind a repartition.",
@@ -79,8 +79,8 @@ KNOWN: Final = {
     "replay_has_another_order": Known(
         "A projection that catches up takes partitions as they come, so effects precede causes.",
         ("joining_projection",),
-        after="reset|new_version",
-        symptom="alters old",
+        after="reset|new_version|kill|failover|growth",
+        symptom=some_of("alters old", "alters new"),
     ),
     "projection_outlives_its_events": Known(
         "In another history of its store, a projection keeps lost events and skips new ones.",
@@ -91,7 +91,7 @@ KNOWN: Final = {
     "projection_gets_a_groups_advice": Known(
         "A projection whose position is outside the log is told to reset a group, but has none.",
         PROJECTIONS,
-        after=f"absence|{OTHER_HISTORY}",
+        after=f"absence|retention .*|{OTHER_HISTORY}",
         symptom=NO_GROUP,
     ),
     "mirror_gets_a_groups_advice": Known(

@@ -55,6 +55,10 @@ FEED_NUMBER: Final = -3
 RESTORED_IN: Final = -5
 """This number stores the restored cluster whose feed the target was last compared with."""
 START: Final = Position(0, 0)
+_START_AGAIN: Final = (
+    f"To start again, empty its tables, also {OFFSETS}. If retention has shortened the feed, then"
+    " run `aegis cdc snapshot` for each table."
+)
 
 
 class Mirror(FeedFollower):
@@ -151,14 +155,14 @@ class Mirror(FeedFollower):
             if have.get(("*", FEED_NUMBER), feed_number) != feed_number:
                 raise SourceError(
                     f"The target has rows of another feed {self._feed}, which was deleted since or"
-                    f" is another cluster's. To start again, empty its tables, also {OFFSETS}."
+                    f" is another cluster's. {_START_AGAIN}"
                 )
             self._target.move_offset(self._feed, FEED_NUMBER, feed_number)
             if ends and have.get(("*", RESTORED_IN)) != cluster:
                 if any(offset > ends.get(number, offset) for (_, number), offset in have.items()):
                     raise SourceError(
                         f"The feed {self._feed} is from a backup, and the target has later changes"
-                        f" of the old cluster. To start again, empty its tables, also {OFFSETS}."
+                        f" of the old cluster. {_START_AGAIN}"
                     )
                 self._target.move_offset(self._feed, RESTORED_IN, cluster)
         numbers = {number for name, number in have if name in self._tables and number >= 0}
