@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
 from contextlib import closing
 from typing import TYPE_CHECKING
 
@@ -19,6 +21,7 @@ from tests.cdc.mysql_feed import Feed, told, without_waste  # noqa: F401 - a fix
 from tests.cdc.mysql_servers import SERVERS, forget
 from tests.needs import needs_mariadb
 from tests.tiers import does_not_apply
+from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -43,6 +46,8 @@ def whole_module(request: pytest.FixtureRequest) -> Iterator[MySQLServer]:
 @pytest.fixture
 def server(whole_module: MySQLServer) -> MySQLServer:
     """The database `shop` has a table `t` with two rows, and `other` is empty."""
+    for *_, name in whole_module.run("XA RECOVER"):  # those of a failed test would keep their locks
+        whole_module.run(f"XA ROLLBACK '{os.fsdecode(name)}'")
     whole_module.run(
         "SET foreign_key_checks = 0", "DROP DATABASE IF EXISTS other", "DROP DATABASE shop",
         "CREATE DATABASE shop", "CREATE DATABASE other", "USE shop", *table("t"),
@@ -133,6 +138,25 @@ def test_merge_tables_and_their_parts_follow_each_other(server: MySQLServer) -> 
                 server.run(sql)
                 await feed.news()
                 assert not feed.differences("t", "part", "whole")
+
+    asyncio.run(play())
+
+
+def test_heartbeats_that_piled_up_before_a_change_are_no_sign_of_a_new_log(server, monkeypatch):
+    async def play() -> None:
+        async with Feed(server) as feed:
+            await feed.news()
+            reader = feed.runner.source._opened()
+            dump = reader._dump._sock
+            wait_until(
+                lambda: len(socket.socket.recv(dump, 500, socket.MSG_PEEK)) == 500, "heartbeats"
+            )
+            server.run("INSERT INTO t VALUES (3, 3)")
+            monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.WATCH_S", 1_000)
+            for _ in range(3):
+                reader._watched_at -= 1_000  # so each heartbeat leads to a check
+                await feed.runner.step()
+            assert told(await feed.news()) == [("Insert", (3,))]
 
     asyncio.run(play())
 

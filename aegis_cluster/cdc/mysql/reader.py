@@ -20,6 +20,7 @@ from aegis_cluster.cdc.mysql import binlog
 from aegis_cluster.cdc.mysql.connection import (
     BUSY,
     CATALOGUE_WAIT_S,
+    HEARTBEAT_NS,
     NO_SUCH_TABLE,
     Address,
     CharacterSets,
@@ -79,6 +80,8 @@ QUIET_S: Final = 0.5
 LATER: Final = Backoff(1.0, 30.0)
 """The pauses between attempts to read a table that is being altered. An attempt may wait a second
 for a lock, and other sessions may wait behind it."""
+STUCK_S: Final = 0.5
+"""After waiting this long for events that the log has, the server is taken to send another log."""
 WATCH_S: Final = 1.0
 """The interval between checks that the server still logs to where the stream reads."""
 LOOK_S: Final = 30.0
@@ -138,6 +141,8 @@ class Reader:
         self._changed_at = self._later = 0.0
         self._watched_at = self._looked_at = time.monotonic()
         self._pauses = Pauses(LATER)
+        self._waited_s = 0.0
+        """The wait for heartbeats since `_stuck`. Those that were there already may be older."""
         self._stuck: LogPosition | None = None
         """Where the stream was when the server had nothing for it, though its log was longer."""
         self._read_at = 0.0
@@ -439,9 +444,10 @@ class Reader:
             elif stream.is_between and stop is not None and stream.at >= stop:
                 break
             else:
-                event = self._log.next()
+                asked_at, event = time.monotonic(), self._log.next()
                 self._take(event)
                 if event.type in binlog.HEARTBEATS:
+                    self._waited_s += min(time.monotonic() - asked_at, HEARTBEAT_NS / 1e9)
                     self._is_behind = False
                     self._watch(is_idle=stream.is_between)
                     break
@@ -477,9 +483,10 @@ class Reader:
                 "The server has applied changes of another without logging them."
             )
         end = log_end(self._control)
-        if has_lost_its_reader(end, stream.at, self._stuck if is_idle else None):
+        if not is_idle or self._stuck != stream.at:
+            self._stuck, self._waited_s = stream.at if end > stream.at else None, 0.0
+        if end < stream.at or self._waited_s >= STUCK_S:  # as after RESET MASTER
             raise LostLog("it has started a new one")
-        self._stuck = stream.at if is_idle and end > stream.at else None
         if is_idle and end == stream.at and now >= self._looked_at + LOOK_S:
             self._schema.look()
             self._looked_at = time.monotonic()
@@ -592,12 +599,6 @@ def scope_of(connection: Any, address: Address, name: str, tables: TableChoice) 
 def ends_before(files: dict[int, tuple[str, int]], position: LogPosition) -> bool:
     """Whether a log with these files does not reach a place."""
     return files.get(position.file, ("", 0))[1] < position.offset
-
-
-def has_lost_its_reader(end: LogPosition, at: LogPosition, stuck: LogPosition | None) -> bool:
-    """Whether the server writes another log than the one that it sends, as after RESET MASTER.
-    stuck: where the stream has waited in vain since the last check."""
-    return end < at or stuck == at
 
 
 def prepared_in(earlier: LogReader, transaction: str, end: int) -> set[Name] | None:

@@ -13,7 +13,7 @@ from chaos.age.run import run_seed
 from tests.chaos.age import mistakes as planted
 from tests.planted import find
 
-pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet")]
+pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
 
 READER = Plan(nodes=1, residents=(residents.Resident,))
 TOPICS = Plan(nodes=1, visitors=(visitors.topic,))

@@ -12,7 +12,7 @@ from chaos.age.findings import CHECKERS, KNOWN
 from chaos.age.plan import KINDS, RESIDENTS, TROUBLES, Plan
 from chaos.age.run import run_seed
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(1_500)]
 
 
 @pytest.fixture(scope="module")
