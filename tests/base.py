@@ -17,6 +17,7 @@ from packaging.utils import canonicalize_name
 
 FEATURES = {
     "real nodes, killed": "integration/test_promises pages/test_programs",
+    "the whole application": "application/test_short_seed",
     "Raft": "raft/test_paper raft/test_membership raft/test_replication raft/test_scripts",
     "storage": "storage/test_store storage/test_log storage/test_damage storage/test_formats",
     "protocol": "wire/test_frame wire/test_golden wire/test_payload network/test_zmtp",

@@ -155,7 +155,7 @@ def test_heartbeats_that_piled_up_before_a_change_are_no_sign_of_a_new_log(serve
             monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.WATCH_S", 1_000)
             for _ in range(3):
                 reader._watched_at -= 1_000  # so each heartbeat leads to a check
-                await feed.runner.step()
+                await feed.runner.source._run(reader._step)
             assert told(await feed.news()) == [("Insert", (3,))]
 
     asyncio.run(play())
