@@ -146,6 +146,8 @@ pip_install() (
 
 install_project() {
     say "Installing the project${1:+ and its extra \"$1\"} into .venv."
+    # pip uses one processor. Later, each of several processes would compile the same modules.
+    "$VENV/bin/python" -m compileall -qq "$ROOT/aegis_cluster" "$ROOT/chaos" >/dev/null 2>&1 &
     pip_install "$VENV" tools/constraints.txt -e ".${1:+[$1]}" >"$VENV/install.log" 2>&1
 }
 

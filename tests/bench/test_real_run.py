@@ -44,6 +44,7 @@ def test_a_short_run_measures_and_checks_what_it_wrote(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.release
 def test_sigterm_ends_the_nodes_of_the_benchmark(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "aegis_cluster.cli", "bench", "--only", "publish_many"]
     with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:

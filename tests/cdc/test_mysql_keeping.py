@@ -47,6 +47,7 @@ def test_the_status_line_shows_what_is_left_to_read() -> None:
     assert described.endswith("1.5 s behind; 1.2 KB of the server's log to read")
 
 
+@pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(240)
@@ -87,6 +88,7 @@ async def read_on(source: MySQLSource) -> None:
         await source.read()
 
 
+@pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(240)
@@ -110,6 +112,7 @@ def test_a_mysql_server_can_stop_while_a_connector_is_idle(
         asyncio.run(play(server))
 
 
+@pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(240)

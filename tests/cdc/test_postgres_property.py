@@ -244,6 +244,7 @@ def drop(server: PostgresServer, slot: str) -> None:
     connection.close()
 
 
+@pytest.mark.sampled
 @needs_postgres()
 @pytest.mark.slow
 @pytest.mark.timeout(60)

@@ -691,6 +691,7 @@ def test_a_temporary_table_name_that_is_never_seen_loses_no_rows(
     play(server, f"called_{dies}".lower(), work)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("look_s", [0.05, 1000])
 @pytest.mark.parametrize("seed", range(3))
 def test_columns_may_change_at_any_time_around_a_crashing_connector(

@@ -95,6 +95,7 @@ class Mistaken(Wire):
         return response
 
 
+@pytest.mark.release
 @needs_kafka
 @pytest.mark.timeout(900)
 def test_sessions_get_the_answers_of_apache_kafka_and_mistakes_are_found(kafka, monkeypatch):
@@ -114,6 +115,7 @@ def test_sessions_get_the_answers_of_apache_kafka_and_mistakes_are_found(kafka, 
             assert any(says in outcome.mismatch for outcome in outcomes), mistake.__name__
 
 
+@pytest.mark.release
 @needs_kafka
 @pytest.mark.timeout(900)
 def test_users_get_the_answers_of_apache_kafka_with_the_same_rules():

@@ -17,6 +17,7 @@ def topics(directory):
     return json.loads(directory.run("topic", "list", "--json"))
 
 
+@pytest.mark.release
 def test_a_copy_and_its_original_never_reach_each_other(tmp_path):
     live = Directory(tmp_path / "live", free_base_port())
     copy = Directory(tmp_path / "copy", 0)

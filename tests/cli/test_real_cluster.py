@@ -163,6 +163,7 @@ def test_a_shard_ends_with_its_killed_supervisor(whole: Directory) -> None:
     assert len(whole.alive()) == 3
 
 
+@pytest.mark.release
 def test_two_clusters_run_on_one_machine(whole: Directory, tmp_path: Path) -> None:
     second = Directory(tmp_path / "second", free_base_port())
     try:
@@ -175,6 +176,7 @@ def test_two_clusters_run_on_one_machine(whole: Directory, tmp_path: Path) -> No
     assert len(whole.alive()) == 3
 
 
+@pytest.mark.release
 def test_commands_in_a_directory_never_reach_the_cluster_of_another(
     whole: Directory, tmp_path: Path
 ) -> None:

@@ -23,6 +23,7 @@ def serving(running):
             process.communicate()
 
 
+@pytest.mark.release
 def test_nodes_are_added_here_and_elsewhere_and_the_first_one_goes(tmp_path):
     with cluster(tmp_path, nodes=1) as running:
         first, file = (tmp_path / "nodes" / "node-1.toml"), tmp_path / "far.toml"

@@ -137,6 +137,7 @@ def test_the_view_elects_a_new_leader_after_a_kill(whole: RunningCluster) -> Non
     wait_until(lambda: is_whole(status(whole)), "the view is whole again", 40)
 
 
+@pytest.mark.release
 def test_a_paused_supervisor_affects_only_load_figures(whole: RunningCluster) -> None:
     """The node's shards keep running: the node is alive, keeps its partitions and accepts
     messages."""
@@ -165,6 +166,7 @@ def test_a_paused_supervisor_affects_only_load_figures(whole: RunningCluster) ->
     assert view_leader(whole) != leader
 
 
+@pytest.mark.release
 def test_the_cluster_works_while_the_view_fails_on_all_nodes(
     whole: RunningCluster, switch: Path
 ) -> None:
@@ -232,6 +234,7 @@ def shown_leases(nodes: RunningCluster) -> set[str]:
     return {lease["name"] for lease in status(nodes)["view"]["leases"]}
 
 
+@pytest.mark.release
 def test_a_taken_view_address_affects_only_that_node_s_view(whole: RunningCluster) -> None:
     endpoint = view_endpoint("127.0.0.1", whole.base_port + 300)
     whole.run("cluster", "kill", "node-3")

@@ -168,6 +168,7 @@ def containers(tmp_path: Path) -> Iterator[Containers]:
     made.down()
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(300)

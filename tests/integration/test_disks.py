@@ -174,6 +174,7 @@ def test_a_damaged_segment_is_repaired_from_the_other_nodes(
         assert "is whole again" in node_log(whole, name)
 
 
+@pytest.mark.release
 def test_damage_under_a_running_leader_is_found_and_repaired(whole: RunningCluster) -> None:
     """A reader or the scrub finds the damage; no process ends, and readers get all records."""
     topic = "rot"
@@ -285,6 +286,7 @@ def fill_up(directory: Path) -> Path:
                 return path
 
 
+@pytest.mark.release
 @needs_root
 def test_a_node_starts_on_a_disk_that_was_filled_while_it_was_stopped(tmp_path: Path) -> None:
     with small_disk(tmp_path / "data", 200 * MIB), cluster(tmp_path, nodes=1) as nodes:

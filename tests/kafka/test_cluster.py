@@ -179,6 +179,7 @@ def test_one_command_starts_a_broker_whose_records_survive_a_kill(tmp_path):
         here.run("kafka", "down")
 
 
+@pytest.mark.release
 def test_a_running_cluster_gets_keys_and_then_gateways_and_keeps_its_topics(tmp_path):
     here = RunningCluster(tmp_path, nodes=1)
     kafka, http = here.base_port + 199, here.base_port + 198

@@ -85,11 +85,13 @@ def run(seed):
         return world.run(write_and_read(world), timeout=3_000), world.trace
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(3))
 def test_an_idempotent_producer_stores_each_record_once_under_faults(seed):
     assert run(seed)[0] == [b"%d" % number for number in range(COUNT)]
 
 
+@pytest.mark.release
 def test_the_same_seed_gives_the_same_run():
     assert run(1) == run(1)
 

@@ -42,6 +42,7 @@ def directory(tmp_path):
         made.run("cluster", "down")
 
 
+@pytest.mark.release
 def test_each_request_is_refused_or_served_as_declared(directory):
     bootstrap, folder = bootstrap_of(directory.nodes()), directory.path / "nodes/keys"
 

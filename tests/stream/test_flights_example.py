@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 SEED = random.Random().randrange(2**32)
 
 
+@pytest.mark.release
 def test_flights_and_weather_equal_a_plain_computation(tmp_path: Path) -> None:
     print(f"SEED {SEED}")  # noqa: T201 - it replays the test
     command = [sys.executable, str(ROOT / "examples" / "flights_and_weather.py")]

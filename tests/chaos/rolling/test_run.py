@@ -29,6 +29,7 @@ TURNS = [
 ]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("keys", "clients"),
     [(False, versions.FIRST_PROGRAM), pytest.param(True, PREVIOUS, marks=pytest.mark.versions)],

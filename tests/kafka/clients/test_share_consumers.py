@@ -129,6 +129,7 @@ def test_librdkafka_loses_no_job_and_repeats_no_settled_one_when_nodes_are_kille
             broker.start()
 
 
+@pytest.mark.release
 @Java.needs
 def test_javas_console_consumer_goes_on_without_a_node_and_its_tool_describes_it(kafka_cluster):
     java = Java(kafka_cluster.bootstrap_servers)

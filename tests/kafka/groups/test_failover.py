@@ -100,6 +100,7 @@ def commit(group: Readers) -> None:
     group.poll_until(lambda: all(map(is_done, group.owned)), "all have committed")
 
 
+@pytest.mark.release
 def test_members_keep_their_partitions_and_an_old_generation_stays_fenced(tmp_path):
     with gateway_nodes(tmp_path, 'kafka = "{address}"\n', nodes=3) as cluster:
         servers = ",".join(cluster.addresses)

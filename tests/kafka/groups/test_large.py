@@ -57,6 +57,7 @@ def restart(broker, members):
     assert [len(found.topics) for found in described.members] == [1_000] * 50
 
 
+@pytest.mark.release
 def test_in_the_classic_protocol(broker, member):
     members = [member(group_instance_id=str(n), **consumer_protocols(n)) for n in range(50)]
     for one in members:
@@ -73,6 +74,7 @@ def test_in_the_classic_protocol(broker, member):
     assert leader.commit("orders", 5) == 0
 
 
+@pytest.mark.release
 def test_in_the_protocol_of_kip_848(broker, member):
     members = [member() for _ in range(50)]
     for number, one in enumerate(members):

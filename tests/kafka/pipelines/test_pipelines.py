@@ -36,7 +36,7 @@ def late_by_carrier(lines) -> Counter:
     )
 
 
-@needs("clients", "FastStream and Quix Streams", FRAMEWORKS.exists)
+@needs("release", "FastStream and Quix Streams", FRAMEWORKS.exists)
 @pytest.mark.parametrize("program", ["with_faststream.py", "with_quix.py"])
 def test_a_framework_of_python_counts_late_flights(kafka, lines, tmp_path, program):
     (tmp_path / "flights.csv").write_text("\n".join(lines))
@@ -49,7 +49,7 @@ def table(kafka_module):
     return compacted_topic(kafka_module.bootstrap_servers, "table")
 
 
-@needs("clients", "FastStream and Quix Streams", FRAMEWORKS.exists)
+@needs("release", "FastStream and Quix Streams", FRAMEWORKS.exists)
 @pytest.mark.parametrize("framework", ["faststream", "quix"])
 def test_a_framework_of_python_reads_a_compacted_topic(kafka_module, table, tmp_path, framework):
     arguments = (framework, kafka_module.bootstrap_servers, "table", str(len(table)))
