@@ -14,6 +14,7 @@ import msgspec
 from kafka import errors
 
 from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.messages import groups, share
 from aegis_cluster.kafka.messages.base import Part
 from chaos.decoders.kafka_messages import REQUESTS
 
@@ -53,6 +54,27 @@ def test_defaults():
             compared += defaults(kind, message["fields"], common)
     assert len(compared) > 300
     assert {name: ours for name, ours, kafkas in compared if ours != kafkas} == {}
+
+
+def test_defaults_of_the_newer_groups_which_kafka_python_lacks():
+    newer = [kind for name, kind in vars(groups).items() if "ConsumerGroup" in name]
+    assert {
+        f"{kind.__name__}.{field.name}": field.default
+        for kind in (*newer, *vars(share).values())
+        if isinstance(kind, type) and issubclass(kind, Part)
+        for field in msgspec.structs.fields(kind)
+        if isinstance(field.default, int) and field.default
+    } == {
+        "ConsumerGroupHeartbeatRequest.rebalance_timeout_ms": -1,
+        "ConsumerGroupMember.member_type": -1,
+        "DescribedConsumerGroup.authorized_operations": -(2**31),
+        "DescribedShareGroup.authorized_operations": -(2**31),
+        "ShareFetchRequest.max_bytes": 2**31 - 1,
+        "ShareLeader.leader_id": -1,
+        "ShareLeader.leader_epoch": -1,
+        "ShareOffset.start_offset": -1,
+        "ShareOffset.lag": -1,
+    }
 
 
 def test_error_codes():

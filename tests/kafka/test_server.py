@@ -84,6 +84,26 @@ def test_an_unforeseen_error_is_logged_and_ends_only_its_connection(
     broker.world.nodes[0].gateways[0].failures.clear()
 
 
+def test_a_gateway_serves_nothing_before_it_knows_the_rules(broker, caplog):
+    (node,) = broker.world.nodes
+    node.pause()
+    for request in (fetch("t", 0), produce("t", batch(b"a"))):
+        wire = broker.wire()
+        node.gateways[0].resume()
+        with pytest.raises(ConnectionError):
+            wire.ask(request)
+    assert caplog.text.count("rules are not known") == 2
+
+
+def test_a_server_that_ends_closes_all_connections(broker, monkeypatch):
+    servers = set()
+    monkeypatch.setattr(server.Server, "check_room", lambda self: servers.add(self))
+    wires = [broker.wire(), broker.wire()]
+    assert all(map(is_open, wires))
+    broker.call(servers.pop().close)
+    assert not any(map(is_open, wires))
+
+
 def test_groups_members_sessions_and_their_partitions_are_limited(broker, wire, monkeypatch):
     def join(group):
         return wire.ask(ShareGroupHeartbeatRequest(group, "c", 0, None, ["t"])).error_code

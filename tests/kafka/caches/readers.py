@@ -127,6 +127,7 @@ class Reader:
         assert (told.last_stable_offset, told.high_watermark) == (end, log.end()), where
         assert told.log_start_offset == (log.start if self.version >= 5 else -1), where
         assert not row or (row.aborted_transactions is None) == (not self.isolation_level), where
+        assert not (row and row.aborted_transactions and offset >= end), where
         reached = take_records(row, offset, got)[0] if row else offset
         values = {at: value for at, (_, _, value, _) in got.items()}
         assert values == log.values(offset, reached, self.isolation_level), where

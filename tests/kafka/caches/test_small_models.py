@@ -5,19 +5,26 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+from itertools import product
+from types import SimpleNamespace
 
 import pytest
 
+from aegis_cluster.client.connection.rights import RightsCopy
 from aegis_cluster.kafka import login
+from aegis_cluster.kafka.access import Access
 from aegis_cluster.kafka.groups import membership
 from aegis_cluster.kafka.groups.patterns import pattern
 from aegis_cluster.kafka.messages import security, share, topics
 from aegis_cluster.kafka.messages.cluster import MetadataRequest
+from aegis_cluster.kafka.messages.groups import OffsetCommitRequest
 from aegis_cluster.kafka.share.acknowledging import ACCEPT, RELEASE
 from aegis_cluster.kafka.topic_ids import SUCCESSOR_S
+from aegis_cluster.rights.model import Caller, Kind, Mode
 from aegis_cluster.testing import simulated
 from chaos.kafka.rights.login import PASSWORD, upsertion
 from chaos.kafka.share_member import acquired_in
+from tests.kafka.guarded import rule
 from tests.kafka.requests import create
 from tests.kafka.share.members import Member, prepare, rows_of, write
 from tests.kafka.simulated_broker import SimulatedBroker
@@ -79,6 +86,27 @@ def logs_in(wire, name, password, version):
         return wire.read(4) == bytes(4)
     except ConnectionError:
         return False
+
+
+def test_each_decision_and_its_report_equal_those_of_a_new_access(guarded):
+    def decided(access, kind, name):
+        acts.clear()
+        return access.may(kind, name), list(acts)
+
+    chance, acts, caller = random.Random(0), [], Caller("ann", "test")
+    rules = SimpleNamespace(copy=guarded.call(RightsCopy, guarded.cluster))
+    rules.copy.guard.listeners.append(acts.append)
+    kept, resources = (
+        Access(rules, caller, OffsetCommitRequest),
+        list(product((Kind.TOPIC, Kind.GROUP), "ab")),
+    )
+    for mode in chance.choices([Mode.ENFORCE, *Mode], k=12):
+        changed = {rule("ann read {} {}".format(*chance.choice(resources)))}
+        guarded.change(list(changed - guarded.rules()), list(changed & guarded.rules()))
+        guarded.set_mode(mode)
+        guarded.call(rules.copy.refresh, guarded.deadline)
+        for resource in resources * 2:
+            assert decided(kept, *resource) == decided(kept.like(OffsetCommitRequest), *resource)
 
 
 def test_an_expression_finds_the_names_of_each_call():
