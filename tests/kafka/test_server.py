@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_cluster import limits
+from aegis_cluster.kafka import produce as writing
 from aegis_cluster.kafka import room, server
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.handlers import HANDLERS
@@ -76,7 +77,7 @@ def test_an_unforeseen_error_is_logged_and_ends_only_its_connection(
     failing = Mock(side_effect=ZeroDivisionError)
     monkeypatch.setitem(HANDLERS, MetadataRequest, failing)
     if broken:
-        monkeypatch.setattr(f"aegis_cluster.kafka.produce.{broken}", failing)
+        monkeypatch.setattr(writing, broken, failing)
     with pytest.raises(ConnectionError):
         broker.wire().ask(produce("t", batch(b"a")) if broken else MetadataRequest())
     assert is_open(wire)
