@@ -20,6 +20,11 @@ from aegis_cluster.broker.shard import state_of
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.storage.log.landmarks import read_log_start
+from aegis_cluster.storage.log.partition_log import PartitionLog
+from aegis_cluster.storage.log.segment import HandleCache, LogHome
+from aegis_cluster.storage.log.tail_cache import TailCache
+from aegis_cluster.testing.plan import SMALL_STORE
+from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.testing.simulator.tables import aborted_in, table_of
 from aegis_cluster.testing.simulator.watch import ReplicaWatch
 from aegis_cluster.wire.frame import FrameKind, iter_frames
@@ -108,7 +113,8 @@ def _folded(
     """Apply the frames after the index `loaded`, as a replica does. Raises `Corruption`."""
     state = state or state_of(log.name)
     time = LogTime(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
-    applier = Applier(None, state, time)  # type: ignore[arg-type]  # it reads no log here
+    home = LogHome(log.log_id, new_disk(), "/", SMALL_STORE, HandleCache(1))
+    applier = Applier(PartitionLog(home, TailCache(0)), state, time)  # it reads no log here
     for position, header in iter_frames(frames):
         if header.index > loaded:
             applier.apply(Framed(header, frames[position : position + header.size]))
