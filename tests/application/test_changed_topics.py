@@ -19,7 +19,7 @@ from chaos.application.cluster import FOR_SPEED
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 
 
-def with_two_engines(work):
+def with_two_engines(work, nodes=1):
     async def main():
         async with (
             StreamingEngine.connect(world.bootstrap) as engine,
@@ -29,7 +29,7 @@ def with_two_engines(work):
             await engine.create_topic("out")
             await work(engine, other)
 
-    with replaced(FOR_SPEED), simulated(nodes=1) as world:
+    with replaced(FOR_SPEED), simulated(nodes=nodes) as world:
         world.run(main(), timeout=60)
 
 
@@ -111,6 +111,18 @@ def test_offsets_follow_a_topic_that_is_made_again_during_the_call():
         assert [*await list_offsets(engine.cluster, "in", engine.deadline(5))] == [0]
 
     with_two_engines(work)
+
+
+def test_no_leader_acknowledges_a_write_once_the_deletion_has_returned():
+    async def work(engine, other):
+        for topic in "abcdef":
+            await engine.create_topic(topic)
+            await engine.publish(topic, "early")
+            await other.delete_topic(topic)
+            with pytest.raises(TopicNotFound):
+                await engine.publish(topic, "late")
+
+    with_two_engines(work, nodes=3)
 
 
 def test_the_advice_for_a_deleted_event_store_gives_a_new_one():

@@ -553,7 +553,9 @@ class ClusterClient:
 
     async def delete_topic(self, name: str, deadline: float) -> None:
         """Delete a topic, and forget it here. Raises what `have_deleted` does."""
-        await self.know([name], deadline, await self.have_deleted(name, deadline))
+        index = await self.have_deleted(name, deadline)
+        await self.know([name], deadline, index)
+        await self.await_everybody(index, deadline)  # or a leader may still acknowledge writes
 
     async def have_deleted(self, name: str, deadline: float) -> int:
         """Have the controller delete a topic. Returns the index of the change, if that is known.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.stream import Aggregator, StreamProcessor, changes
@@ -33,7 +33,8 @@ class Terms(Aggregator):
 class Processor(Feature):
     """Its group is its application id. By default, its result is the last total of each key."""
 
-    needs, source = ("producer",), "orders"
+    needs: ClassVar[tuple[str, ...]] = ("producer",)
+    source = "orders"
     topics = ("of-{group}",)
     acls = ("--processor {group} --topic orders --topic customers --output of-{group}",)
     running: Running | None = None
