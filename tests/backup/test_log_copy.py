@@ -155,6 +155,8 @@ def test_a_whole_chunk_is_refused_at_another_place_of_the_log():
     run = Run(digest_of(FRAMES[1]), len(FRAMES[1]), POINTS[2])
     archive.write(run.path, FRAMES[1])
     assert read_run(archive, log, POINTS[1], run) == FRAMES[1]
+    with pytest.raises(Corruption, match=r"bytes instead of 1$"):
+        read_run(archive, log, POINTS[1], replace(run, size=1))
     for before, end in [
         (forked(1), run.end),
         (POINTS[1]._replace(index=0), run.end),

@@ -380,6 +380,8 @@ def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(
     follower.tick()
     done.assert_called_once_with(partition.not_leader())
     assert (follower.reached, env.transport.read_later.call_count) == (0, 1)
+    finish(errors.CorruptLog("Its files are gone."))
+    assert not partition.unreadable.called
 
 
 def test_the_timetable_goes_once_its_replica_has_left_the_node(site, tmp_path):

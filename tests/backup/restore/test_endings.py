@@ -144,6 +144,14 @@ def test_the_checkpoint_has_all_frames_as_committed_in_a_new_term(monkeypatch):
         assert state.hard_state == HardState(log.end.term + 1, None)
 
 
+def test_a_log_keeps_the_earlier_settings_of_its_clock():
+    saved = saved_amid(lambda engine, _: engine.publish("t", 1))
+    log = replay(saved, "t")
+    marks = saved.backup.package(saved.log(log.log_id)).marks
+    assert marks
+    assert list(map(list, log._time.marks_to(log.end.index))) == list(map(list, marks))
+
+
 def test_members_of_kafka_do_not_stay_in_their_groups():
     async def member(_, world):
         async with AIOKafkaConsumer("t", group_id="g", bootstrap_servers=world.kafka) as consumer:
