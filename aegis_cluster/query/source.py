@@ -113,6 +113,7 @@ class Source:
     # ---- for the thread
 
     def topic(self, name: str) -> TopicInfo:
+        self._call(lambda: self._cluster.look_again(name, self._deadline()))
         return self._call(lambda: self._cluster.topic(name, self._deadline()))
 
     def offsets(self, topic: str, time_ms: int | None = None) -> dict[int, FoundOffsets]:
