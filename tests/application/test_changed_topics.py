@@ -15,7 +15,6 @@ from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulation import replaced
 from chaos.application.cluster import FOR_SPEED
-from tests.places import Embedded
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 
@@ -179,18 +178,3 @@ def test_joins_and_windows_do_not_wait_for_a_deleted_partition(tmp_path, joins, 
         assert [count.payload for count in await other.history("out", 100)] == [24, 12]
 
     with_two_engines(work)
-
-
-@pytest.mark.parametrize("change", CHANGES)
-def test_a_query_covers_the_partitions_that_the_topic_has_now(change, tmp_path):
-    """Queries need threads, so this engine is embedded."""
-
-    async def main():
-        place = Embedded(tmp_path)
-        async with place.new_engine() as engine, place.new_engine() as other:
-            await engine.create_topic("in", partitions=2)
-            await CHANGES[change](other)
-            await publish(other)
-            assert len(await engine.sql('SELECT key FROM "in"')) == 12
-
-    asyncio.run(main())

@@ -16,7 +16,7 @@ from aegis_cluster.errors import (
     NotEnoughReplicas,
     TopicNotFound,
 )
-from tests.places import everywhere
+from tests.places import ON_REAL_NODES, everywhere
 
 if TYPE_CHECKING:
     from tests.places import Run
@@ -121,3 +121,17 @@ def test_a_missing_topic_raises_topic_not_found(engine_run: Run, topic: str) -> 
             await engine.alter_topic(topic, retention="1d")
 
     engine_run(work)
+
+
+@pytest.mark.parametrize("place", [ON_REAL_NODES], indirect=True)  # for threads and two clients
+def test_a_query_covers_the_partitions_that_another_client_has_added(place, topic):
+    async def work(engine):
+        await engine.create_topic(topic, partitions=1)
+        await engine.publish(topic, 0)
+        async with place.new_engine() as other:
+            await other.alter_topic(topic, partitions=3)
+            for key in range(11):
+                await other.publish(topic, key, key=str(key))
+        return len(await engine.sql(f'SELECT key FROM "{topic}"'))
+
+    assert place.run_with_engine(work) == 12
