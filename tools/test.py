@@ -49,7 +49,9 @@ WITHIN_ONE_PROCESS: Final = {"base", "unit", "simulation", "mistakes"}
 """The other tiers wait much, so they get more workers."""
 WITH_SERVERS: Final = {"databases", *BEFORE_A_RELEASE}
 
-_HOT: Final = [f"tests/{one}" for one in ("raft", "wire", "storage", "kafka/records")]
+_HOT: Final = [
+    f"tests/{one}" for one in ("raft", "wire", "storage", "kafka/records", "engine/test_posting.py")
+]
 _WARM: Final = [
     *(f"tests/{one}" for one in ("kafka", "broker", "cluster", "engine")),
     *(f"tests/client/test_{one}.py" for one in ("producer", "partition_queue", "engine", "events")),

@@ -331,7 +331,7 @@ def _as_columns(items: list[Any], at_ms: int, each_ms: list[int] | None) -> Colu
     if without_key not in (0, len(items)) or headers.count(headers[0]) < len(items):
         return None
     return Columns(
-        at_ms, None if without_key else keys, values, headers[0], times, are_checked=True
+        at_ms, None if without_key else keys, values, list(headers[0]), times, are_checked=True
     )
 
 
