@@ -47,7 +47,7 @@ FEATURES = {
     "moves and recovery": "cluster/test_planner recovery/test_commands",
     "nodes": "node/test_supervision node/test_identity",
     "command line": "cli/test_commands cli/test_publish explain/test_groups",
-    "earlier releases": "integration/test_golden_directory released/test_defaults",
+    "earlier releases": "integration/test_golden_directory broker/test_finalizing",
     "simulator": "testing/test_checkers broker/test_trouble",
 }
 FILES = {f"tests/{name}.py" for names in FEATURES.values() for name in names.split()}

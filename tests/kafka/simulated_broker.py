@@ -25,6 +25,8 @@ class SimulatedBroker:
     def __init__(self, world: World) -> None:
         self.world = world
         self.bootstrap_servers = world.kafka
+        self.writers: list[asyncio.StreamWriter] = []
+        """They stay open until the world ends; newer Pythons warn of one that is dropped."""
         self._loop = world.program("test").loop
         self.engine: Any = Blocking(self, self.call(StreamingEngine.connect, world.bootstrap))
         self.engine.start()
@@ -66,6 +68,7 @@ class SimulatedWire(Wire):
         self.wait_until = broker.wait_until
         host, _, port = address.rpartition(":")
         self._reader, self._writer = broker.call(asyncio.open_connection, host, int(port))
+        broker.writers.append(self._writer)
 
     def write(self, data: bytes) -> None:
         self._broker.call(self._writer.write, data)
