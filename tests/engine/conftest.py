@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tests.places import Place, Run
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster_address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """All tests share one real cluster, since a start takes seconds."""
     base_port = free_base_port()

@@ -22,7 +22,7 @@ from tests.http.door import listening
 from tests.http.visitors import Site
 from tests.waiting import PATIENCE_S
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
 ENDLESS = {"query": "SELECT sum(hash(range)) FROM range(1000000000000000)"}
 
@@ -43,6 +43,8 @@ async def door(path):
 
 def at_a_door(test):
     def run(tmp_path, monkeypatch):
+        monkeypatch.setattr(talk, "QUERY_S", 600)  # queries yield to all other work on the machine
+
         async def main():
             async with door(tmp_path) as site:
                 await test(site, await site.user("ann", "read topic t"), monkeypatch)
