@@ -10,6 +10,7 @@ between clients and nodes, and `broker` the node. `event`, `cdc` and `stream` us
 program does; `sync` has the same classes for code that blocks.
 
 A name is imported on first use (PEP 562), so that a command or a node loads no more than it needs.
+PYTEST_DONT_REWRITE keeps pytest from warning if the package was imported before it started.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 # A node of Aegis Cluster; docker-compose.cluster.yml builds it from the top of the checkout.
 FROM python:3.12-slim AS build
 WORKDIR /source
-COPY pyproject.toml README.md LICENSE NOTICE ./
+COPY pyproject.toml pytest_aegis.py README.md LICENSE NOTICE ./
 COPY aegis_cluster aegis_cluster
 # Backups in object stores, the dashboard and metrics, SQL, Parquet, connectors, and erasable events.
 RUN pip install --no-cache-dir --prefix=/installed ".[backup,crypto,http,mysql,parquet,postgres,sql]"

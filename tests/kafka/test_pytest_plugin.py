@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tomllib
+from pathlib import Path
 
 import pytest
 
@@ -101,6 +103,31 @@ def run_pytest(directory, **files):
     command = [sys.executable, "-m", "pytest", "-q", "--strict-markers", "-W", "error"]
     ended = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
     return ended.stdout + ended.stderr
+
+
+UNUSED = """
+import sys
+
+def test_mine(request):
+    assert request.getfixturevalue("kafka_broker_options") == {}
+    assert "aegis_cluster" not in sys.modules
+    import aegis_cluster.errors
+    assert "@pytest_ar" in globals()
+    assert "@pytest_ar" not in vars(aegis_cluster.errors)
+"""
+
+
+@pytest.mark.processes
+def test_the_plugin_neither_imports_nor_rewrites_the_package(tmp_path):
+    """With the metadata of a wheel, whose list of files tells pytest what to rewrite."""
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    [(name, module)] = project["entry-points"]["pytest11"].items()
+    (installed := tmp_path / "aegis_cluster-1.dist-info").mkdir()
+    (installed / "METADATA").write_text("Name: aegis-cluster\nVersion: 1\n")
+    (installed / "RECORD").write_text("aegis_cluster/__init__.py,,\n")
+    (installed / "entry_points.txt").write_text(f"[pytest11]\n{name} = {module}\n")
+    said = run_pytest(tmp_path, test_unused=UNUSED)
+    assert "1 passed" in said, said
 
 
 @pytest.mark.release
