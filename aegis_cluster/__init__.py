@@ -75,8 +75,8 @@ if TYPE_CHECKING:
         SubscriptionListing as SubscriptionListing,
     )
     from aegis_cluster.client.subscriptions.replay import DeadLetter as DeadLetter
+    from aegis_cluster.client.topic_description import TopicDescription as TopicDescription
     from aegis_cluster.client.topics import TopicConfig as TopicConfig
-    from aegis_cluster.client.topics import TopicDescription as TopicDescription
     from aegis_cluster.engine import Channel as Channel
     from aegis_cluster.engine import EngineStats as EngineStats
     from aegis_cluster.engine import StreamingEngine as StreamingEngine
@@ -129,7 +129,8 @@ _names, _find = lazy_imports(
         "client.subscriptions.persistent": "LeasedMessage ParkedMessage PersistentConfig"
         " PersistentSubscription Strategy SubscriptionDescription SubscriptionListing",
         "client.subscriptions.replay": "DeadLetter",
-        "client.topics": "TopicConfig TopicDescription",
+        "client.topic_description": "TopicDescription",
+        "client.topics": "TopicConfig",
         "engine": "Channel EngineStats StreamingEngine",
         "errors": "AegisError ConfigError Forbidden GroupNotFound IncompatibleSchema"
         " LockLost MessageTooLarge Misuse"

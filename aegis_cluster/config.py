@@ -12,11 +12,9 @@ default.
 
 from __future__ import annotations
 
-import difflib
 import ipaddress
 import os
 import re
-import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields, is_dataclass, replace
 from pathlib import Path
@@ -617,6 +615,8 @@ def load_node_config(file: Path) -> NodeConfig:
 
 def node_config_of(text: str, file: Path) -> NodeConfig:
     """The same as `load_node_config`, for a file that is still to be written with this text."""
+    import tomllib
+
     pairs = _flatten(tomllib.loads(text), "")
     return _node_config({key: _Written(value, str(file), key) for key, value in pairs}, file)
 
@@ -749,6 +749,8 @@ class _Written(NamedTuple):
 
 
 def _written_in_file(file: Path) -> dict[str, _Written]:
+    import tomllib  # most applications have no file
+
     try:
         # Editors on Windows may write a byte order mark.
         content = tomllib.loads(file.read_text(encoding="utf-8-sig"))
@@ -841,6 +843,8 @@ def _refusal(written: _Written, allowed: str) -> ConfigError:
 
 
 def _unknown(written: _Written, key: str, kinds: Mapping[str, Kind]) -> ConfigError:
+    import difflib
+
     close = difflib.get_close_matches(key, kinds, n=1)
     guess = f" (did you mean `{close[0]}`?)" if close else ""
     allowed = ", ".join(f"`{name}`" for name in kinds)

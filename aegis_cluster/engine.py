@@ -31,6 +31,7 @@ from typing import (
 )
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.payload_types import NO_TYPE
@@ -38,10 +39,7 @@ from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.channel import Channel
 from aegis_cluster.client.home_loop import HomeLoop
 from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S, Session, leaving_s
-from aegis_cluster.client.topics import (
-    TopicConfig,
-    TopicDescription,
-)
+from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.config import SERVED_HERE, StreamingConfig, load_streaming_config
 from aegis_cluster.engine_calls import (
     EngineCalls,
@@ -59,6 +57,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.health import Health
     from aegis_cluster.client.location import Location
+    from aegis_cluster.client.topic_description import TopicDescription
     from aegis_cluster.config import HostPort
     from aegis_cluster.embedded import EmbeddedNode
     from aegis_cluster.security.keys import ClientKeys, LinkKeys
@@ -73,6 +72,8 @@ GLANCE_S: Final = 1.0
 """Seconds that a forked process waits for its first answer, before it goes on without."""
 
 __all__ = ["Channel", "EngineStats", "StreamingEngine", "TopicConfig", "TopicDescription"]
+if not TYPE_CHECKING:
+    _, __getattr__ = lazy_imports(__name__, {".client.topic_description": "TopicDescription"})
 
 
 class StreamingEngine(EngineCalls, LegacyMethods):

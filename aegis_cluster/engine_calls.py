@@ -16,11 +16,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import given
 from aegis_cluster.basics.payload_types import NO_TYPE
 from aegis_cluster.client import tracing
-from aegis_cluster.client.topics import (
-    TopicConfig,
-    TopicDescription,
-    create_topic,
-)
+from aegis_cluster.client.topics import TopicConfig, create_topic
 from aegis_cluster.errors import InvalidTopic, Misuse
 from aegis_cluster.ids import is_internal_topic
 
@@ -57,6 +53,7 @@ if TYPE_CHECKING:
         PersistentSubscription,
         SubscriptionListing,
     )
+    from aegis_cluster.client.topic_description import TopicDescription
     from aegis_cluster.client.topics import TopicChanges, TopicOptions
     from aegis_cluster.config import StreamingConfig
     from aegis_cluster.wire.types import Key
@@ -181,6 +178,8 @@ class EngineCalls:
     async def describe_topic(self, name: str, *, timeout: Timeout = None) -> TopicDescription:
         """The settings of a topic, and the nodes with its replicas. Raises `TopicNotFound`,
         `Unavailable`."""
+        from aegis_cluster.client.topic_description import TopicDescription
+
         await self.cluster.refresh([arguments.name(name)], self.deadline(timeout))
         info = self.cluster.metadata.topic(name)
         nodes = self.cluster.metadata.nodes

@@ -6,10 +6,12 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 LOADED = """
 import json, sys
 before = set(sys.modules)
-from aegis_cluster import StreamingEngine
+from {package} import StreamingEngine
 print(json.dumps(sorted(set(sys.modules) - before)))
 """
 ON_FIRST_USE = {
@@ -19,18 +21,22 @@ ON_FIRST_USE = {
     "aegis_cluster.client.read",
     "aegis_cluster.client.subscriptions",
     "aegis_cluster.security",
+    "aegis_cluster.wire",
     "aiokafka",
     "click",
     "cramjam",
     "google_crc32c",
+    "msgspec",
     "psutil",
     "pysyncobj",
     "rich",
+    "tomllib",
     "zmq",
 }
 
 
-def test_importing_the_engine_loads_no_connection_and_no_broker() -> None:
-    command = [sys.executable, "-c", LOADED]
+@pytest.mark.parametrize("package", ["aegis_cluster", "aegis_cluster.sync"])
+def test_importing_the_engine_loads_no_connection_and_no_broker(package) -> None:
+    command = [sys.executable, "-c", LOADED.format(package=package)]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert not set(json.loads(done.stdout)) & ON_FIRST_USE

@@ -7,7 +7,6 @@ option, its value and the allowed values.
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, field, fields
@@ -85,6 +84,8 @@ def check_names(options: Mapping[str, Any], known: list[str]) -> None:
     """Raise `Misuse` for a keyword that is not known."""
     for name in options:
         if name not in known:
+            import difflib
+
             close = difflib.get_close_matches(name, known, n=1)
             guess = f"; did you mean {close[0]}?" if close else "."
             raise Misuse(

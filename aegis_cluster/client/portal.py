@@ -38,6 +38,8 @@ from aegis_cluster.errors import Misuse
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
+    from aegis_cluster.client.health import Health
+
 Inner = TypeVar("Inner")
 Lasting = TypeVar("Lasting", bound="Blocking[Any]")
 P = ParamSpec("P")
@@ -428,6 +430,16 @@ class Steps(Entered[Inner]):
         for item in self._taken(1, lambda: one_of(self._inner)):
             return item
         raise StopIteration
+
+
+def health_through(owner: Blocking[Any], ask: Callable[[], Coroutine[Any, Any, Health]]) -> Health:
+    """Ask an object for its health, also while its engine is not open."""
+    from aegis_cluster.client.health import Health
+
+    portal = owner._portal
+    if portal is NO_PORTAL or not portal.is_open:
+        return Health(ok=False, reason="The engine is not open.")
+    return portal.run(ask())
 
 
 async def result_of(work: Callable[[], Any]) -> Any:

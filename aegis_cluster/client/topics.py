@@ -1,4 +1,4 @@
-"""Options and descriptions of topics."""
+"""The options of a topic, and its creation."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 
 from aegis_cluster.basics.arguments import WHOLE_MAX
+from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.options import (
     ANY_DURATION,
     ANY_SIZE,
@@ -20,11 +21,11 @@ from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import ConfigError, OutcomeUnknown, TopicExists
 from aegis_cluster.limits import TOMBSTONE_RETENTION_MS_DEFAULT
 from aegis_cluster.topic_roles import USER, Role
-from aegis_cluster.wire.descriptions import EVENT_STORE, TopicSettings, settings_to_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Size, Span
     from aegis_cluster.client.session import Session
+    from aegis_cluster.wire.descriptions import TopicSettings
 
 TOPIC_KIND: Final = "topic"
 
@@ -57,6 +58,8 @@ class TopicConfig(Options):
 
     def settings(self, defaults: StreamingConfig | None = None) -> TopicSettings:
         """The options as numbers, in bytes and milliseconds."""
+        from aegis_cluster.wire.descriptions import EVENT_STORE, TopicSettings
+
         defaults = defaults or StreamingConfig()
         kept_ms = None if self.kind == EVENT_STORE else defaults.default_retention_ms
         words = sorted(word.strip() for word in (self.cleanup or "delete").split(","))
@@ -110,6 +113,8 @@ async def create_topic(
 
     exist_ok: accept an existing topic, also after an attempt whose outcome is unknown.
     """
+    from aegis_cluster.wire.descriptions import settings_to_fields
+
     try:
         await session.cluster.create_topic(
             name,
@@ -144,13 +149,5 @@ class TopicOptions(TopicChanges, total=False):
     kind: str
 
 
-@dataclass(frozen=True, slots=True)
-class TopicDescription:
-    """The settings and replicas of a topic. replicas: by partition, the names of the nodes that
-    have it, the preferred leader first."""
-
-    name: str
-    partitions: int
-    replication_factor: int
-    settings: TopicSettings
-    replicas: dict[int, list[str]]
+if not TYPE_CHECKING:
+    _, __getattr__ = lazy_imports(__name__, {".topic_description": "TopicDescription"})

@@ -27,34 +27,37 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.changes import Mirror as Mirror
     from aegis_cluster.sync.changes import OutboxRouter as OutboxRouter
     from aegis_cluster.sync.engine import Channel as Channel
-    from aegis_cluster.sync.engine import ConsumerGroup as ConsumerGroup
-    from aegis_cluster.sync.engine import LeasedMessage as LeasedMessage
-    from aegis_cluster.sync.engine import Pending as Pending
-    from aegis_cluster.sync.engine import PersistentSubscription as PersistentSubscription
-    from aegis_cluster.sync.engine import Producer as Producer
-    from aegis_cluster.sync.engine import Receipt as Receipt
-    from aegis_cluster.sync.engine import ReceivedMessage as ReceivedMessage
     from aegis_cluster.sync.engine import StreamingEngine as StreamingEngine
-    from aegis_cluster.sync.engine import Subscriber as Subscriber
-    from aegis_cluster.sync.engine import Transaction as Transaction
     from aegis_cluster.sync.events import EventConsumer as EventConsumer
     from aegis_cluster.sync.events import EventStore as EventStore
     from aegis_cluster.sync.events import EventSubscription as EventSubscription
     from aegis_cluster.sync.events import LeasedEvent as LeasedEvent
     from aegis_cluster.sync.events import ProjectionRunner as ProjectionRunner
     from aegis_cluster.sync.lazy_engine import LazyEngine as LazyEngine
+    from aegis_cluster.sync.messages import Receipt as Receipt
+    from aegis_cluster.sync.messages import ReceivedMessage as ReceivedMessage
     from aegis_cluster.sync.processors import Running as Running
     from aegis_cluster.sync.processors import StreamProcessor as StreamProcessor
+    from aegis_cluster.sync.producers import Pending as Pending
+    from aegis_cluster.sync.producers import Producer as Producer
+    from aegis_cluster.sync.producers import Transaction as Transaction
+    from aegis_cluster.sync.queues import LeasedMessage as LeasedMessage
+    from aegis_cluster.sync.queues import PersistentSubscription as PersistentSubscription
     from aegis_cluster.sync.scheduler import Scheduler as Scheduler
+    from aegis_cluster.sync.subscribers import ConsumerGroup as ConsumerGroup
+    from aegis_cluster.sync.subscribers import Subscriber as Subscriber
 
 __all__, _find = lazy_imports(
     __name__,
     {
         "changes": "CDCEngine ChangeSubscription DebeziumPublisher Mirror OutboxRouter",
-        "engine": "Channel ConsumerGroup LeasedMessage Pending PersistentSubscription Producer"
-        " Receipt ReceivedMessage StreamingEngine Subscriber Transaction",
+        "engine": "Channel StreamingEngine",
         "events": "EventConsumer EventStore EventSubscription LeasedEvent ProjectionRunner",
         "lazy_engine": "LazyEngine",
+        "messages": "Receipt ReceivedMessage",
+        "producers": "Pending Producer Transaction",
+        "queues": "LeasedMessage PersistentSubscription",
+        "subscribers": "ConsumerGroup Subscriber",
         "processors": "Running StreamProcessor",
         "scheduler": "Scheduler",
     },

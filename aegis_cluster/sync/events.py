@@ -23,7 +23,8 @@ from aegis_cluster.client.portal import (
     stepping,
 )
 from aegis_cluster.event.log import PARTITIONS
-from aegis_cluster.sync.engine import PersistentSubscription, Settled, StreamingEngine, parts
+from aegis_cluster.sync.engine import StreamingEngine, parts
+from aegis_cluster.sync.queues import PersistentSubscription, Settled
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -22,7 +22,7 @@ from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.topic_roles import PROCESSOR
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.topics import TopicDescription
+    from aegis_cluster.client.topic_description import TopicDescription
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology

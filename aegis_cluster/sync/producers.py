@@ -1,0 +1,90 @@
+"""Producers and transactions for code that blocks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from aegis_cluster.client.portal import (
+    Blocking,
+    Entered,
+    Portal,
+    blocking,
+    closing,
+    made,
+    reads,
+    result_of,
+)
+from aegis_cluster.client.publish import pending, producer, transaction
+from aegis_cluster.client.publish.posting import LoopPosting, Posting
+from aegis_cluster.sync.messages import Receipt
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.client.publish.posts import Queue
+    from aegis_cluster.sync.subscribers import Subscriber
+
+
+Sender = TypeVar("Sender", bound=LoopPosting)
+
+
+class Pending(Blocking[pending.Pending]):
+    """A message that is being sent; see `aegis_cluster.Pending`."""
+
+    result = made(Receipt._of, pending.Pending.receipt)
+
+    def __init__(self, portal: Portal, pending: pending.Pending) -> None:
+        super().__init__(portal, pending)
+
+    @property
+    def done(self) -> bool:
+        """Whether its outcome is known."""
+        return self._inner.done
+
+
+class ThreadPosting(Posting, Entered[Sender]):
+    """The call `post` from any thread. It waits while the buffer is full."""
+
+    def _queue_for(self, topic: str, size: int, *, has_key: bool) -> Queue:
+        queue: Queue = self._portal.run(self._inner._queue_in_time(topic, size, has_key=has_key))
+        self._queues = self._inner._queues
+        return queue
+
+    def _take_rest(self, queue: Queue) -> None:
+        self._portal.run(result_of(lambda: queue.posts.take_rest(queue)))
+
+
+class Transaction(ThreadPosting[transaction.Transaction]):
+    """See `aegis_cluster.Transaction`: a `with` block that commits at its end, and aborts if it
+    ends with an exception."""
+
+    send = made(Pending, transaction.Transaction.send)
+    send_many = blocking(transaction.Transaction.send_many)
+    drain = blocking(transaction.Transaction.drain)
+    outcome = blocking(transaction.Transaction.outcome)
+    buffered_bytes = reads(transaction.Transaction.buffered_bytes)
+
+    def send_offsets(
+        self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
+    ) -> None:
+        """See `aegis_cluster.Transaction.send_offsets`."""
+        inner: Any = getattr(subscriber, "_own", subscriber)
+        self._portal.run(self._inner.send_offsets(inner, unmoved=unmoved, timeout=timeout))
+
+
+class Producer(ThreadPosting[producer.Producer]):
+    """See `aegis_cluster.Producer`. `post` waits while the buffer is full."""
+
+    send = made(Pending, producer.Producer.send)
+    drain = blocking(producer.Producer.drain)
+    flush = blocking(producer.Producer.flush)
+    close = closing(producer.Producer.close)
+    buffered_bytes = reads(producer.Producer.buffered_bytes)
+    _transaction = made(Transaction, producer.Producer.transaction)
+
+    def _become(self, twin: Blocking[producer.Producer]) -> None:
+        self._is_entered = False  # it connects by itself, within the timeout of each call
+        super()._become(twin)
+
+    def transaction(self, *subscribers: Subscriber) -> Transaction:
+        """See `aegis_cluster.Producer.transaction`."""
+        return self._transaction(*(subscriber._own for subscriber in subscribers))

@@ -1,0 +1,134 @@
+"""Persistent subscriptions for code that blocks."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Generic, Self
+
+from aegis_cluster.basics import process_end
+from aegis_cluster.basics.payload_types import ModelT, PayloadT
+from aegis_cluster.client.portal import (
+    Entered,
+    Portal,
+    blocking,
+    closing,
+    health_through,
+    one_of,
+)
+from aegis_cluster.client.subscriptions import persistent
+from aegis_cluster.client.subscriptions.runner import RunConfig
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds, Timeout
+    from aegis_cluster.client.health import Health
+
+
+class Settled:
+    """The blocking calls that settle messages and events of a persistent subscription."""
+
+    __slots__ = ()
+    _portal: Portal
+    _inner: persistent.LeasedMessage
+
+    # These are written out: for an assignment, pyright takes the inherited async method's type.
+
+    def ack(self, *, timeout: Timeout = None) -> None:
+        """See `aegis_cluster.LeasedMessage.ack`."""
+        self._portal.run(self._inner.ack(timeout=timeout))
+
+    def nack(
+        self,
+        delay: Seconds | None = None,
+        *,
+        reason: str | BaseException = "",
+        retry: bool = True,
+        timeout: Timeout = None,
+    ) -> None:
+        """See `aegis_cluster.LeasedMessage.nack`."""
+        self._portal.run(self._inner.nack(delay, reason=reason, retry=retry, timeout=timeout))
+
+    def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
+        """See `aegis_cluster.LeasedMessage.park`."""
+        self._portal.run(self._inner.park(reason, timeout=timeout))
+
+    def extend(self, *, timeout: Timeout = None) -> None:
+        """See `aegis_cluster.LeasedMessage.extend`."""
+        self._portal.run(self._inner.extend(timeout=timeout))
+
+
+class LeasedMessage(Settled, persistent.LeasedMessage[PayloadT]):  # type: ignore[misc]  # these do not block
+    """See `aegis_cluster.LeasedMessage`."""
+
+    __slots__ = ("_inner", "_portal")
+
+    def __init__(self, portal: Portal, inner: persistent.LeasedMessage) -> None:
+        super().__init__(inner, inner._lock, inner._subscription)
+        self._portal = portal
+        self._inner = inner
+
+
+class PersistentSubscription(Entered[persistent.PersistentSubscription], Generic[ModelT]):
+    """See `aegis_cluster.PersistentSubscription`; a step of the iterator blocks until there is a
+    message."""
+
+    ack = blocking(persistent.PersistentSubscription.ack)
+    nack = blocking(persistent.PersistentSubscription.nack)
+    park = blocking(persistent.PersistentSubscription.park)
+    extend = blocking(persistent.PersistentSubscription.extend)
+    describe = blocking(persistent.PersistentSubscription.describe)
+    lag = blocking(persistent.PersistentSubscription.lag)
+    parked = blocking(persistent.PersistentSubscription.parked)
+    replay_parked = blocking(persistent.PersistentSubscription.replay_parked)
+    dead_letters = blocking(persistent.PersistentSubscription.dead_letters)
+    replay_dead_letters = blocking(persistent.PersistentSubscription.replay_dead_letters)
+    reset = blocking(persistent.PersistentSubscription.reset)
+    update = blocking(persistent.PersistentSubscription.update)
+    delete = blocking(persistent.PersistentSubscription.delete)
+    close = closing(persistent.PersistentSubscription.close)
+
+    def run(
+        self,
+        handler: Callable[[LeasedMessage[ModelT]], object],
+        *,
+        concurrency: int = 1,
+        time_limit: Seconds | None = "10m",
+        retry_delay: Seconds = "1s",
+        max_retry_delay: Seconds = "10m",
+    ) -> None:
+        """See `aegis_cluster.PersistentSubscription.run`. Ctrl-C cancels it."""
+        config = RunConfig(concurrency, time_limit, retry_delay, max_retry_delay)
+        portal = self._portal
+        with process_end.stopped_by_sigterm(self.stop):
+            portal.run(self._inner._run(handler, config, functools.partial(LeasedMessage, portal)))
+
+    def stop(self) -> None:
+        """See `aegis_cluster.PersistentSubscription.stop`."""
+        self._own.stop()
+
+    def healthy(self, *, timeout: Timeout = None) -> Health:
+        """See `aegis_cluster.PersistentSubscription.healthy`."""
+        return health_through(self, lambda: self._inner.healthy(timeout=timeout))
+
+    @property
+    def topic(self) -> str:
+        """The topic of the subscription."""
+        return self._inner.topic
+
+    @property
+    def name(self) -> str:
+        """The subscription's name."""
+        return self._inner.name
+
+    def poll(self, max_records: int = 500, timeout: Timeout = 1.0) -> list[LeasedMessage[ModelT]]:
+        """See `aegis_cluster.PersistentSubscription.poll`."""
+        taken = self._portal.run(self._inner.poll(max_records, timeout))
+        return [LeasedMessage(self._portal, inner) for inner in taken]
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> LeasedMessage[ModelT]:
+        for taken in self._portal.run(one_of(self._inner)):
+            return LeasedMessage(self._portal, taken)
+        raise StopIteration

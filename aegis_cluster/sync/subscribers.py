@@ -1,0 +1,172 @@
+"""Subscribers and consumer groups for code that blocks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+
+from aegis_cluster.basics.payload_types import ModelT
+from aegis_cluster.client.portal import (
+    Blocking,
+    Entered,
+    OneReader,
+    Portal,
+    blocking,
+    one_of,
+    plain,
+    reads,
+)
+from aegis_cluster.client.read import consumer_group, subscriber
+from aegis_cluster.sync.messages import ReceivedMessage
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds, Timeout
+    from aegis_cluster.client import message
+    from aegis_cluster.client.read.subscriber import MessageBatch
+    from aegis_cluster.ids import TopicPartition
+
+
+T = TypeVar("T")
+OnPartitions = Callable[[list["TopicPartition"]], object]
+"""A callback that gets a list of partitions."""
+
+
+def _in_thread(callback: OnPartitions | None) -> OnPartitions | None:
+    """Have a callback called in another thread, so that it may block and call its subscriber."""
+    if callback is None:
+        return None
+    return lambda partitions: asyncio.to_thread(callback, partitions)
+
+
+class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
+    """See `aegis_cluster.Subscriber`; a step of the iterator blocks until there is a message.
+
+    `on_assigned` and `on_revoked` are called on a thread of their own.
+    """
+
+    _on_assigned: OnPartitions | None = None
+    _on_revoked: OnPartitions | None = None
+    _unseen: Sequence[message.ReceivedMessage] = ()
+    """Messages of a call that Ctrl-C has interrupted. The next call returns them first."""
+
+    def __init__(self, portal: Portal, inner: subscriber.Subscriber) -> None:
+        super().__init__(portal, inner)
+        self._one_reader = OneReader()
+
+    def _become(self, twin: Blocking[subscriber.Subscriber]) -> None:
+        self._unseen = ()
+        twin._inner.on_assigned = _in_thread(self._on_assigned)
+        twin._inner.on_revoked = _in_thread(self._on_revoked)
+        super()._become(twin)
+
+    lag = blocking(subscriber.Subscriber.lag)
+    seek = blocking(subscriber.Subscriber.seek)
+    seek_checkpoint = blocking(subscriber.Subscriber.seek_checkpoint)
+    checkpoint = reads(subscriber.Subscriber.checkpoint)
+    pause = plain(subscriber.Subscriber.pause)
+    resume = plain(subscriber.Subscriber.resume)
+    position = plain(subscriber.Subscriber.position)
+    assignment = reads(subscriber.Subscriber.assignment)
+    positions = reads(subscriber.Subscriber.positions)
+    is_closed = reads(subscriber.Subscriber.is_closed)
+    group_id = reads(subscriber.Subscriber.group_id)
+    member_id = reads(subscriber.Subscriber.member_id)
+
+    @property
+    def on_assigned(self) -> OnPartitions | None:
+        """See `aegis_cluster.Subscriber.on_assigned`."""
+        return self._on_assigned
+
+    @on_assigned.setter
+    def on_assigned(self, callback: OnPartitions | None) -> None:
+        self._on_assigned = callback
+        self._inner.on_assigned = _in_thread(callback)
+
+    @property
+    def on_revoked(self) -> OnPartitions | None:
+        """See `aegis_cluster.Subscriber.on_revoked`."""
+        return self._on_revoked
+
+    @on_revoked.setter
+    def on_revoked(self, callback: OnPartitions | None) -> None:
+        self._on_revoked = callback
+        self._inner.on_revoked = _in_thread(callback)
+
+    def poll(
+        self, max_records: int | None = None, timeout: Timeout = None
+    ) -> list[ReceivedMessage[ModelT]]:
+        """See `aegis_cluster.Subscriber.poll`."""
+        return self._taken(lambda: self._inner.poll(max_records, timeout))
+
+    def _taken(
+        self, take: Callable[[], Awaitable[Sequence[message.ReceivedMessage]]]
+    ) -> list[ReceivedMessage]:
+        async def work() -> Sequence[message.ReceivedMessage]:
+            self._unseen = await take()
+            return self._unseen
+
+        with self._one_reader:
+            taken = self._portal.run(self._after_giving_back(work))
+            messages = [ReceivedMessage(self._portal, message) for message in taken]
+            self._unseen = ()
+        return messages
+
+    def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
+        """See `aegis_cluster.Subscriber.poll_batch`."""
+        with self._one_reader:
+            return self._portal.run(self._inner.poll_batch(timeout))
+
+    async def _after_giving_back(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Give back the messages that the program has not seen, so that they do not count as
+        handled, and then do the work."""
+        for unseen in reversed(self._unseen):
+            self._inner._hand_out_again(unseen, None)
+        self._unseen = ()
+        return await work()
+
+    def commit(self, *, timeout: Timeout = None) -> None:
+        """See `aegis_cluster.Subscriber.commit`."""
+        self._portal.run(self._after_giving_back(lambda: self._inner.commit(timeout=timeout)))
+
+    def close(self) -> None:
+        """See `aegis_cluster.Subscriber.close`."""
+        self._end(self._after_giving_back(self._inner.close))
+
+    def ack(self, message: ReceivedMessage) -> None:
+        """Call `message.ack()`."""
+        message.ack()
+
+    def nack(self, message: ReceivedMessage, delay: Seconds | None = None) -> None:
+        """Call `message.nack(delay)`."""
+        message.nack(delay)
+
+    def batches(self) -> Iterator[MessageBatch[ModelT]]:
+        """See `aegis_cluster.Subscriber.batches`."""
+        return self._one_reader.stepped(self._portal, self._inner.batches())
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> ReceivedMessage[ModelT]:
+        for taken in self._taken(lambda: one_of(self._inner)):
+            return taken
+        raise StopIteration
+
+    def __exit__(self, *raised: Any) -> None:
+        self._end(self._after_giving_back(lambda: self._inner.__aexit__(*raised)))
+
+
+class ConsumerGroup(Blocking[consumer_group.ConsumerGroup]):
+    """See `aegis_cluster.ConsumerGroup`."""
+
+    describe = blocking(consumer_group.ConsumerGroup.describe)
+    positions = blocking(consumer_group.ConsumerGroup.positions)
+    lag = blocking(consumer_group.ConsumerGroup.lag)
+    reset = blocking(consumer_group.ConsumerGroup.reset)
+    delete = blocking(consumer_group.ConsumerGroup.delete)
+
+    @property
+    def name(self) -> str:
+        """The group's name."""
+        return self._inner.name
