@@ -155,7 +155,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         The directory is created if necessary.
 
         It is locked while the engine is open: entering raises `NotReady` if another engine or node
-        uses it. `aegis node run` can serve the same directory as a cluster of one node.
+        uses it. `aegis cluster up --from PATH` makes a cluster of it, with all its data.
 
         durability: with `"fsync"` an acknowledged message is on disk. With `"memory"` the operating
         system has it, and writes it later: a crash of the process loses nothing, a power cut loses
@@ -171,7 +171,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         if shared and (kafka is not None or durability == "memory"):
             raise ConfigError(
                 "A shared directory takes neither kafka= nor durability='memory', since any of its"
-                " processes may serve it. Open it without shared=True, or use a cluster.",
+                " processes may serve it. Open it without shared=True, or make a cluster of it with"
+                f" `aegis kafka up --from {path}`.",
                 key="shared",
             )
         if durability not in ("fsync", "memory"):

@@ -148,8 +148,7 @@ class EngineCalls:
         message on. Producers in other processes find them within half a minute.
 
         `replication_factor` may grow and shrink. Leaders copy the log to new replicas in the
-        background, one at a time; `aegis topic describe` shows when they are in sync. A topic from
-        an embedded engine has one replica until this is changed.
+        background, one at a time; `aegis topic describe` shows when they are in sync.
 
         Raises `TopicNotFound`, `InvalidTopic` (fewer partitions, or an impossible value),
         `NotEnoughReplicas`, `ConfigError`, `OutcomeUnknown`, and `Misuse` without any option.

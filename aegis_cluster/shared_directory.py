@@ -28,7 +28,6 @@ from aegis_cluster.errors import AegisError, CorruptLog, InvariantBroken, NotRea
 from aegis_cluster.node.directory.identity import SHARED_NAME, make_directory, read_identity
 from aegis_cluster.node.embedded_gateways import OneNodeEndpoints
 from aegis_cluster.node.in_process import InProcessNode, absolute
-from aegis_cluster.node.lease_file import LeaseFile
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.storage.files.disk import RealDisk, RealLock
 
@@ -155,7 +154,6 @@ class SharedDirectory:
             on_failed=self._fail,
             listens_also=self._endpoints,
             clients_remain=not is_first,
-            leases=LeaseFile(self._folder / "leases", holders_remain=not is_first).answer,
         )
         try:
             node.start()

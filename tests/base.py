@@ -35,6 +35,7 @@ FEATURES = {
     "models": "engine/test_models",
     "event store": "event/test_store event/test_consumers event/test_lifecycle event/test_states",
     "checkpoints": "checkpoints/test_model",
+    "shared directories": "engine/test_shared_directory node/test_adoption",
     "eventsourcing": "integrations/test_shared_engine",
     "change data capture": "cdc/test_downstream cdc/test_sqlite_source cdc/test_mysql_statements",
     "stream processing": "stream/test_operators stream/test_joins stream/test_windows"

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import Member, ShardId
     from aegis_cluster.security.key_owner import KeyFile
     from aegis_cluster.wire.descriptions import Listener
-    from aegis_cluster.wire.messages.records import LeaseAction
+    from aegis_cluster.wire.messages.records import AskView, LeaseAction
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +61,8 @@ class ShardContext:
     """The public key of this node's gateways."""
     client_keys: Callable[[], tuple[KeyFile, ...]] = tuple
     """See `Sockets.client_keys`."""
-    leases: Callable[[LeaseAction], Sequence[Any]] | None = None
-    """Answers lease requests on a node without a supervisor."""
+    leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None
+    """Answers requests about leases and the view on a node without a supervisor."""
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""

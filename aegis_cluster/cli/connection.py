@@ -189,14 +189,6 @@ def _insecure_here() -> bool:
 
 def cluster_meant(bootstrap: str | None) -> Here:
     """The cluster at this address; without one, the cluster of this directory and no other."""
-    if bootstrap and ":" not in bootstrap and ("/" in bootstrap or os.path.isdir(bootstrap)):
-        why = "holds no engine's data" if os.path.exists(bootstrap) else "does not exist"
-        if _is_directory(bootstrap):
-            why = "has an embedded engine, and this command needs running nodes"
-        raise ConfigError(
-            f"The directory {bootstrap!r} {why}. Check the path, or name nodes by host and port,"
-            " such as tcp://127.0.0.1:7101."
-        )
     if bootstrap:
         return Here(bootstrap, "")
     try:
@@ -207,14 +199,54 @@ def cluster_meant(bootstrap: str | None) -> Here:
             raise
         raise ConfigError(
             f"There is no cluster here, but data of an application in {listed(folders)}. `aegis"
-            f" topic list --bootstrap {folders[0]}` shows its topics, and `aegis consume` its"
-            " messages."
+            f" topic list --bootstrap {folders[0]}` shows its topics; all commands use it with"
+            f" {BOOTSTRAP_VARIABLE}={folders[0]}. `aegis cluster up --from {folders[0]}` makes a"
+            " cluster of it."
         ) from error
 
 
-def _is_directory(bootstrap: str | None) -> bool:
-    """Whether this is the directory of an embedded engine, not an address."""
-    return bool(bootstrap) and os.path.exists(f"{bootstrap}/{IDENTITY_NAME}")
+def _directory_in(bootstrap: str | None) -> Path | None:
+    """The directory that this names in place of nodes. Raises `ConfigError` for one without data,
+    unless the running command may create it."""
+    from aegis_cluster.client.location import locate
+
+    if not bootstrap:
+        return None
+    path = Path(os.path.expanduser(bootstrap.strip()))
+    if os.path.exists(path / IDENTITY_NAME):
+        return path
+    if _may_create(bootstrap):
+        with suppress(ConfigError):
+            return path if isinstance(locate(bootstrap.strip(), None), Path) else None
+    if ":" not in bootstrap and ("/" in bootstrap or os.path.isdir(path)):
+        why = "holds no engine's data" if os.path.exists(path) else "does not exist"
+        raise ConfigError(
+            f"The directory {bootstrap!r} {why}. Check the path, or name nodes by host and port,"
+            " such as tcp://127.0.0.1:7101."
+        )
+    return None
+
+
+def _may_create(bootstrap: str) -> bool:
+    """The variable means what it does to `connect`, but a typed option may be mistyped. An empty
+    directory must never pass for a good backup or a healthy cluster."""
+    words: list[str] = []
+    context = click.get_current_context(silent=True)
+    while context is not None and context.parent is not None:
+        words.insert(0, context.info_name or "")
+        context = context.parent
+    if bootstrap == os.environ.get(BOOTSTRAP_VARIABLE):
+        return {"backup", "cluster", "node", "doctor"}.isdisjoint(words)
+    return " ".join(words) in ("topic create", "worker", "ui", "cdc run", "stream run")
+
+
+def require_nodes(bootstrap: str | None) -> None:
+    """Raise `Misuse` for a directory, in a command that is about several nodes."""
+    if _directory_in(bootstrap) is not None:
+        raise Misuse(
+            f"{bootstrap} is the directory of an application, and this command needs a cluster."
+            f" `aegis cluster up --from {bootstrap}` makes one of it, with all its data."
+        )
 
 
 def connect(bootstrap: str | None, timeout: float) -> StreamingEngine:
@@ -223,13 +255,13 @@ def connect(bootstrap: str | None, timeout: float) -> StreamingEngine:
     from aegis_cluster.client.connection.cluster import addresses_of
 
     config = settings()
-    if bootstrap is not None and _is_directory(bootstrap):
-        return StreamingEngine.open(bootstrap, request_timeout=timeout, config=config, shared=True)
+    if (directory := _directory_in(bootstrap)) is not None:
+        return StreamingEngine.open(directory, request_timeout=timeout, config=config, shared=True)
     if bootstrap is None and _insecure_here():
         config = replace(config, security=replace(config.security, insecure=True))
     meant = cluster_meant(bootstrap)
     return StreamingEngine.connect(
-        addresses_of(meant.addresses),  # commands create no directory
+        addresses_of(meant.addresses),
         request_timeout=timeout,
         config=config,
         cluster_id=meant.cluster_id or None,
@@ -282,15 +314,17 @@ async def ask_now(ask: Callable[..., Coroutine[Any, Any, Result]]) -> Result:
     return await _ask(ask, given["bootstrap"], given["timeout_ms"] / 1000)
 
 
+async def ask_here(ask: Callable[..., Coroutine[Any, Any, Result]], timeout: float) -> Result:
+    """Send a request to the nodes of this directory, whatever the environment names."""
+    return await _ask(ask, None, timeout)
+
+
 async def _ask(
     ask: Callable[..., Coroutine[Any, Any, Result]], bootstrap: str | None, timeout: float
 ) -> Result:
-    if _is_directory(bootstrap):
-        raise Misuse(
-            f"{bootstrap} holds the data of an application, and this command asks the nodes of a"
-            " running cluster. `aegis topic list`, `aegis consume` and `aegis log inspect` can read"
-            " it."
-        )
+    if (directory := _directory_in(bootstrap)) is not None:
+        async with connect(bootstrap, timeout) as engine:
+            return await ask(str(directory), timeout, client=engine.cluster)
     config = settings()
     keys = configured_keys(config)
     addresses, cluster_id = cluster_meant(bootstrap)

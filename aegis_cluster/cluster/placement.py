@@ -109,9 +109,10 @@ def _members(table: MetadataTable, replicas: int) -> list[Member]:
     """Return all nodes. Raises `NotEnoughReplicas` if they are fewer than the replicas."""
     members = [node.member for node in table.holders()]
     if len(members) < replicas:
+        grow = " An application's directory gets nodes by `aegis cluster up --from DIRECTORY`."
         raise NotEnoughReplicas(
             f"{replicas} replicas need {replicas} nodes, and {len(members)} are registered."
-            " Start more nodes, or ask for fewer replicas.",
+            f" Start more nodes, or ask for fewer replicas.{grow if len(members) == 1 else ''}",
             have=len(members),
             want=replicas,
         )

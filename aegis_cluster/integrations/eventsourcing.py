@@ -4,7 +4,7 @@ One environment variable selects this module, and a second one the place of the 
 
     PERSISTENCE_MODULE=aegis_cluster.integrations.eventsourcing
     AEGIS_BOOTSTRAP=tcp://127.0.0.1:7101,tcp://127.0.0.1:7201    # a cluster; or
-    AEGIS_DIRECTORY=./my-events                                   # files of this process alone
+    AEGIS_DIRECTORY=./my-events                                   # files on this machine
 
 Without the second one, the files are in `./eventsourcing-data`. An application's events are in one
 topic of kind `eventstore` (`<application>_events`, or `stored_events` without a name).

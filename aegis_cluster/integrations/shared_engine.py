@@ -1,6 +1,6 @@
 """Shares one engine for each cluster or directory in a process, for libraries that block.
 
-Only one engine can open a directory, but a library may create many objects that use it. They share
+A library may create many objects, and each engine costs threads and connections. So they share
 an engine, which is closed with the last of them. A process may also end without closing it, since
 all acknowledged data is on disk.
 """
@@ -30,7 +30,9 @@ class SharedEngine:
         self.run, self.submit = self._portal.run, self._portal.submit
         bootstrap, directory = address
         self._engine = (
-            StreamingEngine.connect(bootstrap) if bootstrap else StreamingEngine.open(directory)
+            StreamingEngine.connect(bootstrap)
+            if bootstrap
+            else StreamingEngine.open(directory, shared=True)
         )
         self._stores: dict[str, EventStore] = {}
         self._successor: SharedEngine | None = None

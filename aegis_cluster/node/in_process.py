@@ -14,12 +14,11 @@ import logging
 import os
 import threading
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import zmq
 
@@ -28,12 +27,14 @@ from aegis_cluster.broker.loop import READ, monotonic_ms
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.cluster.controller import register_node
-from aegis_cluster.config import NodeAddress, NodeConfig
-from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken
+from aegis_cluster.config import NodeAddress, NodeConfig, control_endpoint, load_node_config
+from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken, NotReady
 from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
-from aegis_cluster.node.directory.copies import settle
+from aegis_cluster.node.directory.address_file import has_other_nodes
+from aegis_cluster.node.directory.copies import file_of, settle
 from aegis_cluster.node.directory.identity import (
+    SHARED_NAME,
     Founder,
     Identity,
     load_identity,
@@ -42,7 +43,9 @@ from aegis_cluster.node.directory.identity import (
     read_identity,
     write_identity,
 )
+from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.embedded_gateways import ONLY_NODE
+from aegis_cluster.node.lease_file import LeaseFile
 from aegis_cluster.node.shard_main import open_shard
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.node_dir import prepare_node_dir
@@ -53,7 +56,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.shard import Shard
     from aegis_cluster.node.embedded_gateways import OneNodeEndpoints
     from aegis_cluster.storage.files.disk import Lock
-    from aegis_cluster.wire.messages.records import LeaseAction
 
 CONTROL_ENDPOINT: Final = "inproc://aegis-control"
 DATA_ENDPOINT: Final = "inproc://aegis-data"
@@ -79,19 +81,16 @@ class InProcessNode:
         on_failed: Callable[[BaseException], None],
         listens_also: OneNodeEndpoints | None = None,
         clients_remain: bool = False,
-        leases: Callable[[LeaseAction], Sequence[Any]] | None = None,
     ) -> None:
         """durability: `"fsync"` or `"memory"`, as in a node's file.
 
         on_failed: called once, on the shard's thread, if the shard fails after its start.
         listens_also: where other processes of this machine can connect, such as a gateway.
-        clients_remain: those of the node's last run may still be alive. leases: see `LeaseFile`.
+        clients_remain: those of the node's last run may still be alive.
         """
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._directory = absolute(directory)
-        self._open_shard = partial(
-            open_shard, embedded=True, clients_remain=clients_remain, leases=leases
-        )
+        self._clients_remain = clients_remain
         self._durability = durability
         self._on_failed = on_failed
         self._listens_also = listens_also
@@ -144,6 +143,14 @@ class InProcessNode:
         try:
             make_directory(disk, directory)
             self._lock = lock_directory(disk, directory)
+        except NotReady as error:
+            if running_mark(self._directory) is None:
+                raise
+            raise NotReady(
+                f"{directory} is in use by {error.details['holder']}, as a node of a cluster."
+                f" Connect to that cluster{_how_to_connect(self._directory)}.",
+                **error.details,
+            ) from None
         except OSError as error:
             raise ConfigError(
                 f"{directory} cannot be used: {error.strerror}. Choose a directory that this user"
@@ -154,7 +161,7 @@ class InProcessNode:
         if identity is None:
             identity = new_identity()
             write_identity(disk, directory, identity)
-        if [founder.member for founder in identity.founders] != [identity.member]:
+        if not identity.is_only_founder or has_other_nodes(self._directory):
             raise _belongs_to_others(self._directory, identity.node)
         address = NodeAddress(identity.founders[0].host, identity.founders[0].base_port)
         config = NodeConfig(NODE_NAME, address.base_port, self._directory, (address,), address.host)
@@ -177,8 +184,18 @@ class InProcessNode:
                 if self._listens_also is not None:
                     sockets.listen_also(Listener.CONTROL, self._listens_also.control)
                     sockets.listen_also(Listener.DATA, self._listens_also.data)
-                loop, self._workers = self._open_shard(
-                    stack, config, identity, ShardId(0), uuid.uuid4().hex, sockets
+                remain = self._clients_remain
+                leases = LeaseFile(config.data / SHARED_NAME / "leases", holders_remain=remain)
+                loop, self._workers = open_shard(
+                    stack,
+                    config,
+                    identity,
+                    ShardId(0),
+                    uuid.uuid4().hex,
+                    sockets,
+                    embedded=True,
+                    clients_remain=remain,
+                    leases=leases.answer,
                 )
                 if set(loop.shard.table.nodes) - {identity.node}:  # others have joined
                     raise _belongs_to_others(config.data, identity.node)
@@ -212,9 +229,17 @@ def _belongs_to_others(directory: Path, node: NodeId) -> ConfigError:
     """The error for a node of a larger cluster, which has only part of the data."""
     return ConfigError(
         f"{directory} belongs to node {node} of a cluster of several nodes, which cannot be opened"
-        " alone. Start the cluster and connect to it.",
+        f" alone. Start the cluster and connect to it{_how_to_connect(directory)}.",
         path=str(directory),
     )
+
+
+def _how_to_connect(directory: Path) -> str:
+    if (file := file_of(directory)) is None:
+        return ""
+    config = load_node_config(file)
+    addresses = ",".join([config.endpoint, *(control_endpoint(*it) for it in config.others)])
+    return f": call `connect()` with AEGIS_BOOTSTRAP={addresses}"
 
 
 def _lead(loop: ShardLoop) -> None:

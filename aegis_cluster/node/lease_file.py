@@ -1,4 +1,4 @@
-"""The leases of a shared directory, in a file from which the next serving process continues.
+"""The leases of a directory, in a file from which the next serving process continues.
 
 All holders run on one machine, so its steady clock is the table's. The file needs no sync, because
 no holder survives a power cut.
@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from aegis_cluster.basics.steady_clock import steady_s
 from aegis_cluster.errors import ConfigError, NotReady
-from aegis_cluster.node.view.leases import HELD, REFUSED, LeaseResult, LeaseTable
+from aegis_cluster.node.view.leases import HELD, REFUSED, LeaseTable
 from aegis_cluster.node.view.table import check_lease
+from aegis_cluster.wire.messages.records import AskView
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,8 +36,10 @@ class LeaseFile:
             self._table.held.clear()
             path.unlink()
 
-    def answer(self, request: LeaseAction) -> LeaseResult:
-        """Decide about a request. Raises `ConfigError`, `NotReady`."""
+    def answer(self, request: AskView | LeaseAction) -> Sequence[Any]:
+        """Return the fields of the reply. Raises `ConfigError`, `NotReady`."""
+        if isinstance(request, AskView):
+            return [self._view()]
         action, *fields = request
         try:
             lease = check_lease(fields)
@@ -49,9 +53,18 @@ class LeaseFile:
             self._save()
         return result
 
+    def _view(self) -> dict[str, Any]:
+        """Return the leases as a cluster view without nodes, for the status and the dashboard."""
+        now_ms = int(steady_s() * 1_000)
+        self._table.expire(now_ms)
+        held = sorted(self._table.held.items())
+        leases = [[name, it.holder, it.token, it.expires_ms - now_ms] for name, it in held]
+        return {"state": "up", "why": None, "leader": 1, "reign": 0, "nodes": [], "leases": leases}
+
     def _save(self) -> None:
         new = self._path.with_suffix(".new")
         try:
+            new.parent.mkdir(0o700, exist_ok=True)
             new.write_bytes(msgspec.json.encode(self._table))
             new.replace(self._path)
         except OSError as error:

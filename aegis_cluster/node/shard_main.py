@@ -64,7 +64,7 @@ from aegis_cluster.wire import descriptions
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.sockets import Sockets
     from aegis_cluster.node.directory.identity import Identity
-    from aegis_cluster.wire.messages.records import LeaseAction
+    from aegis_cluster.wire.messages.records import AskView, LeaseAction
 
 SWITCH_INTERVAL_S: Final = 0.0005
 """The longest time in seconds that a worker thread waits for the interpreter after a sync."""
@@ -88,7 +88,7 @@ def open_shard(
     supervisor: SupervisorLine | None = None,
     embedded: bool = False,
     clients_remain: bool = True,
-    leases: Callable[[LeaseAction], Sequence[Any]] | None = None,
+    leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None,
 ) -> tuple[ShardLoop, Workers]:
     """Open the files of a shard, and create its loop and helper threads. The stack closes them all,
     and the sockets."""

@@ -87,7 +87,7 @@ def settle_layout(disk: Disk, node_dir: str) -> int | None:
         raise CorruptLog(
             f"{reason}. It says how many shards {node_dir} is divided among, and their own files do"
             " not tell for certain. Restore the file, or move the directory away to start this"
-            " node with an empty one",
+            " node with an empty one, which loses all data that no other node has",
             path=path,
         )
     write_checked(disk, path, kind=LAYOUT_KIND, version=LAYOUT_VERSION, body=shards)

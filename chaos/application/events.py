@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.client.admin.replication import replicate_all
 from chaos.application.features.capture import DATABASE
 from chaos.application.features.processors import STATE, Processor
 
@@ -27,13 +28,17 @@ HOUR_S: Final = 3_600
 
 
 def kill(app: Application, rng: Random) -> None:
-    """Each program is killed at its work."""
+    """Each program is killed at its work, and a single node too: to its clients, that is the
+    takeover of a shared directory."""
     others = [feature for feature in app.features if feature not in app.writers]
     app.place_orders()
     for feature in rng.sample(others, len(others)):
         app.cluster.sleep(rng.uniform(0, 0.4 / len(others)))
         feature.kill()
         feature.start()
+    if len(app.cluster.nodes) == 1:
+        app.cluster.nodes[0].kill()
+        app.cluster.nodes[0].start()
     app.store_orders()
     for feature in app.writers:
         feature.kill()
@@ -159,11 +164,13 @@ def feed_made_again(app: Application, rng: Random) -> None:
 
 
 def growth(app: Application, rng: Random) -> None:
-    """Two nodes are added under load, and the topics get three replicas."""
+    """Two nodes are added under load, and the topics get three replicas, as by `up --from`."""
     app.place_orders()
     for _ in range(2):
         app.cluster.add_node()
-    _replicate(app, 3)
+    cluster = app.cluster
+    cluster.until("all nodes have joined", cluster.is_whole)
+    cluster.run(replicate_all(cluster.engine.cluster, 3, 60, lambda *_: None))
 
 
 def failover(app: Application, rng: Random) -> None:

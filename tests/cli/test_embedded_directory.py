@@ -40,8 +40,42 @@ def test_its_topics_can_be_listed_and_read(
     assert run(["consume", "orders", *options, "--bootstrap", str(directory)]) == 0
     assert json.loads(capsys.readouterr().out)["payload"] == {"amount": 5}
 
-    assert run(["cluster", "status", "--bootstrap", "./shop-log"]) == 2
-    assert "asks the nodes of a running cluster" in capsys.readouterr().err
+    for command in ("node drain node-1 --bootstrap ./shop-log", "node add"):
+        assert run(command.split()) == 2
+        assert "`aegis cluster up --from ./shop-log`" in capsys.readouterr().err
+
+
+def test_commands_ask_the_node_of_a_running_application(directory, capsys):
+    with sync.StreamingEngine.connect(directory):
+        for command, said in {
+            "cluster status": "All is well: 1 node serves",
+            "topic describe orders": "1 of 1",
+            "explain topic orders": "takes writes and reads",
+            "doctor --all": "All its shards answer",
+            "cluster moves": "No partition moves",
+            "cluster finalize": "is finalized",
+            "cluster recover --dry-run": "nothing to recover",
+        }.items():
+            run([*command.split(), "--bootstrap", "./shop-log"])
+            assert said in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    ("variable", "command", "code"),
+    [
+        ("./new", "topic list", 0),
+        ("./other", "topic create orders --bootstrap ./new", 0),
+        ("./other", "topic list --bootstrap ./new", 2),
+        ("./new", "backup create saved", 2),
+        ("./new", "cluster status", 2),
+        ("new", "topic create orders", 2),
+    ],
+)
+def test_which_commands_create_a_directory(tmp_path, monkeypatch, variable, command, code):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("AEGIS_BOOTSTRAP", variable)
+    assert run(command.split()) == code
+    assert (tmp_path / "new").exists() == (code == 0)
 
 
 def test_a_directory_in_use_is_left_alone(

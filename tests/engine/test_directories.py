@@ -30,7 +30,7 @@ def test_an_engine_refuses_the_directory_of_a_cluster(tmp_path: Path) -> None:
 
 def test_a_cluster_refuses_the_directory_of_an_engine(tmp_path: Path) -> None:
     asyncio.run(enter(StreamingEngine.open(tmp_path / "data")))
-    with pytest.raises(ConfigError, match=r"belongs to an application .* in another directory"):
+    with pytest.raises(ConfigError, match=r"belongs to an application.* up --from \./data"):
         ensure_nodes(tmp_path, Wanted())
 
 

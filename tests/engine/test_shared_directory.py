@@ -9,6 +9,7 @@ import pytest
 
 from aegis_cluster import ConfigError, Refused, StreamingEngine
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
+from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import CorruptLog, LeaseHeld, NotReady, StorageFailed
 
@@ -35,9 +36,11 @@ def test_calls_transactions_and_leases_outlive_the_server(tmp_path):
                 await asyncio.gather(first.close(), *(second.publish("t", n) for n in range(1, 50)))
             assert await stored(second) == list(range(50))
             await lease.renew(timeout=30)
+            status = await cluster_status(str(path), 30, client=second.cluster)
+            assert [held["token"] for held in status["view"]["leases"]] == [lease.token]
             with pytest.raises(LeaseHeld):
                 await Leases(second.cluster).acquire("job", timeout=30)
-        async with StreamingEngine.connect(path) as alone:
+        async with StreamingEngine.open(path) as alone:
             assert (await Leases(alone.cluster).acquire("job", timeout=30)).token > lease.token
 
     asyncio.run(work())

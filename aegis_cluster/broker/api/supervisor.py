@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def register(env: Environment, line: SupervisorLine | None) -> None:
     def pass_on(exchange: Exchange, request: AskView | LeaseAction) -> None:
-        if isinstance(request, LeaseAction) and env.context.leases is not None:
+        if env.context.leases is not None:
             exchange.reply(list(env.context.leases(request)))
             return
         if line is None:

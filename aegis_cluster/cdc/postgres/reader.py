@@ -161,7 +161,9 @@ class Reader:
         if rows and progress is None:
             raise SourceError(
                 f"The slot {slot} exists, and may be another feed's. Give the source another name"
-                f" or slot, or drop it: SELECT pg_drop_replication_slot('{slot}')."
+                f" or slot, or drop it: SELECT pg_drop_replication_slot('{slot}'). Either way all"
+                " rows are captured again, so an outbox may repeat messages. If the feed is in an"
+                " application's directory, `aegis cluster up --from DIRECTORY` keeps its position."
             )
         if pid is not None:
             raise SourceUnavailable(f"The slot {slot} is in use by the server's process {pid}.")

@@ -210,8 +210,11 @@ class _Database:
             self._file.set_state("id", uuid.uuid4().hex)
         elif bound != feed:
             raise SourceError(
-                f"{self._file.name} is captured into the feed {bound} already. If that one is given"
-                f" up, run 'DELETE FROM {STATE}' in the database, and start again."
+                f"{self._file.name} is captured into the feed {bound} already. If that is in an"
+                " application's directory, `aegis cluster up --from DIRECTORY` takes it to a"
+                " cluster with its position. If that feed is given up, run"
+                f" 'DELETE FROM {STATE}' in the database, and start again. All rows are then"
+                " captured again, so an outbox may repeat messages that it has published."
             )
         return bound is None and self._has_snapshots()
 

@@ -91,18 +91,14 @@ def _show(checks: Mapping[str, list[Check]], *, with_ok: bool) -> None:
 
 async def _of_cluster(bootstrap: str, timeout: float, **access: Unpack[Access]) -> Checks:
     from aegis_cluster.cli.doctor.running import check_nodes
-    from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
+    from aegis_cluster.client.admin.status import client_for
 
-    cluster = ClusterClient(addresses_of(bootstrap), stale_ok=True, **access)
-    try:
-        deadline = cluster.deadline(timeout)
+    async with client_for(bootstrap, timeout, stale_ok=True, **access) as (cluster, deadline):
         await cluster.connect(deadline)
         infos = [info for _, info in sorted(cluster.metadata.nodes.items())]
         what, do = "No node has joined yet.", "Start a majority of the nodes."
         nobody = {"the cluster": [Check("ports", "problem", "no_nodes", what, do)]}
         return await check_nodes(cluster, infos, deadline) or nobody
-    finally:
-        await cluster.close()
 
 
 def _of_path(path: Path, timeout: float) -> Checks:

@@ -20,14 +20,20 @@ from aegis_cluster.cli.connection import (
     status_now,
     timeout_option,
 )
-from aegis_cluster.cli.nodes import move_commands
+from aegis_cluster.cli.nodes import from_directory, move_commands
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.recover.commands import recover_cluster
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.explain.findings import counted, listed
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import LocalCluster
-from aegis_cluster.node.local_cluster.node_files import LocalNode, Wanted, bootstrap_of, load_nodes
+from aegis_cluster.node.local_cluster.node_files import (
+    NODES_DIRECTORY,
+    LocalNode,
+    Wanted,
+    bootstrap_of,
+    load_nodes,
+)
 
 
 @click.group()
@@ -71,7 +77,12 @@ def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
     if wanted.http_port is not None:
         wanted = wanted._replace(http=True)
     with interruptible():
+        is_new = not any(Path(NODES_DIRECTORY).glob("*.toml"))
         nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
+        if from_directory.is_unfinished():
+            from_directory.finish(nodes, timeout_ms / 1000)
+        elif is_new:
+            from_directory.warn_of_data_left_out()
     configs = [node.config for node in nodes if node.config.has_keys]
     if any((c.http and not c.http_users) or (c.kafka and not c.kafka_users) for c in configs):
         note(
@@ -129,6 +140,7 @@ def _what_runs() -> str:
     help="Node n uses ports from this + 100 n on: 7101 for node 1 by default. A stopped"
     " cluster, such as a copy, moves to these ports.  [default: as in ./nodes, or 7000]",
 )
+@from_directory.from_option
 @click.option("--secure", is_flag=True, help="Encrypt and authenticate nodes and clients.")
 @http_options
 @click.option("--ui", is_flag=True, help="Like --http, with the dashboard and all messages.")
@@ -138,6 +150,7 @@ def up(
     nodes: int | None,
     shards: int | None,
     base_port: int | None,
+    source: Path | None,
     secure: bool,
     http: bool,
     http_port: int | None,
@@ -156,11 +169,12 @@ def up(
     \b
     Examples:
       aegis cluster up --nodes 3
+      aegis cluster up --from ./data        (with the data of an application)
       aegis cluster up --base-port 8000     (a second one, in another directory)
       aegis cluster up --secure --http
     """
     wanted = Wanted(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
-    running = bring_up(wanted._replace(http_ui=ui or None), timeout_ms)
+    running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
     addresses = bootstrap_of(running)
     listed = [
         {"name": node.name, "endpoint": node.config.endpoint, "data": str(node.config.data)}
@@ -242,6 +256,8 @@ async def status(with_internal: bool, partitions: bool) -> Output:
         from aegis_cluster.cli.nodes.status_report import print_status
 
         print_status(view, expected, with_internal=with_internal, partitions=partitions)
+        if not elsewhere and from_directory.is_unfinished():
+            note(from_directory.NOT_REPLICATED)
 
     return view, show
 

@@ -18,6 +18,7 @@ from aegis_cluster.cli.nodes.cluster_commands import (
     interruptible,
     local_cluster,
 )
+from aegis_cluster.cli.nodes.from_directory import from_option
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.explain.findings import counted
 from aegis_cluster.node.directory.run_file import running_mark
@@ -63,6 +64,7 @@ def kafka() -> None:
     help="The partitions of a topic that a client creates without giving a number.  [default: as"
     f" in ./nodes, or {limits.KAFKA_PARTITIONS_DEFAULT}]",
 )
+@from_option
 @http_options
 @click.option("--ui", is_flag=True, help="Like --http, with the dashboard and all messages.")
 @timeout_option("60s")
@@ -73,6 +75,7 @@ def up(
     port: int | None,
     create_topics: bool | None,
     partitions: int | None,
+    source: Path | None,
     http: bool,
     http_port: int | None,
     ui: bool,
@@ -94,7 +97,7 @@ def up(
     ran_before = _all_run()
     wanted = Wanted(nodes, kafka=True, kafka_port=port, http=http or ui, http_port=http_port)
     wanted = wanted._replace(kafka_create_topics=create_topics, kafka_partitions=partitions)
-    running = bring_up(wanted._replace(http_ui=ui or None), timeout_ms)
+    running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
     addresses = ",".join(map(str, _served_at(running)))
     already = " already" if ran_before else ""
     lines = [f"{counted(len(running), 'broker', 'run')}{already}: bootstrap.servers={addresses}"]

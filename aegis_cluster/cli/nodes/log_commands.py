@@ -251,7 +251,7 @@ def _engine(into: str, timeout: float) -> StreamingEngine:
 
     if into.startswith("tcp://"):
         return StreamingEngine.connect(into, request_timeout=timeout)
-    return StreamingEngine.open(into, request_timeout=timeout)
+    return StreamingEngine.open(into, request_timeout=timeout, shared=True)
 
 
 async def _publish(

@@ -11,7 +11,7 @@ import click
 
 from aegis_cluster.basics.quantities import parse_size
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Command, Output, ask_now, on_cluster
+from aegis_cluster.cli.connection import Command, Output, ask_now, on_cluster, require_nodes
 from aegis_cluster.cli.nodes import move_report
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.limits import MOVE_RATE_MIN
@@ -63,6 +63,7 @@ async def _carry_out(
     from aegis_cluster.client.admin.status import client_for
     from aegis_cluster.wire.messages.moves import AskMoves
 
+    require_nodes(click.get_current_context().params["bootstrap"])
     source = click.get_current_context().get_parameter_source("timeout_ms")
 
     async def work(bootstrap: str, timeout: float, **access: Any) -> tuple[Planned, Moves]:

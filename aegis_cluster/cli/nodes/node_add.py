@@ -11,14 +11,21 @@ import click
 
 from aegis_cluster import limits
 from aegis_cluster.basics import system
-from aegis_cluster.cli.connection import Output, bootstrap_option, prints, timeout_option
+from aegis_cluster.cli.connection import (
+    Output,
+    bootstrap_option,
+    cluster_meant,
+    prints,
+    require_nodes,
+    timeout_option,
+)
 from aegis_cluster.cli.nodes import move_report
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import NodeConfig, control_endpoint, is_loopback, load_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.explain.findings import counted
-from aegis_cluster.node.local_cluster.discovery import cluster_here, runs_here
+from aegis_cluster.node.local_cluster.discovery import runs_here
 from aegis_cluster.node.local_cluster.node_files import added_node, load_nodes
 
 if TYPE_CHECKING:
@@ -93,6 +100,7 @@ def add(
             raise click.UsageError(
                 "With --config, set `rack` and `shards` in the configuration file."
             )
+        require_nodes(bootstrap)
         config = load_node_config(config_file.absolute())
         others = ",".join(control_endpoint(*other) for other in config.others)
         if not (bootstrap or others):
@@ -152,8 +160,8 @@ def _add_here(
     from aegis_cluster.node.directory.adding import without_keys
 
     deadline = time.monotonic() + seconds
-    nodes = load_nodes(Path.cwd())
-    cluster = Cluster(*cluster_here(Path.cwd()), nodes[-1].config, seconds)
+    here, nodes = cluster_meant(None), load_nodes(Path.cwd())
+    cluster = Cluster(*here, nodes[-1].config, seconds)
     number = _next_number(load_nodes(Path.cwd(), with_removed=True), asyncio.run(cluster.nodes()))
     change = added_node([n for n in nodes if n.config.node_id != number], number, options)
     config = change.node.config

@@ -99,13 +99,16 @@ async def _recover(
 ) -> Output:
     from aegis_cluster.cli.recover import report
     from aegis_cluster.cli.recover.steps import Recovering
-    from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
+    from aegis_cluster.client.admin.status import client_for
+    from aegis_cluster.client.connection.cluster import addresses_of
     from aegis_cluster.cluster.recovery_plan import RecoveryOptions
 
     async def run(bootstrap: str, timeout: float, **access: Unpack[Access]) -> Output:
-        addresses = addresses_of(bootstrap)
-        cluster = ClusterClient(addresses, stale_ok=True, **access)
-        try:
+        async with client_for(bootstrap, timeout, stale_ok=True, **access) as (cluster, _):
+            is_directory = "client" in access
+            addresses = (
+                cluster.metadata.control_endpoints() if is_directory else addresses_of(bootstrap)
+            )
             steps = Recovering(
                 cluster, addresses, targets, RecoveryOptions(None, allows_empty, skip)
             )
@@ -122,8 +125,6 @@ async def _recover(
             plan = await steps.carry_out(plan, cluster.deadline(timeout), look_again=not yes)
             _mark_given_up(plan, cluster.metadata.cluster_id)
             return report.as_json(plan, done=True), list(report.afterwards(plan))
-        finally:
-            await cluster.close()
 
     return await ask_now(run)
 

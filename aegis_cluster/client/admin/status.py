@@ -51,11 +51,12 @@ ViewAnswer = dict[str, Any]
 
 
 class Access(TypedDict, total=False):
-    """How to reach a cluster: arguments of `ClusterClient`."""
+    """How to reach a cluster: arguments of `ClusterClient`, or the open `client` of a directory."""
 
     keys: LinkKeys | None
     insecure: bool
     cluster_id: str
+    client: ClusterClient
 
 
 @asynccontextmanager
@@ -63,7 +64,11 @@ async def client_for(
     bootstrap: str, timeout: float, *, stale_ok: bool = False, **access: Unpack[Access]
 ) -> AsyncIterator[tuple[ClusterClient, float]]:
     """A client for one call, and the deadline of the call."""
-    cluster = ClusterClient(addresses_of(bootstrap), stale_ok=stale_ok, **access)
+    options: dict[str, Any] = dict(access)
+    if (cluster := options.pop("client", None)) is not None:
+        yield cluster, cluster.deadline(timeout)
+        return
+    cluster = ClusterClient(addresses_of(bootstrap), stale_ok=stale_ok, **options)
     try:
         yield cluster, cluster.deadline(timeout)
     finally:
@@ -89,6 +94,8 @@ async def cluster_status(
         nodes = {info: survey.nodes.get(info, [None]) for info in infos}
         status = status_json(cluster, Survey(nodes, cluster.metadata.topics))
         _add_view(status, {info.node: view for info, view in zip(infos, views, strict=True)})
+        if "client" in access:  # nothing listens at the address that a directory's node registers
+            status["nodes"][0]["endpoint"] = bootstrap
         return status
 
 
@@ -149,7 +156,7 @@ async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: floa
     """Merge a node's metadata if it is newer. The node that answered first may not have the newest
     topics."""
     with contextlib.suppress(AegisError):
-        endpoint = control_endpoint(info.host, info.base_port)
+        endpoint = cluster.metadata.routes.control(info)
         request = AskMetadata(0, None, True, cluster.metadata.current_at)
         reply = await cluster.ask(endpoint, request, deadline, connect_s=SHARD_S)
         cluster.metadata.merge(reply, None)
@@ -321,7 +328,7 @@ async def _ask_view(cluster: ClusterClient, info: NodeInfo, deadline: float) -> 
     """A node's copy of the view, or the reason why it has none."""
     deadline = min(deadline, cluster.now() + VIEW_S)
     try:
-        endpoint = control_endpoint(info.host, info.base_port)
+        endpoint = cluster.metadata.routes.control(info)
         return (await cluster.ask(endpoint, AskView(), deadline, connect_s=VIEW_S)).view
     except AegisError as error:
         return {"state": "down", "why": str(error)}

@@ -30,6 +30,12 @@ def read_book(data: Path) -> AddressBook | None:
         return None
 
 
+def has_other_nodes(data: Path) -> bool:
+    """Whether the node of this directory last ran in a cluster with others."""
+    book = read_book(data)
+    return book is not None and len(book.nodes.keys() - book.removed) > 1
+
+
 def write_book(disk: Disk, data: Path, book: AddressBook) -> None:
     path, body = f"{data}/{ADDRESSES_NAME}", msgspec.to_builtins(book)
     write_checked(disk, path, kind=ADDRESSES_NAME, version=_VERSION, body=body)

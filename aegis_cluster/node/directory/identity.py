@@ -74,7 +74,8 @@ _NO_DATA: Final = {
 
 _LOCK_WAIT_S: Final = 0.05
 _RESTORE: Final = (
-    "Restore the file, or move the directory away to start this node with an empty one"
+    "Restore the file, or move the directory away to start this node with an empty one, which loses"
+    " all data that no other node has"
 )
 
 
@@ -107,6 +108,11 @@ class Identity(NamedTuple):
     def member(self) -> Member:
         """The member as it is counted in votes."""
         return Member(self.node, self.incarnation)
+
+    @property
+    def is_only_founder(self) -> bool:
+        """Whether the cluster began with this node alone, as an application's directory does."""
+        return [founder.member for founder in self.founders] == [self.member]
 
 
 class FormatPlan(msgspec.Struct, frozen=True, rename={"cluster_id": "cluster"}):
@@ -218,8 +224,8 @@ def _require_empty(disk: Disk, directory: str) -> None:
     nodes = [name for name in data if disk.exists(f"{directory}/{name}/{IDENTITY_NAME}")]
     if nodes:
         raise ConfigError(
-            f"{directory} holds the nodes of a cluster, {', '.join(nodes[:5])}. Choose another"
-            " directory, or connect to the cluster.",
+            f"{directory} holds the nodes of a cluster, {', '.join(nodes[:5])}. Connect to that"
+            " cluster to use its data, or choose another directory to begin without any.",
             path=directory,
         )
     if data:

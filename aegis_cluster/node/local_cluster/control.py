@@ -37,6 +37,7 @@ from aegis_cluster.node import processes
 from aegis_cluster.node.directory.copies import separate_nodes
 from aegis_cluster.node.directory.identity import PLAN_NAME, cluster_id_in, format_nodes
 from aegis_cluster.node.directory.run_file import remove_run_file, running_mark, write_run_file
+from aegis_cluster.node.local_cluster import adoption
 from aegis_cluster.node.local_cluster.catching_up import CatchingUp
 from aegis_cluster.node.local_cluster.discovery import runs_here
 from aegis_cluster.node.local_cluster.free_ports import free_base_port, is_taken, taken_port
@@ -158,12 +159,16 @@ class LocalCluster:
                 for config in new:
                     _require_gateway_ports(config.name, new_gateways(config, wanted, new).items())
                     self._require_ports(config)
+                if wanted.source is not None:
+                    adoption.check(self._directory, wanted.source, new)
                 if not new:
                     self._move(load_nodes(self._directory), wanted)
                 nodes = ensure_nodes(self._directory, wanted)
             finally:
                 with contextlib.suppress(OSError):  # it is empty if no node file was written
                     folder.rmdir()
+            if wanted.source is not None:
+                adoption.begin(self._directory)
             dead = [node for node in nodes if running_mark(node.config.data) is None]
             self._prepare_start(nodes)
             changes = changes_for(nodes, wanted)

@@ -58,7 +58,7 @@ _CONTENT: Final = """\
 name = "{node.name}"
 host = "127.0.0.1"
 base_port = {node.base_port}            # shard s: + 10 s and + 1 (control), + 2 (data), + 3 (peers)
-data = "../data/{node.name}"     # relative to this file
+data = {data}     # relative to this file
 shards = {node.shards}                  # processes of this node; one per core is a good number
 peers = [{peers}]
 durability = "fsync"        # or "memory": acknowledged by a majority's memory, like most peers
@@ -108,6 +108,8 @@ class Wanted(NamedTuple):
     kafka_create_topics: bool | None = None
     kafka_partitions: int | None = None
     http_ui: bool | None = None
+    source: Path | None = None
+    """The real path of an application's directory that is to be the first node; see `adoption`."""
 
 
 _CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions", "http_ui")
@@ -232,18 +234,19 @@ def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
     if _files_in(directory / NODES_DIRECTORY):
         return []
     require_no_restore(RealDisk(), str(directory))
-    if (directory / "data" / IDENTITY_NAME).exists():
+    if wanted.source is None and (directory / "data" / IDENTITY_NAME).exists():
         raise ConfigError(
-            f"{directory / 'data'} belongs to an application that opened it with"
-            " `StreamingEngine.open`. Run this command in another directory."
+            f"{directory / 'data'} belongs to an application. To serve it with all its data and"
+            f" positions, run `aegis {'kafka' if wanted.kafka else 'cluster'} up --from ./data`."
+            " For an empty cluster, run this command in another directory."
         )
     least = _highest_with_data(directory)
     default = 1 if wanted.kafka else NODES_DEFAULT
     count = max(default, least) if wanted.nodes is None else wanted.nodes
     if count < least:
         raise ConfigError(
-            f"{directory / 'data'} holds data of node-{least}, which {count} nodes would leave out:"
-            f" say --nodes {least}, or move the data away",
+            f"{directory} holds data of node-{least}, which {count} nodes would leave out:"
+            f" say --nodes {least}, or move the data away to begin without it",
         )
     shards = 1 if wanted.shards is None else wanted.shards
     base_port = BASE_PORT_DEFAULT if wanted.base_port is None else wanted.base_port
@@ -252,10 +255,23 @@ def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
         NodeAddress("127.0.0.1", base_port + PORTS_PER_NODE * number)
         for number in range(1, count + 1)
     )
-    return [
-        NodeConfig(f"node-{number}", peer.base_port, directory / "data", peers, shards=shards)
-        for number, peer in enumerate(peers, start=1)
-    ]
+    nodes = []
+    for number, peer in enumerate(peers, start=1):
+        name = f"node-{number}"
+        data = wanted.source if wanted.source and number == 1 else _data_of(directory, name)
+        nodes.append(NodeConfig(name, peer.base_port, data, peers, shards=shards))
+    return nodes
+
+
+def _data_of(directory: Path, name: str) -> Path:
+    """Return the place for a new node's data, which never lies within that of another."""
+    is_taken = (directory / "data" / IDENTITY_NAME).exists()
+    return directory / (f"data-{name}" if is_taken else f"data/{name}")
+
+
+def _as_setting(directory: Path, data: Path) -> str:
+    """Return a path for a node's file; it is relative if it moves with the cluster's directory."""
+    return f"../{data.relative_to(directory)}" if data.is_relative_to(directory) else str(data)
 
 
 def write_nodes(directory: Path, wanted: Wanted) -> None:
@@ -267,7 +283,8 @@ def write_nodes(directory: Path, wanted: Wanted) -> None:
         wanted = wanted._replace(secure=True)
     changes = []
     for node in nodes:
-        text = _CONTENT.format(node=node, peers=peers)
+        data = json.dumps(_as_setting(directory, node.data), ensure_ascii=False)
+        text = _CONTENT.format(node=node, peers=peers, data=data)
         changes.append(_change(LocalNode(folder / f"{node.name}.toml", node), text, wanted, nodes))
     folder.mkdir(parents=True, exist_ok=True)
     prepare(changes)
@@ -350,7 +367,8 @@ def write(changes: Sequence[Change]) -> None:
 
 def _highest_with_data(directory: Path) -> int:
     """Return the highest number of a node that has a data directory here."""
-    numbers = [path.name.removeprefix("node-") for path in directory.glob("data/node-*")]
+    pattern = _data_of(directory, "node-*")
+    numbers = [path.name.rpartition("node-")[2] for path in pattern.parent.glob(pattern.name)]
     return max((int(number) for number in numbers if number.isdecimal()), default=0)
 
 
@@ -408,7 +426,8 @@ def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, ob
     table = tomllib.loads(file.read_text("utf-8-sig"))["node"]
     for key in _NOT_INHERITED:
         table.pop(key, None)
-    own = {"name": name, "id": number, "base_port": base_port, "data": f"../data/{name}"}
+    data = _as_setting(file.parent.parent, _data_of(file.parent.parent, name))
+    own = {"name": name, "id": number, "base_port": base_port, "data": data}
     table = own | {"join": [str(node.config.address) for node in nodes]} | table | dict(options)
     for key in ("kafka", "http", "http_metrics"):
         if (address := getattr(like, key)) is not None:

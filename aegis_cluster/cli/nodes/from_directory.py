@@ -1,0 +1,86 @@
+"""`up --from`: an application's directory becomes a cluster; see `local_cluster.adoption`."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Unpack
+
+import click
+
+from aegis_cluster import versions
+from aegis_cluster.cli.connection import Command, ask_here
+from aegis_cluster.cli.output.terminal import note
+from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.node.local_cluster.adoption import UNFINISHED
+from aegis_cluster.node.local_cluster.discovery import embedded_engines
+from aegis_cluster.node.local_cluster.node_files import LocalNode, bootstrap_of
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.admin.status import Access
+
+REPLICAS: Final = 3
+NOT_REPLICATED: Final = "Not all data is replicated yet; `aegis cluster up` continues with that."
+
+
+def from_option(command: Command) -> Command:
+    """Give a command `--from`, as `source`."""
+    return click.option(
+        "--from",
+        "source",
+        type=UserPath(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+        metavar="DIRECTORY",
+        help="Make a stopped application's directory the first node, with all its data and"
+        " positions, and replicate it to the others.",
+    )(command)
+
+
+def is_unfinished() -> bool:
+    return Path(UNFINISHED).exists()
+
+
+def finish(nodes: list[LocalNode], patience_s: float) -> None:
+    """Replicate all topics of the running nodes, and say how the application goes on."""
+    from aegis_cluster.cli.backup.progress import progress
+    from aegis_cluster.client.admin.replication import replicate_all, spread_leaders
+    from aegis_cluster.client.admin.status import client_for
+
+    replicas = REPLICAS if len(nodes) >= REPLICAS else 1  # two would survive no failure either
+
+    async def work(bootstrap: str, timeout: float, **access: Unpack[Access]) -> int:
+        async with client_for(bootstrap, timeout, **access) as (cluster, _):
+            with progress("replicated") as show:
+                await replicate_all(cluster, replicas, timeout, show)
+            if replicas > 1:
+                note("balancing the leaders")
+                await spread_leaders(cluster, timeout)
+            return cluster.metadata.release
+
+    if replicas > 1:
+        note(f"replicating all topics to {replicas} nodes")
+    try:
+        release = asyncio.run(ask_here(work, patience_s))
+    except BaseException:
+        note(NOT_REPLICATED)
+        raise
+    Path(UNFINISHED).unlink(missing_ok=True)
+    copies = f"{replicas} replicas in sync" if replicas > 1 else "one replica"
+    note(
+        f"All topics and positions are in the cluster, with {copies}.",
+        f"Keep {nodes[0].config.data.resolve()}: it is the data of {nodes[0].name} now.",
+        f"Start the application with AEGIS_BOOTSTRAP={bootstrap_of(nodes)}",
+    )
+    if release < versions.NEWEST:
+        name = versions.name_of(release)
+        note(f"The data is of release {name}; `aegis cluster finalize` enables newer features.")
+
+
+def warn_of_data_left_out() -> None:
+    """Tell the user of a new, empty cluster about the applications' directories beside it."""
+    for folder in embedded_engines(Path.cwd()):
+        note(
+            f"This cluster does not have the data in ./{folder.name}. To continue with that data,"
+            f" stop this cluster, and run `aegis cluster up --from {shlex.quote(str(folder))}` in"
+            " an empty directory."
+        )

@@ -1,0 +1,88 @@
+"""Gives every topic of a grown cluster its replicas, and waits until they have all data."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from aegis_cluster.client.admin import moves
+from aegis_cluster.client.admin.status import SHARD_S, take_survey
+from aegis_cluster.client.admin.survey import REASONS
+from aegis_cluster.errors import Forbidden, RequestTimeout, TopicNotFound, UnsupportedVersion
+from aegis_cluster.topic_roles import METADATA_TOPIC, is_internal_topic
+from aegis_cluster.wire.messages.moves import Rebalance
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.admin.survey import PartitionStatus, Survey
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.ids import LogId
+
+
+async def replicate_all(
+    cluster: ClusterClient, replicas: int, patience_s: float, tell: Callable[[int, int], None]
+) -> None:
+    """Return when every log has at least so many voters, and each was seen in sync.
+
+    tell: gets the bytes that all replicas have, and those that they will have. Raises
+    `RequestTimeout` after `patience_s` without progress, and `Forbidden`.
+    """
+    sizes: dict[LogId, int] = {}  # as first seen, so that new writes do not count as progress
+    done: set[LogId] = set()
+    best, deadline = (0, 0), cluster.deadline(patience_s)
+    while True:
+        await _widen_topics(cluster, replicas, patience_s)
+        survey = await take_survey(cluster, cluster.deadline(SHARD_S))
+        if any(len(row.replicas) < replicas for row in survey.hidden):
+            raise Forbidden("ACLs hide topics from this user. Use the key of an administrator.")
+        rows = {f"{t}/{n}": row for t, its in survey.topics.items() for n, row in enumerate(its)}
+        rows[METADATA_TOPIC] = survey.metadata
+        for row in rows.values():
+            if row.report is not None:
+                sizes.setdefault(row.log, row.report.bytes or 0)
+                if len({*row.in_sync} & {*row.report.voters}) >= replicas:
+                    done.add(row.log)
+        waiting = next((name for name, row in rows.items() if row.log not in done), None)
+        if waiting is None:
+            return
+        copied = _copied(survey, sizes)
+        tell(copied, max(copied, replicas * sum(sizes.values())))
+        if (len(done), copied) > best:
+            best, deadline = (len(done), copied), cluster.deadline(patience_s)
+        elif cluster.now() > deadline:
+            why = _why(survey, rows[waiting])
+            raise RequestTimeout(f"Nothing was copied for {patience_s:g} s; {waiting} {why}.")
+        await asyncio.sleep(moves.LOOK_EVERY_S)
+
+
+async def spread_leaders(cluster: ClusterClient, patience_s: float) -> None:
+    """Rebalance, since the first node still leads everything. A long rebalance goes on without us,
+    and the data of release 0.2 or older allows none."""
+    with suppress(RequestTimeout, UnsupportedVersion):
+        deadline = cluster.deadline(patience_s)
+        await moves.ask(cluster, Rebalance(), deadline)
+        await moves.follow(cluster, moves.is_balanced, deadline=deadline)
+
+
+async def _widen_topics(cluster: ClusterClient, replicas: int, timeout: float) -> None:
+    """Raise the replication factors. The controller does that for the coordinators' topics."""
+    await cluster.refresh(None, cluster.deadline(timeout))
+    for name, info in list(cluster.metadata.topics.items()):
+        if info.replication_factor < replicas and not is_internal_topic(name):
+            with suppress(TopicNotFound):
+                deadline = cluster.deadline(timeout)
+                await cluster.alter_topic(
+                    name, partitions=None, replicas=replicas, changes={}, deadline=deadline
+                )
+
+
+def _copied(survey: Survey, sizes: dict[LogId, int]) -> int:
+    shards = (shard for its in survey.nodes.values() for shard in its if shard)
+    return sum(min(it.bytes or 0, sizes.get(it.group, 0)) for s in shards for it in s.replicas)
+
+
+def _why(survey: Survey, row: PartitionStatus) -> str:
+    for lag in row.out_of_sync:
+        return f"waits for {survey.name_of(lag.node)}, which {REASONS[lag.reason]}"
+    return "has no leader" if row.leader is None else "has too few replicas"
