@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import sys
 import threading
@@ -30,10 +31,15 @@ from aegis_cluster.node.embedded_gateways import OneNodeEndpoints
 from aegis_cluster.node.in_process import InProcessNode, absolute
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.storage.files.disk import RealDisk, RealLock
+from aegis_cluster.wire.messages.records import AskMetadata
 
 STANDBY_S: Final = 0.05
 """The interval at which a process tries to become the server."""
+PROBE_S: Final = 2.5
+"""The pause between probes of the server, and the time that it has to answer one."""
 _SOCKETS: Final = ("control", "data")
+
+log = logging.getLogger(__name__)
 
 _IN_USE: Final[set[str]] = set()
 """The paths by which this process reaches the sockets of shared directories."""
@@ -59,6 +65,7 @@ class SharedDirectory:
         self._asyncio = asyncio.get_running_loop()
         self._thread = threading.Thread(target=self._run, name="aegis-standby", daemon=True)
         self._has_server, self._ends = threading.Event(), threading.Event()
+        self._serves = False
         self._failure: BaseException | None = None
         self._cluster: ClusterClient | None = None
 
@@ -74,6 +81,7 @@ class SharedDirectory:
             await self.close()
             raise
         self._cluster = self.another_client()
+        self._cluster._tasks.start(self._watch(self._cluster))  # it ends with the client
         return self._cluster
 
     def another_client(self) -> ClusterClient:
@@ -87,6 +95,21 @@ class SharedDirectory:
         self._cluster = None
         self._ends.set()
         await in_thread(self._thread.join)
+
+    async def _watch(self, cluster: ClusterClient) -> None:
+        """Log a frozen server, since readers wait for it without a deadline."""
+        misses = 0
+        while not self._serves and not self._ends.is_set():
+            if misses == 2:  # the first may come from a takeover, or from a pause of this process
+                log.error("Calls and readers get no answer. %s", self._name_server())
+            await asyncio.sleep(PROBE_S)
+            misses += 1
+            with contextlib.suppress(AegisError):
+                probe = AskMetadata(0, [], stale_ok=True)
+                await cluster.ask(
+                    self._endpoints.control, probe, cluster.deadline_in(PROBE_S), connect_s=PROBE_S
+                )
+                misses = 0
 
     def _name_server(self) -> str:
         with contextlib.suppress(OSError):
@@ -157,6 +180,7 @@ class SharedDirectory:
         )
         try:
             node.start()
+            self._serves = True
             system.give_like(self.path, self._folder)
             self._has_server.set()
             self._ends.wait()

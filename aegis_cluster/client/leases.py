@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import uuid
+from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
@@ -191,12 +192,15 @@ class Leases:
             endpoint = endpoints[failures.count % len(endpoints)]
             return await cluster.ask(endpoint, request, min(deadline, cluster.now() + NODE_REPLY_S))
 
-        return await ask_until(deadline, ask, _late, passes=is_undecided)
+        return await ask_until(deadline, ask, partial(_late, cluster), passes=is_undecided)
 
 
-def _late(failures: Failures) -> AegisError:
+def _late(cluster: ClusterClient, failures: Failures) -> AegisError:
     if failures.is_unsure:
-        return OutcomeUnknown(f"No node could tell what became of the lease: {failures.best}")
+        why = f"{failures.best}{cluster.absent()}"
+        return OutcomeUnknown(f"No node could tell what became of the lease: {why}")
+    if isinstance(failures.best, Unavailable):
+        return Unavailable(f"{failures.best}{cluster.absent()}", **failures.best.details)
     return failures.best or Unavailable("The deadline passed before a node could be asked.")
 
 

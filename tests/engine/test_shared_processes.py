@@ -12,6 +12,7 @@ import pytest
 from aegis_cluster import AegisError
 from aegis_cluster.sync import StreamingEngine
 from chaos.shared_directory import problems, trial
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -63,7 +64,8 @@ def test_a_loss_a_repeat_and_a_swap_are_found(numbers):
     assert problems({("a", 0), ("a", 1)}, [("a", number) for number in numbers])
 
 
-def test_errors_name_a_frozen_server(tmp_path):
+def test_errors_name_a_frozen_server(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("aegis_cluster.shared_directory.PROBE_S", 0.1)
     with server_of(tmp_path) as server, StreamingEngine.connect(tmp_path) as engine:
         engine.publish("t", 0)
         server.send_signal(signal.SIGSTOP)
@@ -78,6 +80,7 @@ def test_errors_name_a_frozen_server(tmp_path):
             with pytest.raises(AegisError, match=f"served by process {server.pid} "):
                 call()
         assert str(server.pid) in engine.healthy(timeout=0.3).reason
+        wait_until(lambda: f"served by process {server.pid} " in caplog.text, "for the log")
         server.send_signal(signal.SIGCONT)
         assert engine.publish("t", 2).offset > 0
 
