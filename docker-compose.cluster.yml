@@ -30,6 +30,7 @@ services:
     build:
       context: .
       dockerfile: nodes/Dockerfile
+      args: [AEGIS_COMPILE]
     restart: "no"
     depends_on: {}
     command: ["format"]

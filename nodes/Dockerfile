@@ -1,6 +1,11 @@
 # A node of Aegis Cluster; docker-compose.cluster.yml builds it from the top of the checkout.
 FROM python:3.12-slim AS build
+# With --build-arg AEGIS_COMPILE=1, the image has the compiled build.
+ARG AEGIS_COMPILE=0
+RUN if test "$AEGIS_COMPILE" = 1; then \
+        apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev; fi
 WORKDIR /source
+COPY tools tools
 COPY pyproject.toml pytest_aegis.py README.md LICENSE NOTICE ./
 COPY aegis_cluster aegis_cluster
 # Backups in object stores, the dashboard and metrics, SQL, Parquet, connectors, and erasable events.

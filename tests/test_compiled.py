@@ -8,15 +8,15 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 
+from aegis_cluster.cli import app
 from aegis_cluster.testing import simulation
 from aegis_cluster.testing.plan import Plan
+from aegis_cluster.versions import PROGRAM
 from tests.compiled import COMPILED, is_compiled
-from tools import wheel
-from tools.wheel import hot_modules
+from tools.backend.translation import hot_modules
 
 ROOT = Path(__file__).parents[1]
 HOT = [path.removesuffix(".py").replace("/", ".") for path in hot_modules()]
@@ -44,23 +44,7 @@ def test_constants_that_simulations_replace_are_not_final() -> None:
         assert re.search(rf"^{name}(: (?!Final).*)? = ", source, re.MULTILINE), f"{module}.{name}"
 
 
-def test_a_wheel_has_the_compiled_modules_beside_the_sources(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pure = tmp_path / "aegis_cluster-1-py3-none-any.whl"
-    with ZipFile(pure, "w") as file:
-        file.writestr("aegis_cluster/one.py", "1")
-        file.writestr(
-            "aegis_cluster-1.dist-info/WHEEL", "Root-Is-Purelib: true\nTag: py3-none-any\n"
-        )
-        file.writestr("aegis_cluster-1.dist-info/RECORD", "")
-    shared, one = f"aegis_cluster__mypyc{wheel.SUFFIX}", f"aegis_cluster/one{wheel.SUFFIX}"
-    (tmp_path / "aegis_cluster").mkdir()
-    for name in (shared, one):
-        (tmp_path / name).write_text("code")
-    monkeypatch.setattr(wheel, "COMPILED", tmp_path)
-    with ZipFile(wheel.with_compiled(pure, tmp_path)) as made:
-        assert {"aegis_cluster/one.py", shared, one} < set(made.namelist())
-        listed = made.read("aegis_cluster-1.dist-info/RECORD").decode().splitlines()
-        assert [line.partition(",")[0] for line in listed] == made.namelist()
-        assert b"py3-none-any" not in made.read("aegis_cluster-1.dist-info/WHEEL")
+def test_the_version_names_the_build(capsys: pytest.CaptureFixture[str]) -> None:
+    app.app.main(["--version"], standalone_mode=False)
+    build = "compiled" if COMPILED else "pure Python"
+    assert capsys.readouterr().out == f"aegis, version {PROGRAM} ({build})\n"

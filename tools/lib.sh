@@ -5,6 +5,7 @@ ROOT=$(CDPATH='' cd -- "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 VENV=$ROOT/.venv
 # Without stored bytecode, each of the many processes that the tools start compiles the package again.
 unset PYTHONDONTWRITEBYTECODE
+unset AEGIS_COMPILE # .venv has an editable installation
 
 say() { printf '%s\n' "$*" >&2; }
 
@@ -136,13 +137,16 @@ in_checkout() {
     TMPDIR=$ROOT/.tmp PIP_CACHE_DIR=$VENV/cache/pip "$@"
 }
 
-# pip_install ENVIRONMENT CONSTRAINTS ARGUMENT...: the constraints, a path from the project's root, also hold
-# for the libraries that build a package. Python compiles what it imports, which is a small part of all.
-pip_install() (
+# pinned_pip ENVIRONMENT CONSTRAINTS ARGUMENT...: the constraints, a path from the project's root, also hold
+# for the libraries that build a package.
+pinned_pip() (
     cd "$ROOT"
-    PIP_CONSTRAINT=$2 PIP_BUILD_CONSTRAINT=$2 in_checkout "$1/bin/python" -m pip install --quiet \
-        --disable-pip-version-check --no-compile "${@:3}"
+    PIP_CONSTRAINT=$2 PIP_BUILD_CONSTRAINT=$2 in_checkout "$1/bin/python" -m pip "${@:3}" --quiet \
+        --disable-pip-version-check
 )
+
+# Python compiles what it imports, which is a small part of all.
+pip_install() { pinned_pip "$1" "$2" install --no-compile "${@:3}"; }
 
 install_project() {
     say "Installing the project${1:+ and its extra \"$1\"} into .venv."
@@ -163,18 +167,16 @@ has_libraries() {
 
 # Tells whether there is what `use_compiled` needs: a C compiler and Python's headers.
 can_compile() {
-    command -v cc >/dev/null && "$VENV/bin/python" -c '
-import os, sys, sysconfig
-sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null
+    (cd "$ROOT" && "$VENV/bin/python" -c 'from tools.backend import compiler; compiler.require()') 2>/dev/null
 }
 
-run_wheel() {
-    PYTHONPATH=$ROOT "$VENV/bin/python" -P -m tools.wheel "$@"
+ensure_compiled() {
+    PYTHONPATH=$ROOT "$VENV/bin/python" -P -m tools.compiled
 }
 
 # Compiles the hot modules, and moves to build/compiled, where everything uses them.
 use_compiled() {
-    run_wheel --compile-only --no-profile
+    ensure_compiled
     cd "$ROOT/build/compiled"
     export PYTHONPATH=$PWD AEGIS_COMPILED=1
 }

@@ -97,12 +97,12 @@ def install(tiers: Sequence[str]) -> Step:
     return Step("installing", [str(ROOT / "tools/install"), *tiers])
 
 
-def compiled(build: str, seeds: int, *paths: str) -> list[Step]:
+def compiled(options: Sequence[str], seeds: int, *paths: str) -> list[Step]:
     """Build the compiled modules, and run quick tests and some seeds with them."""
     quick = ("-mnot slow and not processes", "--ignore-glob=*mistakes*", "tests/test_compiled.py")
     soak = python("chaos", f"--seeds={seeds}")
     return [
-        Step("compiling", python("tools.wheel", "--compile-only", build)),
+        Step("compiling", python("tools.compiled", *options)),
         Step("compiled seeds", soak, is_compiled=True, is_beside=True),
         pytest(["base", "unit"], *quick, *paths)._replace(is_compiled=True),
     ]
@@ -133,9 +133,9 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
         for name, *options in (["oldest"], ["newest", "--newest"]):
             step = Step(name, [str(ROOT / "tools/oldest"), *options, "-q"], is_pytest=True)
             yield Stage(f"{name} libraries", [step], has_servers=True)
-        yield Stage("optimized build", compiled("--no-profile", 24, *_HOT, *_WARM))
+        yield Stage("optimized build", compiled([], 24, *_HOT, *_WARM))
     elif "compiled" in chosen:
-        yield Stage("compiled", compiled("--quick", 4, *_HOT))
+        yield Stage("compiled", compiled(["--quick"], 4, *_HOT))
 
 
 @dataclass

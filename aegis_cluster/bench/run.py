@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any, Final
 import psutil
 
 from aegis_cluster.basics import system
+from aegis_cluster.basics.build import is_compiled
 from aegis_cluster.bench.figures import FSYNC, MEMORY, Figure, Sample, Scenario, figures_of
 from aegis_cluster.bench.scenarios import SCENARIOS
 from aegis_cluster.bench.stage import running_stage
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.wire import frame
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.machine import Limit
@@ -147,7 +147,7 @@ def describe_machine() -> dict[str, Any]:
         "processor": system.processor_name() or platform.machine(),
         "kernel": platform.release(),
         "python": platform.python_version(),
-        "compiled": not frame.__file__.endswith(".py"),
+        "compiled": is_compiled(),
         "load": round(psutil.getloadavg()[0], 1),
     }
 

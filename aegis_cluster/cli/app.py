@@ -17,6 +17,7 @@ from typing import Any, Final
 import click
 
 from aegis_cluster import versions
+from aegis_cluster.basics.build import is_compiled
 from aegis_cluster.basics.printable import visible, visible_lines
 from aegis_cluster.cli.output.terminal import (
     escape_unwritable,
@@ -141,7 +142,9 @@ COMMANDS: Final = {
         "show_default": True,
     },
 )
-@click.version_option(versions.PROGRAM, prog_name=PROGRAM)
+@click.version_option(
+    f"{versions.PROGRAM} ({'compiled' if is_compiled() else 'pure Python'})", prog_name=PROGRAM
+)
 def app() -> None:
     """Aegis Cluster: topics, replicated by Raft, that survive kill -9.
 

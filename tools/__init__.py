@@ -1,0 +1,1 @@
+"""What builds, tests and documents the project. It is not installed."""
