@@ -340,7 +340,9 @@ STREAM_REPARTITIONS_MAX: Final = 1_000
 STREAM_RESTORE_ROWS: Final = 200_000
 """Rows of a changelog that are read before they are written to a task's file."""
 STREAM_CYCLE_RECORDS_MAX: Final = 20_000
-"""Records that are processed between two commits."""
+"""Records that are processed between two commits, without those that windows absorb."""
+STREAM_TERMS_MAX: Final = 20_000
+"""Numbers that a step collects before it adds them to the states of their windows."""
 STREAM_PAGE_ROWS: Final = 1_000
 """Rows of a live table that a step reads or passes on at once."""
 STREAM_RELEASE_RECORDS: Final = 2_000

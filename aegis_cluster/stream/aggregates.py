@@ -8,7 +8,7 @@ they are read (Shewchuk 1997, as in `math.fsum`).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Context, Decimal, Inexact
 from functools import reduce
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _DECIMALS: Final = Context(prec=150_000, traps=[Inexact])
 """As many digits as PostgreSQL has. Python's default rounds to 28."""
-_EXACT_MAX: Final = 2**53
+EXACT_MAX: Final = 2**53
 """The limit up to which a float can represent every integer."""
 
 
@@ -235,6 +235,19 @@ def exact_add(total: Any, number: Any) -> Any:
     return _with_number(total, number)
 
 
+def exact_add_all(total: int | list[float], numbers: Sequence[float]) -> Any:
+    """Add integers and floats up to `EXACT_MAX` to an exact sum that is far from overflowing."""
+    if isinstance(total, int):
+        if isinstance(whole := sum(numbers), int):
+            return total + whole
+        total = _with_number([], total) if total else []
+    rest, partials = [*total, *numbers], []
+    while part := math.fsum(rest):  # each round finds what the one before has rounded off
+        partials.append(part)
+        rest.append(-part)
+    return partials[::-1] or [0.0]
+
+
 def _exact_other(total: Any, number: Any) -> Any:
     if isinstance(number, Decimal) or isinstance(total, Decimal):
         return _DECIMALS.add(total, number)
@@ -242,7 +255,7 @@ def _exact_other(total: Any, number: Any) -> Any:
 
 
 def _with_number(partials: list[float], number: Any) -> list[float]:
-    if type(number) is not int or abs(number) <= _EXACT_MAX:
+    if type(number) is not int or abs(number) <= EXACT_MAX:
         return _with_float(partials, float(number))
     while number:  # split into floats that add up to it
         part = float(number)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.client.message import from_ms, to_ms
+from aegis_cluster.client.message import EPOCH, from_ms, to_ms
 from aegis_cluster.errors import Misuse
 from aegis_cluster.wire.models.kinds import is_model
 
@@ -25,6 +25,7 @@ determines the windows, so a replay gives other windows."""
 TIME_MS_MIN = -62_135_596_800_000
 TIME_MS_MAX = 253_402_300_799_999
 """The years 1 to 9999, which a `datetime` can represent."""
+_MILLISECOND: Final = timedelta(milliseconds=1)
 _NUMBERS: Final = (float, int)
 
 
@@ -69,6 +70,24 @@ def message_time(time_ms: int) -> int:
     if TIME_MS_MIN <= time_ms <= TIME_MS_MAX:
         return time_ms
     raise Misuse(f"The message's timestamp, {time_ms} ms, is not in the years 1 to 9999.")
+
+
+def all_milliseconds(moments: list[Any]) -> list[int] | None:
+    """Return the `milliseconds` of valid times; None if each one has to be looked at."""
+    kinds = set(map(type, moments))
+    try:
+        if kinds == {float}:
+            times = list(map(float.__round__, [moment * 1000.0 for moment in moments]))
+        elif kinds <= {float, int}:
+            times = [round(moment * 1000) for moment in moments]
+        elif kinds in ({str}, {datetime}):
+            parsed = map(datetime.fromisoformat, moments) if str in kinds else moments
+            times = [(moment - EPOCH) // _MILLISECOND for moment in parsed]
+        else:
+            return None
+        return times if min(times) > TIME_MS_MIN and max(times) < TIME_MS_MAX else None
+    except Exception:  # noqa: BLE001 - a time zone may be the application's
+        return None
 
 
 def milliseconds(moment: Any, what: str) -> int:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, timedelta
+from math import gcd
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -139,6 +140,8 @@ class Calendar:
         self._size = span_ms(kind.size, "window size")
         self._offset = span_ms(kind.offset, "offset", least=0)
         self._zone = ZoneInfo(kind.zone) if kind.zone else UTC
+        self.pane_ms = gcd(self._size, self._offset, 1_000 if kind.zone else 0)
+        """Windows begin at multiples of this. Zones are whole seconds apart."""
         self._start = self._end = 0
         """The start and end of the window that was found last."""
 

@@ -29,6 +29,7 @@ from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.suggestions import json_instead
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.wire.exact_json import READ_STORED, Declared, Number, keeps_digits, with_types
+from aegis_cluster.wire.json_batches import read_all
 from aegis_cluster.wire.models.kinds import is_model
 from aegis_cluster.wire.models.writing import encode_model
 from aegis_cluster.wire.types import restored, text_of, type_name, type_of, types_of
@@ -74,7 +75,6 @@ _JSON_BASES: Final = (str, int, float, list, dict)
 
 IS_TEXT: Final = PAYLOAD_HEADER, _TEXT
 IS_JSON: Final = PAYLOAD_HEADER, _JSON
-_JSON_ONLY: Final = [IS_JSON]
 
 _WRITE: Final = msgspec.json.Encoder().encode
 _reader: Final = READ_STORED.get
@@ -332,23 +332,38 @@ def as_declared(value: Any, declaration: Declaration) -> Any:
     return restored(value, declaration.values)
 
 
-def decode_payloads(values: Sequence[bytes | None], headers: Sequence[Any]) -> list[Any]:
-    """Decode many payloads, in one pass if all are JSON without other headers."""
-    if headers.count(_JSON_ONLY) == len(headers) and None not in values:
-        try:
-            return list(map(_decode_json, values))  # type: ignore[arg-type]  # checked above
-        except (ValueError, RecursionError) as cause:
-            raise CorruptRecord("a payload is not what its header says", have=_JSON) from cause
+def decode_payloads(
+    values: Sequence[Any], headers: Sequence[Any], fields: frozenset[str] | None = None
+) -> list[Any]:
+    """Decode many payloads, in one pass if all are plain JSON. fields: the only ones that the
+    caller reads, so objects may lack their others."""
+    if values and all(values) and all(map(_is_plain_json, distinct_headers(headers))):
+        decoded = read_all(values, fields)
+        if decoded is not None:
+            return decoded
     return list(map(decode_payload, values, headers))
 
 
-def decode_keys(keys: Sequence[bytes | None], headers: Sequence[Any]) -> list[Any]:
-    """Decode many keys, in one pass if possible."""
-    if headers.count(_JSON_ONLY) == len(headers) and None not in keys:
+def distinct_headers(headers: Sequence[Any]) -> Sequence[Any]:
+    """Return the headers of many records: only those of the first, if all have the same."""
+    return headers[:1] if headers and headers.count(headers[0]) == len(headers) else headers
+
+
+def _is_plain_json(headers: Sequence[Header]) -> bool:
+    if IS_JSON not in headers[:2]:
+        return False
+    if headers[0][0] == TYPES_HEADER:
+        return not (declaration_in(headers).values or keeps_digits())
+    return headers[0] == IS_JSON
+
+
+def decode_keys(keys: Sequence[Any], headers: Sequence[Any]) -> list[Any]:
+    """Decode many keys, in one pass if all are text."""
+    if all(name != KEY_HEADER for own in distinct_headers(headers) for name, _ in own):
         try:
-            return list(map(bytes.decode, keys))  # type: ignore[arg-type]  # checked above
-        except UnicodeDecodeError:
-            pass  # some are bytes that a Kafka client wrote
+            return list(map(bytes.decode, keys))
+        except (TypeError, UnicodeDecodeError):
+            pass  # some are None, or bytes that a Kafka client wrote
     return list(map(decode_key, keys, headers))
 
 

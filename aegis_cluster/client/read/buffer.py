@@ -72,6 +72,8 @@ class ReadBuffer:
         delivered."""
         self._filled: TopicPartition | None = None
         """The partition whose records were fetched last."""
+        self.fields: Mapping[str, frozenset[str]] = {}
+        """By topic, the only fields that the program reads of the values of batches."""
         self.keeps_spans = False
         self.spans: dict[TopicPartition, list[Span]] = {}
         """The batches that were fetched last in each partition, and the one before them."""
@@ -172,7 +174,8 @@ class ReadBuffer:
         self.end_run()
         while self._blocks and not (self._schemas and self._schemas.is_behind):
             block = self._blocks[0]
-            batch = block.take_rest(self._claimed.get(block.partition, 0) if self.claims else None)
+            below = self._claimed.get(block.partition, 0) if self.claims else None
+            batch = block.take_rest(below, self.fields.get(block.partition.topic))
             if not block.is_empty:
                 return batch
             self._blocks.popleft()

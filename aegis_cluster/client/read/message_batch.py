@@ -80,7 +80,7 @@ class MessageBatch(Generic[ModelT]):
     def keys(self) -> list[str | bytes | None]:
         """The keys, as they were published."""
         if self._keys is None:
-            self._keys = [decode_key(key, ()) for key in self._columns.keys]
+            self._keys = decode_keys(self._columns.keys, [()] * len(self._columns))
         return self._keys
 
 
@@ -132,9 +132,11 @@ class Block:
         self.at -= 1
         self.messages = None if self.given_back is None else iter((message,))
 
-    def take_rest(self, below: int | None = None) -> MessageBatch:
+    def take_rest(
+        self, below: int | None = None, fields: frozenset[str] | None = None
+    ) -> MessageBatch:
         """Return the rest as columns, up to a damaged record. below: only messages below this
-        offset. Raises `CorruptRecord` if the first one is damaged."""
+        offset. fields: see `decode_payloads`. Raises `CorruptRecord` if the first is damaged."""
         columns = self.columns
         if self.at or below is not None:
             end = len(columns) if below is None else bisect_left(columns.offsets, below)
@@ -148,7 +150,7 @@ class Block:
         elif self.typed is not None:
             batch = _typed_batch(self.partition, columns, self.typed)
         else:
-            batch = _as_batch(self.partition, columns)
+            batch = _as_batch(self.partition, columns, fields)
         self.at, self.messages = self.at + len(batch), None
         return batch
 
@@ -158,11 +160,13 @@ class Block:
         return self.at == len(self.columns)
 
 
-def _as_batch(partition: TopicPartition, columns: RecordColumns) -> MessageBatch:
+def _as_batch(
+    partition: TopicPartition, columns: RecordColumns, fields: frozenset[str] | None
+) -> MessageBatch:
     if not columns.has_headers:
         return MessageBatch(*partition, None, None, None, columns.values, columns)
     try:
-        return _decoded_batch(partition, columns)
+        return _decoded_batch(partition, columns, fields)
     except Corruption:
         return _decoded_batch(partition, columns.part(0, _good(partition, columns)))
 
@@ -181,8 +185,10 @@ def _typed_batch(partition: TopicPartition, columns: RecordColumns, typed: Typed
     return MessageBatch(*partition, None, None, keys, values, columns)
 
 
-def _decoded_batch(partition: TopicPartition, columns: RecordColumns) -> MessageBatch:
-    values = decode_payloads(columns.values, columns.headers)
+def _decoded_batch(
+    partition: TopicPartition, columns: RecordColumns, fields: frozenset[str] | None = None
+) -> MessageBatch:
+    values = decode_payloads(columns.values, columns.headers, fields)
     keys = decode_keys(columns.keys, columns.headers)
     return MessageBatch(*partition, None, None, keys, values, columns)
 

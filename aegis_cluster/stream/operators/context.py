@@ -59,13 +59,20 @@ class Dead(NamedTuple):
 class Output:
     """The results of a task since the last `take`. dropped: the number of records that came too
     late and were dropped, by step. ahead: the number of records that are dated too far ahead to
-    move event time. counts: by field of `Totals`."""
+    move event time. counts: by field of `Totals`. states: how often a window's state was
+    taken up to be changed."""
 
     sent: list[Sent | Marked] = field(default_factory=list)
     dead: list[Dead] = field(default_factory=list)
     dropped: Counter[str] = field(default_factory=Counter)
     ahead: int = 0
     counts: Counter[str] = field(default_factory=Counter)
+    states: int = 0
+
+    @property
+    def results(self) -> int:
+        """The number of records to send."""
+        return sum(len(getattr(sent, "batch", ())) for sent in self.sent)
 
 
 async def _keep_in_memory() -> None:

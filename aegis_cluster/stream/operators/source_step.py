@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.errors import CorruptRecord
@@ -11,20 +13,22 @@ from aegis_cluster.stream.event_time import (
     PROCESSING_TIME,
     TIME_MS_MAX,
     TIME_MS_MIN,
+    all_milliseconds,
     message_time,
     time_reader,
 )
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.record import decoded_headers
-from aegis_cluster.stream.runtime.columns import Columns
+from aegis_cluster.stream.runtime.columns import Columns, column_of
 from aegis_cluster.stream.runtime.time_sources import moves_time
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
-from aegis_cluster.wire.payload import encode_payload
+from aegis_cluster.wire.payload import distinct_headers, encode_payload
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Schemas
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.topology import Node
+    from aegis_cluster.wire.records import RecordColumns
 
 
 class Records(Protocol):
@@ -74,7 +78,11 @@ class SourceStep(Step):
         if source.timestamp is PROCESSING_TIME:  # the previous worker's clock may have been ahead
             batch.times = [max(now_ms, before)] * len(batch)
         elif time_of is not None:
-            batch = self._timed(time_of, batch.values, batch)
+            field = source.timestamp if isinstance(source.timestamp, str) else None
+            if field and (found := all_milliseconds(column_of(batch.values, field))):
+                batch.times = found
+            else:
+                batch = self._timed(time_of, batch.values, batch)
         elif batch.times and not TIME_MS_MIN <= min(batch.times) <= max(batch.times) <= TIME_MS_MAX:
             batch = self._timed(message_time, batch.times, batch)
         if self._is_timeless:
@@ -102,13 +110,16 @@ class SourceStep(Step):
 
     async def _typed(self, batch: Columns, records: Records) -> Columns:
         """Return the records that fit the source's type, as values of it."""
-        model, values, fitting = self.node.spec.model, [], []
+        model, values = self.node.spec.model, self._plainly_typed(records.columns)
+        if len(values) == len(batch):
+            return batch.with_values(values)
+        fitting = [True] * (done := len(values))
         encoded, decode = _encoded(records), model.decode
         if self._schemas is not None:
             self._schemas.note(self.context.source.topic, [value for value, _ in encoded])
             await self._schemas.load()
             decode = partial(self._schemas.decode, model, self.context.source.topic)
-        for origin, (value, headers) in zip(batch.origins, encoded, strict=True):
+        for origin, (value, headers) in zip(batch.origins[done:], encoded[done:], strict=True):
             try:
                 values.append(decode(value, headers))
                 fitting.append(True)
@@ -116,6 +127,16 @@ class SourceStep(Step):
                 self.context.failed(self.node, origin, error)
                 fitting.append(False)
         return (batch if all(fitting) else batch.chosen(fitting)).with_values(values)
+
+    def _plainly_typed(self, stored: RecordColumns | None) -> list[Any]:
+        """Return the values up to the first that is not plain JSON of the source's type."""
+        values: list[Any] = []
+        if stored is not None:
+            first, *others = distinct_headers(stored.headers) if stored.has_headers else [()]
+            if not others and (read := self.node.spec.model.plain_reader(first)):
+                with suppress(Exception):  # `extend` keeps what it has got until then
+                    values.extend(map(read, takewhile(bool, stored.values)))
+        return values
 
     def _converted(self, records: Records) -> Columns:
         """Return the records of a topic that needs its source's reader."""

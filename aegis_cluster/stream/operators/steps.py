@@ -37,6 +37,8 @@ class Step:
 
     adds_delay = 0
     """The most milliseconds by which its results may be behind its own watermark."""
+    counts_states = False
+    """Whether `Output.states` has all the states that it changes."""
 
     def __init__(self, node: Node, context: Context) -> None:
         self.node = node

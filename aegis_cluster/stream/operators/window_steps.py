@@ -11,21 +11,28 @@ later than the grace allows.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from heapq import heappop, heappush
 from inspect import isawaitable, iscoroutinefunction
+from math import gcd
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.limits import STREAM_TERMS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.operators.terms import Collected, folding_of
 from aegis_cluster.stream.runtime.columns import Columns, own_copy
 from aegis_cluster.stream.stores.state import (
+    NEVER,
     NO_TIME,
     TIME_BYTES,
     Agenda,
     Cached,
     Due,
     key_bytes,
+    names_of,
     split_key,
     time_bytes,
     time_of,
@@ -115,13 +122,14 @@ class WindowingStep(Step):
         self._late = Columns.empty()
         self._early = Columns.empty()
         self._early_ms: int | None = spec.early_ms
-        self._early_at = NO_TIME
+        self._early_at = NEVER if spec.early_ms is None else NO_TIME
         self._touched: dict[bytes, Any] | None = None if spec.early_ms is None else {}
         """The keys that have changed, by name, for preliminary results. A crash loses them."""
 
     async def process(self, batch: Columns, index: int) -> None:
-        rows = zip(batch.keys, batch.values, batch.times, batch.marks, batch.origins, strict=True)
-        for row, (key, value, time, mark, origin) in enumerate(rows):
+        for row in self._single_rows(batch):
+            key, value, time = batch.keys[row], batch.values[row], batch.times[row]
+            mark, origin = batch.marks[row], batch.origins[row]
             if mark > self._mark:
                 if mark >= self._next_due():
                     await self._advance(mark, origin)
@@ -139,6 +147,10 @@ class WindowingStep(Step):
             elif self._touched is not None:
                 self._touched[key_bytes(key)] = key
         await self._hand_on()
+
+    def _single_rows(self, batch: Columns) -> Iterable[int]:
+        """Return the records to process one by one. Iterating takes care of those between them."""
+        return range(len(batch))
 
     async def finish(self, mark: int) -> None:
         if mark > self._mark:
@@ -263,43 +275,72 @@ class AlignedStep(WindowingStep):
         self._passing = Agenda(context.state, node.number, b"p")
         """For sliding windows, the times after which no window needs a key's values of a given
         time."""
+        self._folding = folding_of(self._incremental)
+        self.counts_states = self._folding is not None
+        self._collected: dict[int, Collected] = {}
+        """The terms that are not in `_open` yet, by end plus grace."""
+        self._collected_dues: list[int] = []
+        """The same times, as a heap."""
+        self._terms = 0
+        self._pane_ms = self._calendar.pane_ms if self._calendar else gcd(self._size, self._every)
+        self._panes: dict[int, list[Collected]] = {}
+        """The open windows of each pane: a span of time in which no window begins or ends."""
 
-    async def process(self, batch: Columns, index: int) -> None:
-        await (self._process_simply(batch) if self._is_simple else super().process(batch, index))
+    def _single_rows(self, batch: Columns) -> Iterable[int]:
+        if self._folding is not None and self._failed.next_due == NEVER:
+            with suppress(Exception):  # a bad key fails with its record
+                return self._collect(batch, names_of(batch.keys), self._folding.terms(batch.values))
+        return super()._single_rows(batch)
 
-    async def _process_simply(self, batch: Columns) -> None:
-        """A shortcut for records that are in one window each, without the loops of `_add`."""
-        opened, size, grace, touched = self._open, self._size, self._grace, self._touched
-        last, slot = NO_TIME, Due()
-        assert self._incremental is not None
-        add, initial = self._incremental.add, self._incremental.initial
-        rows = zip(batch.keys, batch.values, batch.times, batch.marks, batch.origins, strict=True)
-        for row, (key, value, time, mark, origin) in enumerate(rows):
+    def _collect(self, batch: Columns, names: list[bytes], terms: list[Any]) -> Iterator[int]:
+        """Collect terms. Yields the records that have none, are late, or make results due."""
+        opened, panes, pane_ms, touched = self._open, self._panes, self._pane_ms, self._touched
+        rows = zip(range(len(batch)), names, terms, batch.times, batch.marks, strict=True)
+        for row, name, term, time, mark in rows:
+            if term is None or mark >= opened.next_due or mark >= self._early_at:
+                yield row
+                continue
             if mark > self._mark:
-                if mark >= opened.next_due:
-                    await self._advance(mark, origin)
-                    last = NO_TIME
-                else:
-                    self._mark = mark
-            if touched is not None and mark >= self._early_at:
-                self._add_early(mark, origin)
-            due = time - time % size + size + grace
-            if due <= self._mark:
-                self._late.add(key, value, time, mark, origin, *self.metadata(batch, row))
-                continue
+                self._mark = mark
             try:
-                name = key_bytes(key)
-                if due < self._failed.next_due or not self._failed.get(due, name):
-                    if due != last:
-                        last, slot = due, opened.at(due)
-                    state = opened.get_from(slot, due, name, _NOTHING)
-                    slot.fresh[name] = add(initial() if state is _NOTHING else state, value)
-            except Exception as error:  # noqa: BLE001 - aggregates and keys are the user's
-                self.context.failed(self.node, origin, error)
-                continue
-            if touched is not None:
-                touched[name] = key
-        await self._hand_on()
+                windows = panes.get(time // pane_ms) or self._pane_at(time)
+                if len(windows) == 1:
+                    windows[0][name].append(term)
+                else:
+                    for entry in _entries(windows, name):
+                        entry.append(term)
+            except Exception:  # noqa: BLE001 - it is in no window, and `_add` finds out why
+                windows = []
+            if not windows:
+                yield row
+            elif touched is not None:
+                touched[name] = batch.keys[row]
+        self._terms += len(batch) * (self._size // self._every)
+        if self._terms > STREAM_TERMS_MAX:
+            self._fold_until(NEVER)
+
+    def _pane_at(self, time: int) -> list[Collected]:
+        assert self._folding is not None
+        dues = self._open_dues(time)
+        for due in dues:
+            if due not in self._collected:
+                self._collected[due] = Collected(self.context, self._open, due, self._folding)
+                heappush(self._collected_dues, due)
+        windows = self._panes[time // self._pane_ms] = [self._collected[due] for due in dues]
+        return windows
+
+    def _fold_until(self, mark: int) -> None:
+        """Add the collected terms of the windows that are due by then to their states."""
+        while self._collected and self._collected_dues[0] <= mark:
+            window = self._collected.pop(heappop(self._collected_dues))
+            window.fold(*window)
+        self._panes.clear()
+        if not self._collected:
+            self._terms = 0
+
+    def _fold(self, due: int, name: bytes) -> None:
+        if due in self._collected:
+            self._collected[due].fold(name)
 
     async def close(self) -> None:
         # A local day may be longer than its size.
@@ -321,9 +362,24 @@ class AlignedStep(WindowingStep):
     def _start_of(self, end: int) -> int:
         return end - self._size if self._calendar is None else self._calendar.start_of(end)
 
-    def _add(self, key: Any, value: Any, time: int, origin: int) -> bool:
+    def _open_dues(self, time: int) -> list[int]:
+        """Return when the open windows that contain a time are due."""
         first_open = self._mark - self._grace + 1
-        dues = [end + self._grace for end in self._ends(time) if end >= first_open]
+        return [end + self._grace for end in self._ends(time) if end >= first_open]
+
+    def _add_to_one(self, key: Any, value: Any, due: int) -> bool:
+        if due <= self._mark:
+            return False
+        name = key_bytes(key)
+        if due < self._failed.next_due or not self._failed.get(due, name):
+            slot = self._open.at(due)
+            slot.fresh[name] = self._grown(slot, due, name, value)
+        return True
+
+    def _add(self, key: Any, value: Any, time: int, origin: int) -> bool:
+        if self._is_simple:
+            return self._add_to_one(key, value, time - time % self._size + self._size + self._grace)
+        dues = self._open_dues(time)
         if not dues:
             return False
         name = key_bytes(key)
@@ -350,10 +406,15 @@ class AlignedStep(WindowingStep):
         """Return the state of a window after one more record."""
         aggregate = self._incremental
         assert aggregate is not None
+        if self.counts_states:
+            self._fold(due, name)
+            self.context.output.states += 1
         state = self._open.get_from(slot, due, name, _NOTHING)
         return aggregate.add(aggregate.initial() if state is _NOTHING else state, value)
 
     async def _advance(self, mark: int, origin: int) -> None:
+        if mark >= self._open.next_due:
+            self._fold_until(mark)
         for due, name, state in self._open.take_until(mark):
             key, _ = split_key(name)
             end = due - self._grace
@@ -381,6 +442,7 @@ class AlignedStep(WindowingStep):
 
     def flush(self) -> None:
         """Write cached state to the store."""
+        self._fold_until(NEVER)
         for due, name, error in self._open.flush():
             self._failed.put(due, name, True)
             end = due - self._grace
@@ -393,6 +455,7 @@ class AlignedStep(WindowingStep):
         name = key_bytes(key)
         open_windows: list[tuple[int, int, Any]] = []
         for due in self._open.dues:
+            self._fold(due, name)
             state = self._open.get(due, name, _NOTHING)
             if state is not _NOTHING:
                 end = due - self._grace
@@ -403,6 +466,11 @@ class AlignedStep(WindowingStep):
                     result = self._so_far(key, name, start, end - 1, end)
                 open_windows.append((start, end, result))
         return open_windows
+
+
+def _entries(windows: list[Collected], name: bytes) -> list[list[Any]]:
+    """Look a key up in all windows before any of them gets a term."""
+    return [window[name] for window in windows]
 
 
 class SessionStep(WindowingStep):

@@ -94,8 +94,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     async def _spill(self, partition: TopicPartition) -> None:
         task = self[partition]
-        results = sum(len(getattr(sent, "batch", ())) for sent in task.context.output.sent)
-        if results + len(task.state.changes) >= STREAM_STORE_ROWS_WAITING:
+        if task.context.output.results + len(task.state.changes) >= STREAM_STORE_ROWS_WAITING:
             self.cycle.spill(task, self.files.folder.path)
         await asyncio.sleep(0)
 
@@ -148,6 +147,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self.touch(partition)
         await task.process(new, now_ms(), new.columns.appended_ms)
         task.last = Point(task.position, batch.columns.fingerprint)
+        self.cycle.absorbed += task.absorbed(len(new))
         self.cycle.add(task, new)
         self.cycle.records += max(len(new), len(task.held.taken) if task.held else 0)
 

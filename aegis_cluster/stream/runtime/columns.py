@@ -24,7 +24,17 @@ if TYPE_CHECKING:
     Headers = dict[str, str | bytes]
 
 FORMS: Final = ("list", "dict", "arrow")
+UNKNOWN: Final = object()
 _UNCHANGEABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+
+def column_of(values: list[Any], name: str) -> list[Any]:
+    """Return a field of each value. It is `UNKNOWN` where reading it might fail, or run a function
+    of the application."""
+    kind = type(values[0]) if values else dict
+    if is_model(kind) and not hasattr(kind, "__getitem__") and name in fields_of(values[0]):
+        return [getattr(v, name, UNKNOWN) if type(v) is kind else UNKNOWN for v in values]
+    return [value.get(name, UNKNOWN) if type(value) is dict else UNKNOWN for value in values]
 
 
 def own_copy(value: Any) -> Any:

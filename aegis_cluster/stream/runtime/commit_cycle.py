@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.client.message import Message, now_ms, to_row
 from aegis_cluster.client.publish.columns import Columns, row_bytes
 from aegis_cluster.errors import AegisError, MessageTooLarge, UnsupportedPayload
-from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
+from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, STREAM_CYCLE_RECORDS_MAX
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.context import Dead, Marked, Sent
 from aegis_cluster.stream.runtime.message_keys import (
@@ -83,12 +83,19 @@ class Cycle:
         """The tasks that have something to commit."""
         self.records = 0
         """The number of records that were processed."""
+        self.absorbed = 0
+        """Those of them that have only changed states that were changed already."""
         self.counts: Counter[str] = Counter()
         """The numbers of records, by field of `Totals`."""
         self.dropped: Counter[str] = Counter()
         """The number of records that came too late and were dropped, by step."""
         self.ahead: Counter[str] = Counter()
         """The number of records that are dated too far ahead to move event time, by task."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it holds as much as one commit should."""
+        return self.records - self.absorbed >= STREAM_CYCLE_RECORDS_MAX
 
     def _empty(self) -> None:
         self._messages: defaultdict[str, list[Message]] = defaultdict(list)
@@ -115,8 +122,9 @@ class Cycle:
         taken = task.take()
         self._encode(task, taken.sent)
         refused = task.take()  # results that cannot be sent
-        self.counts += taken.counts + refused.counts
-        self.dropped += taken.dropped
+        self.counts.update(taken.counts)
+        self.counts.update(refused.counts)
+        self.dropped.update(taken.dropped)
         if taken.ahead:
             self.ahead[task.name] += taken.ahead
         for dead in [*taken.dead, *refused.dead]:

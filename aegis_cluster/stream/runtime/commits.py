@@ -13,7 +13,6 @@ from aegis_cluster.client.publish.transaction import Transaction, TransactionOut
 from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import MemberFenced, OutcomeUnknown, TransactionAborted
 from aegis_cluster.limits import (
-    STREAM_CYCLE_RECORDS_MAX,
     TRANSACTION_TIMEOUT_MS_MAX,
     TRANSACTIONAL_ID_CHARS_MAX,
 )
@@ -69,7 +68,7 @@ class Committer:
         that changes often is written only once in each."""
         cycle, late_s = self._tasks.cycle, self._interval_s * (BUSY_INTERVALS - 1)
         until = self._commit_at + (late_s if cycle.records >= BUSY_RECORDS else 0.0)
-        return bool(cycle.changed) and (now >= until or cycle.records >= STREAM_CYCLE_RECORDS_MAX)
+        return bool(cycle.changed) and (now >= until or cycle.is_full)
 
     async def commit_or_go_back(self) -> None:
         """Commit. If the transaction is refused, go back to the last commit, within the group."""

@@ -24,6 +24,7 @@ from aegis_cluster.errors import (
     ProducerFenced,
     TransactionAborted,
 )
+from aegis_cluster.stream.runtime.needed_fields import needed_fields
 from aegis_cluster.stream.runtime.shared_time import LAG_S
 
 if TYPE_CHECKING:
@@ -126,6 +127,7 @@ class Membership:
             delivery_mode="exactly_once",
             session_timeout=self._session_timeout(),
         )
+        subscriber._buffer.fields = needed_fields(topology)
         subscriber.on_assigned, subscriber.on_revoked = self._assigned, self._revoked
         self._subscriber, producer = subscriber, self._committer.connect(subscriber)
         try:

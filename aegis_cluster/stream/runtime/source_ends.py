@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.client.read.offsets import offsets_of
 from aegis_cluster.client.read.stored_order import SourceEnds
 from aegis_cluster.errors import AegisError
-from aegis_cluster.limits import STREAM_CYCLE_RECORDS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
@@ -40,7 +39,7 @@ class JoinOrder:
 
     async def release(self, task: Task) -> None:
         """Process more of a task's due records, unless the next commit is full."""
-        if task.held and self._tasks.cycle.records < STREAM_CYCLE_RECORDS_MAX:
+        if task.held and not self._tasks.cycle.is_full:
             await task.release()
             self._tasks.cycle.add(task)
             self._tasks.cycle.records += len(task.held.taken)

@@ -315,6 +315,13 @@ class Task:
         output, self.context.output = self.context.output, Output()
         return output
 
+    def absorbed(self, records: int) -> int:
+        """Return how many of the records since the last `take` add nothing to a commit's size."""
+        if not self._counts_states:
+            return 0
+        output = self.context.output
+        return max(0, records - output.states - output.results - len(output.dead))
+
     @property
     def has_more_to_do(self) -> bool:
         """Whether it holds results back that do not wait for event time."""
@@ -390,6 +397,8 @@ class Task:
         self.table_sinks = [step for step in steps.values() if isinstance(step, WriteTableStep)]
         self.captured = [step for step in steps.values() if isinstance(step, CapturedStep)]
         self._waiting = [s for s in steps.values() if isinstance(s, snapshots.AwaitTableStep)]
+        counting = {step.counts_states for step in steps.values() if step.node.is_stateful}
+        self._counts_states = counting == {True} and self.held is None
         self._limit_time()
 
     def _wired(self) -> dict[int, Step]:

@@ -169,6 +169,11 @@ def key_bytes(key: Any) -> bytes:
     return _remembered(key) if type(key) is str else _key_bytes(key)
 
 
+def names_of(keys: list[Any]) -> list[bytes]:
+    """Return the `key_bytes` of many keys."""
+    return list(map(_remembered if set(map(type, keys)) == {str} else key_bytes, keys))
+
+
 def _key_bytes(key: Any) -> bytes:
     packed = pack_key(key)
     return len(packed).to_bytes(4, "big") + packed

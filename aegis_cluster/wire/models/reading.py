@@ -90,6 +90,15 @@ class Model:
             why = visible(f"{Mismatch.of(error)!s:.600}")
             raise CorruptRecord(f"the payload does not fit {self.name}: {why}") from error
 
+    def plain_reader(self, headers: Sequence[Header]) -> Callable[[bytes], Any] | None:
+        """The function that reads JSON with these headers, if `decode` adds nothing to its
+        results. Where it fails, ask `decode`."""
+        if self._texts or type(self._read) is UnionReader:
+            return None
+        is_dict = class_of(self.kind) is dict and not self._has_text_or_other
+        is_plain = is_dict and IS_TEXT not in headers and not declaration_in(headers).values
+        return self._read if is_plain or self._is_only_models else None
+
     def convert(self, payload: Any, *, omits_none: bool = False) -> Any:
         """The same for a payload that is decoded already, which may have a `Branch` for any dict.
         omits_none: its format has no null. Also raises `UnsupportedPayload`."""

@@ -1,0 +1,141 @@
+"""Adds many records to the state of a built-in aggregate at once.
+
+A record's *term* is the number that an aggregate takes from it. Terms are collected by window and
+key, so that a state is read once and written once for all of them.
+
+The rule it protects: only what cannot fail is put off. A record with anything but a number of usual
+size has no term, and is added alone, after the terms before it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from aegis_cluster.stream.aggregates import (
+    EXACT_MAX,
+    Avg,
+    Count,
+    Max,
+    Min,
+    Sum,
+    Together,
+    exact_add_all,
+)
+from aegis_cluster.stream.runtime.columns import UNKNOWN, column_of
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.operators.context import Context
+    from aegis_cluster.stream.stores.state import Agenda
+
+_NUMBERS: Final = frozenset({int, float})
+_SUM_MAX: Final = 1e100
+"""No terms make a smaller sum overflow."""
+
+
+class Folding(NamedTuple):
+    """An aggregate's way with terms.
+
+    fields: those that it reads; None: the whole value. terms: returns a term or None for each
+    value. takes: whether terms can be added to a state. add: returns a state after some terms.
+    """
+
+    fields: frozenset[str] | None
+    terms: Callable[[list[Any]], list[Any]]
+    initial: Callable[[], Any]
+    takes: Callable[[Any], bool]
+    add: Callable[[Any, Sequence[Any]], Any]
+
+
+def folding_of(aggregate: Any) -> Folding | None:
+    """Return None for an aggregate that runs the application's code, as a subclass may."""
+    kind = type(aggregate)
+    if kind is Together:
+        parts = [folding_of(part) for part in aggregate.parts.values()]
+        return None if None in parts else _together(aggregate, [part for part in parts if part])
+    if kind not in _WAYS or callable(by := aggregate._by):
+        return None
+    terms, takes, add = _WAYS[kind]
+    rest = aggregate.initial, takes, add
+    if by is not None:
+        return Folding(frozenset({by}), lambda values: terms(column_of(values, by)), *rest)
+    if kind is Count:
+        return Folding(frozenset(), lambda values: [1] * len(values), *rest)
+    return Folding(None, terms, *rest)
+
+
+def _together(aggregate: Together, parts: list[Folding]) -> Folding:
+    def terms(values: list[Any]) -> list[Any]:
+        columns = [part.terms(values) for part in parts]
+        return [None if None in row else row for row in zip(*columns, strict=True)]
+
+    def takes(state: list[Any]) -> bool:
+        return all(part.takes(own) for part, own in zip(parts, state, strict=True))
+
+    def add(state: list[Any], rows: Sequence[Any]) -> list[Any]:
+        columns = zip(parts, state, zip(*rows, strict=True), strict=True)
+        return [part.add(own, column) for part, own, column in columns]
+
+    named = [part.fields for part in parts if part.fields is not None]
+    fields = frozenset().union(*named) if len(named) == len(parts) else None
+    return Folding(fields, terms, aggregate.initial, takes, add)
+
+
+def _numbers(column: list[Any]) -> list[Any]:
+    most = float(EXACT_MAX)
+    least = -most
+    return [n if type(n) in _NUMBERS and least <= n <= most else None for n in column]
+
+
+def _counted(column: list[Any]) -> list[Any]:
+    return [None if item is UNKNOWN else item is not None for item in column]
+
+
+def _is_sum(state: Any) -> bool:
+    if type(state) is list:
+        return math.hypot(*state) < _SUM_MAX
+    return type(state) is int and abs(state) < _SUM_MAX
+
+
+def _is_extreme(state: Any) -> bool:
+    return state is None or type(state) in _NUMBERS
+
+
+_WAYS: Final[dict[type[Any], tuple[Any, Any, Any]]] = {
+    Count: (_counted, _is_sum, lambda state, terms: state + sum(terms)),
+    Sum: (_numbers, _is_sum, exact_add_all),
+    Avg: (
+        _numbers,
+        lambda state: _is_sum(state[1]),
+        lambda state, terms: [state[0] + len(terms), exact_add_all(state[1], terms)],
+    ),
+    Min: (_numbers, _is_extreme, lambda old, new: min(new) if old is None else min(old, *new)),
+    Max: (_numbers, _is_extreme, lambda old, new: max(new) if old is None else max(old, *new)),
+}
+
+
+class Collected(dict[bytes, list[Any]]):
+    """For each key of one window, its state and then the terms that are not in it yet. Looking a
+    key up raises `KeyError` if its state takes no terms."""
+
+    def __init__(self, context: Context, states: Agenda, due: int, folding: Folding) -> None:
+        self._states, self._due, self._slot = states, due, states.at(due)
+        self._context, self._folding = context, folding
+
+    def __missing__(self, name: bytes) -> list[Any]:
+        state = self._states.get_from(self._slot, self._due, name, UNKNOWN)
+        if state is UNKNOWN:
+            state = self._folding.initial()
+        elif not self._folding.takes(state):
+            raise KeyError(name)
+        self._context.output.states += 1
+        entry = self[name] = [state]
+        return entry
+
+    def fold(self, *names: bytes) -> None:
+        """Add the terms of these keys to their states. Call it before the agenda is flushed."""
+        for name in names:
+            entry = self.pop(name, ())
+            if len(entry) > 1:
+                self._slot.fresh[name] = self._folding.add(entry[0], entry[1:])
