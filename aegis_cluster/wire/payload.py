@@ -216,7 +216,7 @@ def _json(value: Any, headers: list[Header] | None, name: str = "payload") -> by
     """headers: gets the value's declaration as its first, if it has one. None: refuse all but
     JSON's own types."""
     kind = type(value)
-    if kind is not dict or not _is_flat(value):
+    if not _is_flat(value if kind is dict else {name: value}):
         is_whole_model = (
             kind not in _JSON_TYPES and is_model(kind) and not isinstance(value, _BASES)
         )

@@ -14,7 +14,7 @@ from aegis_cluster.errors import Corruption
 from aegis_cluster.stream import Avg, Count, Hopping, Max, Min, StreamProcessor, Sum, Tumbling
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
-from aegis_cluster.stream.operators import source_step, window_steps
+from aegis_cluster.stream.operators import join_steps, source_step, window_steps
 from aegis_cluster.stream.runtime.needed_fields import needed_fields
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore
@@ -95,7 +95,7 @@ def topology_of(rng, model, unit):
             stream, aggregate = stream.map(lambda value: value["n"]), Sum()
         case 2:
             stream.sink("copy")
-        case 3:
+        case 3 | 4:
             stream.aggregate(aggregate).sink("running")
     kinds = ["10s", Hopping("10s", "4s"), Tumbling("10s", offset="3500ms")]
     kind = rng.choice(kinds) if unit == 1 else Tumbling("1d", zone="Europe/Berlin")
@@ -162,6 +162,7 @@ def one_at_a_time(patch):
     patch.setattr(Model, "plain_reader", lambda *_: None)
     patch.setattr(source_step, "all_milliseconds", lambda _: None)
     patch.setattr(window_steps, "folding_of", lambda _: None)
+    patch.setattr(join_steps, "folding_of", lambda _: None)
     never = property(lambda _: False, lambda *_: None)
     patch.setattr(window_steps.AlignedStep, "_is_simple", never, raising=False)
 

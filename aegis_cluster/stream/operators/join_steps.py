@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.operators.steps import GatheringStep, Step
+from aegis_cluster.stream.operators.terms import folding_of
 from aegis_cluster.stream.operators.window_steps import Values
 from aegis_cluster.stream.runtime.columns import Columns, own_copy
 from aegis_cluster.stream.stores.state import (
@@ -21,6 +22,7 @@ from aegis_cluster.stream.stores.state import (
     Cached,
     key_bytes,
     key_order,
+    names_of,
     split_key,
     time_of,
 )
@@ -167,8 +169,32 @@ class RunningAggregateStep(Step):
         self._states = Cached(context.state, node.number, b"a")
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
         self.kept = [self._states, self._expiry]
+        self._folding = None if node.spec.ttl_ms else folding_of(node.spec.aggregate)
 
     async def process(self, batch: Columns, index: int) -> None:
+        await self.emit(self._added_together(batch) or self._added_singly(batch))
+
+    def _added_together(self, batch: Columns) -> Columns | None:
+        """Read and write each key's state once. Returns None, and changes nothing, if any record
+        may fail."""
+        aggregate, folding = self.node.spec.aggregate, self._folding
+        if folding is None or None in folding.terms(batch.values):
+            return None
+        results = []
+        try:
+            names = names_of(batch.keys)
+            stored = {name: self._states.get(name) for name in dict.fromkeys(names)}
+            states = {name: old[0] if old else aggregate.initial() for name, old in stored.items()}
+            for name, value in zip(names, batch.values, strict=True):
+                state = states[name] = aggregate.add(states[name], value)
+                results.append(aggregate.result(state))
+        except Exception:  # noqa: BLE001 - a bad key or state fails again, with its record
+            return None
+        for name, state in states.items():
+            self._states.put(name, [state])
+        return batch.with_values(results)
+
+    def _added_singly(self, batch: Columns) -> Columns:
         aggregate, states = self.node.spec.aggregate, self._states
         results: list[Any] = []
         indexes: list[int] = []
@@ -187,7 +213,7 @@ class RunningAggregateStep(Step):
             self._expiry.touch(name, batch.times[row])
             results.append(result)
             indexes.append(row)
-        await self.emit(batch.taken(indexes).with_values(results))
+        return batch.taken(indexes).with_values(results)
 
     async def finish(self, mark: int) -> None:
         self._forget(mark)

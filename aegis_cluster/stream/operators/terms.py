@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.stream.aggregates import (
@@ -83,9 +84,10 @@ def _together(aggregate: Together, parts: list[Folding]) -> Folding:
 
 
 def _numbers(column: list[Any]) -> list[Any]:
-    most = float(EXACT_MAX)
-    least = -most
-    return [n if type(n) in _NUMBERS and least <= n <= most else None for n in column]
+    with suppress(OverflowError):
+        if set(map(type, column)) <= _NUMBERS and math.hypot(*column) < EXACT_MAX / 2:
+            return column
+    return [n if type(n) in _NUMBERS and abs(n) <= EXACT_MAX else None for n in column]
 
 
 def _counted(column: list[Any]) -> list[Any]:

@@ -11,6 +11,7 @@ later than the grace allows.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
@@ -288,9 +289,25 @@ class AlignedStep(WindowingStep):
 
     def _single_rows(self, batch: Columns) -> Iterable[int]:
         if self._folding is not None and self._failed.next_due == NEVER:
-            with suppress(Exception):  # a bad key fails with its record
-                return self._collect(batch, names_of(batch.keys), self._folding.terms(batch.values))
+            if self._terms > STREAM_TERMS_MAX:
+                self._fold_until(NEVER)
+            self._terms += len(batch) * (self._size // self._every)
+            with suppress(Exception):  # a bad key or state fails again, with its record
+                columns = batch, names_of(batch.keys), self._folding.terms(batch.values)
+                return () if self._collect_all(*columns) else self._collect(*columns)
         return super()._single_rows(batch)
+
+    def _collect_all(self, batch: Columns, names: list[bytes], terms: list[Any]) -> bool:
+        """Collect a batch at once if it lies in one pane and `_collect` would yield nothing."""
+        mark, pane = max(batch.marks), max(batch.times) // self._pane_ms
+        if mark >= self._open.next_due or min(batch.times) // self._pane_ms != pane:
+            return False
+        if not self._panes.get(pane) or self._touched is not None or None in terms:
+            return False
+        for entries in [list(map(window.__getitem__, names)) for window in self._panes[pane]]:
+            deque(map(list.append, entries, terms), maxlen=0)
+        self._mark = max(self._mark, mark)
+        return True
 
     def _collect(self, batch: Columns, names: list[bytes], terms: list[Any]) -> Iterator[int]:
         """Collect terms. Yields the records that have none, are late, or make results due."""
@@ -315,9 +332,6 @@ class AlignedStep(WindowingStep):
                 yield row
             elif touched is not None:
                 touched[name] = batch.keys[row]
-        self._terms += len(batch) * (self._size // self._every)
-        if self._terms > STREAM_TERMS_MAX:
-            self._fold_until(NEVER)
 
     def _pane_at(self, time: int) -> list[Collected]:
         assert self._folding is not None

@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import Message, now_ms, to_row
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
 
 _HELD_BYTES: Final = 64
 """What a record grows by in the changelog while it is held."""
+_KEYS_REMEMBERED: Final = 4_096
 _TIME_MS_LEAST: Final = 0
 
 
@@ -168,7 +170,7 @@ class Cycle:
             metadata = batch.metadata(index) if has_metadata else ()
             try:
                 packed = packed_record(sent.output, key, value, time, *metadata)
-                name = record_key(encoded(key))
+                name = _text_key(encoded, key) if type(key) is str else record_key(encoded(key))
                 self._check_size(len(name) + len(packed) + more, topic)
             except AegisError as error:
                 task.context.failed(sent.node, origin, error)
@@ -284,6 +286,11 @@ class Cycle:
         return outgoing + self._changes
 
 
+@lru_cache(_KEYS_REMEMBERED)
+def _text_key(encoded: Callable[[Any], bytes], key: str) -> bytes:
+    return record_key(encoded(key))
+
+
 def _original(task: Task, dead: Dead, records: Records | None) -> Message:
     """Return the record at which a step failed. It is empty if the step failed because event time
     advanced."""
@@ -323,7 +330,7 @@ def result_columns(batch: Batch) -> Columns | None:
     if values is None:
         return None
     headers = values[1] + _header_rows(windows[0] if windows else None)
-    times = [max(time, _TIME_MS_LEAST) for time in batch.times]
+    times = [time if time > _TIME_MS_LEAST else _TIME_MS_LEAST for time in batch.times]
     return Columns(_TIME_MS_LEAST, keys, values[0], headers, times)
 
 

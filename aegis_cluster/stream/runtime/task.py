@@ -198,12 +198,14 @@ class Task:
         self.context.origin = offsets[-1]
         parts = [Columns.empty() for _ in root.node.inputs]
         for value, origin in zip(values, offsets, strict=True):
-            kind, *rest = unpack(value)
-            if kind == MARK:
-                self.time.note(*rest)
+            row = unpack(value)
+            if row[0] == MARK:
+                self.time.note(*row[1:])
+            elif len(row) == 4:
+                parts[row[0]].add(row[1], row[2], row[3], self.time.watermark, origin)
             else:
-                key, payload, time, *more = rest
-                more = more and [more[0], decoded_headers(more[1])]
+                kind, key, payload, time, window, headers = row[:6]
+                more = window, decoded_headers(headers)
                 parts[kind].add(key, payload, time, self.time.watermark, origin, *more)
         for output, batch in enumerate(parts):
             await root.emit(batch, output)
