@@ -1,4 +1,4 @@
-"""Fixtures that give a test its own Kafka brokers. pytest finds them once the package is installed.
+"""Fixtures that give a test its own brokers. pytest finds them once the package is installed.
 
     @pytest.mark.kafka_broker_options(partitions=1)
     def test_mine(kafka):
@@ -19,6 +19,7 @@ import pytest
 if TYPE_CHECKING:
     from aegis_cluster.testing.kafka_broker import KafkaBroker
     from aegis_cluster.testing.kafka_cluster import KafkaCluster
+    from aegis_cluster.testing.sandbox.sandbox import Sandbox
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -43,6 +44,15 @@ def _running(name: str, request: pytest.FixtureRequest) -> Iterator[Any]:
     run = getattr(importlib.import_module(f"aegis_cluster.testing.{name}"), name)
     with run(directory=directory, **options) as running:
         yield running
+
+
+@pytest.fixture
+def aegis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
+    """An empty broker that `connect()` finds, with `run_until_idle()` and `advance("30d")`."""
+    from aegis_cluster.testing.sandbox.sandbox import Sandbox
+
+    with Sandbox(directory=tmp_path_factory.getbasetemp()) as sandbox:
+        yield sandbox
 
 
 @pytest.fixture(scope="session")

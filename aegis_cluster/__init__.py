@@ -22,6 +22,7 @@ from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.versions import PROGRAM as __version__
 
 if TYPE_CHECKING:
+    from aegis_cluster.background import Background as Background
     from aegis_cluster.backup.summary import BackupInfo as BackupInfo
     from aegis_cluster.client.health import Health as Health
     from aegis_cluster.client.message import BatchReceipt as BatchReceipt
@@ -108,6 +109,7 @@ if TYPE_CHECKING:
 _names, _find = lazy_imports(
     __name__,
     {
+        "background": "Background",
         "backup.summary": "BackupInfo",
         "client.health": "Health",
         "client.message": "BatchReceipt KafkaHeaders Message Offset PartitionOffsets Receipt"

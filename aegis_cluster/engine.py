@@ -31,6 +31,7 @@ from typing import (
 )
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.failure import end_block
 from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import refusal
@@ -330,7 +331,9 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         )
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        unseen = list(self.session.failures)  # without those that closing causes
         await self.close(timeout=leaving_s(kind))
+        end_block(kind, *unseen)
 
     async def close(self, *, timeout: Timeout = None) -> None:
         """Wait until every sent message is stored or has failed, then close all connections.

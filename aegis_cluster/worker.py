@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import fields
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import check_names
+from aegis_cluster.client.started import Started
 from aegis_cluster.client.subscriptions.handlers import check_handler
-from aegis_cluster.client.subscriptions.persistent import PersistentConfig
+from aegis_cluster.client.subscriptions.persistent import PersistentConfig, _MessageInThread
 from aegis_cluster.client.subscriptions.runner import RunConfig
 
 if TYPE_CHECKING:
@@ -45,3 +48,10 @@ class Worker:
         engine = arguments.engine(engine, "Worker")
         async with engine.persistent_subscription(self.topic, self.name, **self._of_queue) as jobs:
             await jobs.run(self.handler, **self._of_run)
+
+    @asynccontextmanager
+    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
+        async with engine.persistent_subscription(self.topic, self.name, **self._of_queue) as jobs:
+            # Not `run`, which would keep SIGTERM from the rest of the application.
+            run = partial(jobs._run, self.handler, RunConfig(**self._of_run), _MessageInThread)
+            yield Started(run, jobs.healthy, jobs.stop, jobs)

@@ -47,7 +47,7 @@ CLIENTS = (
     "client", "kafka", "schemas", "query", "backup", "embedded", "shared_directory",
     "engine_calls", "channel",
     "engine", "worker", "event",
-    "scheduling",
+    "scheduling", "background",
     "explain", "cdc", "stream", "sync", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",
 )  # fmt: skip

@@ -104,11 +104,26 @@ class Tasks:
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
+def watch(work: asyncio.Future[Any], on_failure: Callable[[BaseException], None]) -> None:
+    """Report the failure of work for which nobody waits."""
+
+    def ended(_: object) -> None:
+        if not work.cancelled() and (failure := work.exception()) is not None:
+            on_failure(failure)
+
+    work.add_done_callback(ended)
+
+
 @asynccontextmanager
-async def meanwhile(*works: Coroutine[Any, Any, Any]) -> AsyncIterator[list[asyncio.Task[Any]]]:
+async def meanwhile(
+    *works: Coroutine[Any, Any, Any], on_failure: Callable[[BaseException], None] | None = None
+) -> AsyncIterator[list[asyncio.Task[Any]]]:
     """Run these coroutines as tasks until the block ends. Their errors are ignored, unless the
-    block asks for them."""
-    tasks = list(map(asyncio.create_task, works))
+    block asks for them, or gives `on_failure`."""
+    tasks: list[asyncio.Task[Any]] = list(map(asyncio.create_task, works))
+    if on_failure is not None:
+        for task in tasks:
+            watch(task, on_failure)
     try:
         yield tasks
     finally:

@@ -122,7 +122,7 @@ class Control:
     async def run(self) -> None:
         """Run until cancelled, and retry after failures."""
         pauses = Pauses(Backoff(STATUS_S, STATUS_S))
-        async with meanwhile(self._ask_source()):
+        async with meanwhile(self._ask_source(), on_failure=self._connector.helpers.report):
             while True:
                 with contextlib.suppress(AegisError):
                     await self._run()

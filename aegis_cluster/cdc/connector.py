@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.failure import Failure
 from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
 from aegis_cluster.cdc.column_filter import Tracker
@@ -121,6 +122,9 @@ class Connector:
         self._stored_copies: object = None
         self.on_change: Callable[[], None] = lambda: None
         """Called when `state.role` or `state.error` has changed."""
+        self.helpers = Failure(f"A helper of feed {info.name}", log, engine.session.failures)
+        """The failure of commands, verifications or checks, without which the capture goes on."""
+        self.helpers.on_change = lambda failure: self.show("helpers", failure)
         self._engine = engine
         self._source = source
         self._info = info
@@ -151,6 +155,12 @@ class Connector:
             self._warnings[subject] = warning
         self._show_warnings()
 
+    def show(self, subject: str, failure: Failure) -> None:
+        """Have a warning while other work on this feed has failed."""
+        if failure.reason:
+            self._warnings[subject] = failure.reason  # first, since it is logged already
+        self.warn(subject, failure.reason or None)
+
     def _show_warnings(self) -> None:
         warnings = self.warnings
         if len(warnings) > WARNINGS_SHOWN:
@@ -160,7 +170,7 @@ class Connector:
     async def run(self) -> None:
         """Copy changes until cancelled. Raises errors that a retry would not solve, such as
         `SourceError` and `TopicNotFound`."""
-        async with meanwhile(self._tend()):
+        async with meanwhile(self._tend(), on_failure=self.helpers.report):
             await self._run()
 
     async def _run(self) -> None:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import weakref
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.failure import Failure, end_block
 from aegis_cluster.basics.options import given
-from aegis_cluster.basics.tasks import Tasks, meanwhile
+from aegis_cluster.basics.tasks import Tasks, meanwhile, watch
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
@@ -29,17 +32,22 @@ from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.cdc.verify.requests import ConnectorLink, Responder, digest_of
 from aegis_cluster.cdc.verify.schedule import verify_regularly
 from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.health import Health
+from aegis_cluster.client.started import Started
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import ConfigError, Misuse, SourceUnavailable, TopicExists
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.cdc.connector import ConnectorState
     from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.feed_follower import FeedFollower
     from aegis_cluster.cdc.mirror.mirror import Target
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.report import VerifyProgress, VerifyReport
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.ids import TopicPartition
 
 FEED_KIND: Final = "cdc"
 _TABLES_HINT: Final = "give a CDCConfig(…) for each table's name"
@@ -49,6 +57,10 @@ FEED_MESSAGE_SIZE: Final = "8MB"
 """The maximum size of a row in a new feed."""
 FEED_COMPRESSION: Final = "lz4"
 """Changes repeat the same text about their source, so compression shrinks them to an eighth."""
+
+Follower = TypeVar("Follower", bound="FeedFollower")
+
+log = logging.getLogger(__name__)
 
 
 class CDCEngine:
@@ -102,7 +114,7 @@ class CDCEngine:
         self._control: Control | None = None
         self._tasks = Tasks()
         self._was_running = False
-        self._failure: Exception | None = None
+        self._failure = Failure(f"The connector of feed {self.feed}", log, engine.session.failures)
         self._news = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -127,7 +139,7 @@ class CDCEngine:
         """
         if self._running is not None:
             raise Misuse("This CDCEngine is in use already.")
-        self._failure = None
+        self._failure.clear()
         if not self._captures:
             return self
         if not self._engine.settings.cdc.enabled:
@@ -154,7 +166,10 @@ class CDCEngine:
                 # `close` has already cancelled the task that it waits for.
                 lambda: self._running is not None and self._running.cancel(),
             )  # fmt: skip
-            self._tasks.start(self._control.run(), name=f"cdc control {self.feed}")
+            obeying = self._tasks.start_awaited(
+                self._control.run(), name=f"cdc control {self.feed}"
+            )
+            watch(obeying, self._connector.helpers.report)
         try:
             async with advising(self._engine.cluster, "connector", self.feed):
                 await self._started(self._connector)
@@ -163,8 +178,10 @@ class CDCEngine:
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
+        if self._connector is not None:
+            end_block(kind, self._failure, self._connector.helpers)
 
     async def close(self) -> None:
         """Stop the connector; a waiting process takes over. Subscriptions stay open."""
@@ -267,7 +284,8 @@ class CDCEngine:
         """
         return ChangeSubscription(
             self._engine, self.feed, table_names(tables), given(CDCConfig, config, {}),
-            lambda: self._failure, timeout, tables_now=self._tables_now,
+            lambda: self._failure.error, timeout, tables_now=self._tables_now,
+            on_raised=self._failure.dismiss,
         )  # fmt: skip
 
     async def _tables_now(self) -> Mapping[ChangeSource, Sequence[str]]:
@@ -292,7 +310,7 @@ class CDCEngine:
         """
         mirror = Mirror(self._engine, self.feed, target, table_names(tables), skip_ids(skip))
         self._mirrors.add(mirror)
-        return mirror
+        return self._watched(mirror, f"mirror {target.name} {tables}")
 
     def outbox(self, config: OutboxConfig | None = None) -> OutboxRouter:
         """Publish the rows of an outbox table as messages, exactly once.
@@ -302,7 +320,9 @@ class CDCEngine:
         """
         config = OutboxConfig() if config is None else config
         arguments.instance(config, OutboxConfig, "config", "give an OutboxConfig(…)")
-        return OutboxRouter(self._engine, self.feed, config)
+        return self._watched(
+            OutboxRouter(self._engine, self.feed, config), f"outbox {config.table}"
+        )
 
     def debezium(self, config: DebeziumConfig | None = None) -> DebeziumPublisher:
         """Publish each table's changes to its own topic, in Debezium's form, exactly once.
@@ -311,16 +331,48 @@ class CDCEngine:
             await publisher.stopped()
         """
         form = given(DebeziumConfig, config, {})
-        return DebeziumPublisher(self._engine, self.feed, self._source, form)
+        publisher = DebeziumPublisher(self._engine, self.feed, self._source, form)
+        return self._watched(publisher, publisher._name)
 
     async def stopped(self) -> None:
         """Wait until this process's connector stops. Raises the error that stopped it."""
         if self._running is not None:
             await asyncio.wait([self._running])
-        if self._failure is not None:
-            raise self._failure
+        self._failure.check()
 
     wait = stopped
+
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        """Whether this process's connector captures changes, or stands by for another one."""
+        name, connector = self._failure.name, self._connector
+        if connector is None:
+            return Health.of(f"{name} is not running." if self._captures else "")
+        state = connector.state
+        trouble = "" if state.role in ("running", "waiting") else f"{name} is {state.role}."
+        trouble += f" {state.error}" if trouble and state.error else ""
+        return Health.of(self._failure.reason or trouble, connector.helpers.reason)
+
+    @asynccontextmanager
+    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
+        async with self:
+            yield Started(self.stopped, self.healthy)
+
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        assert self._connector is not None
+        state = self._connector.state
+        if state.role != "running":
+            return state.role == "waiting"
+        if not hasattr(self._source, "log_end"):  # a source of the application's own
+            return state.is_current
+        await self._connector.checkpoints.reach()
+        return True
+
+    def _watched(self, follower: Follower, subject: str) -> Follower:
+        """Show a follower's failure in `state`, until one with the same subject starts."""
+        follower._failure.on_change = lambda it: (
+            self._connector.show(subject, it) if self._connector else None
+        )
+        return follower
 
     def _warn(self, subject: str, warning: str | None) -> None:
         """Show a warning in the connector's state; None: it has ended."""
@@ -345,14 +397,16 @@ class CDCEngine:
 
     async def _run(self, connector: Connector) -> None:
         try:
-            async with meanwhile(*self._verifying(connector)):
-                await connector.run()
+            async with meanwhile(*self._verifying(connector), on_failure=connector.helpers.report):
+                with self._engine.session.work.having(self):
+                    await connector.run()
         except Exception as error:  # noqa: BLE001 - `stopped` and subscriptions raise it
-            self._failure = error
+            self._failure.report(error)
         finally:
-            self._was_running = connector.state.role == "running" or self._failure is not None
+            failure = self._failure.error
+            self._was_running = connector.state.role == "running" or failure is not None
             connector.state.role = "stopped"
-            connector.state.error = None if self._failure is None else str(self._failure)
+            connector.state.error = None if failure is None else str(failure)
             self._news.set()
 
     async def _wait(self) -> None:
@@ -373,5 +427,4 @@ class CDCEngine:
             async with asyncio.timeout(FIRST_READ_S):
                 while connector.state.role == "running" and not connector.state.is_current:
                     await self._wait()
-        if self._failure is not None:
-            raise self._failure
+        self._failure.check()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -23,6 +23,7 @@ from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.coordinators import describe_group
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.publish.producer import ProducerConfig
+from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.read.subscribe_config import DeliveryMode, SubscribeConfig
 from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import (
@@ -37,6 +38,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
     UnsupportedPayload,
 )
+from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import (
     GROUP_NAME_CHARS_MAX,
     TRANSACTION_TIMEOUT_MS_MAX,
@@ -52,7 +54,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.transaction import Transaction
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.ids import TopicPartition
 
     Poll = Callable[[], Awaitable[Sequence[ReceivedMessage]]]
 
@@ -83,6 +84,9 @@ class FeedPublisher(FeedFollower):
         super().__init__(engine, feed)
         self.published = 0
         self._timeouts = 0
+        self._stands_by = False
+        self._reader: Subscriber | None = None
+        """Its subscriber, unless it holds records back."""
         self._read: dict[int, int] = {}
         """The offsets after the records that `_prepare` has got."""
         self._name = made(name, bytes_max=GROUP_NAME_CHARS_MAX)
@@ -122,8 +126,10 @@ class FeedPublisher(FeedFollower):
         try:
             merged = len(await self._engine.offsets(self._feed)) if self._changes_keys else 0
             while merged > 1 and await self._has_members():
-                self.on_progress()
+                self._stands_by = True
+                self._progressed()
                 await asyncio.sleep(2 * LOOK_S)
+            self._stands_by = False
             async with (
                 self._engine.subscribe(self._feed, reading) as subscriber,
                 self._engine.producer(writing) as producer,
@@ -139,13 +145,14 @@ class FeedPublisher(FeedFollower):
             poll = await self._in_source_order(subscriber, merged)
         prepared: Sequence[Any] | None = ()
         while True:
+            self._reader = None if prepared is None else subscriber
             if (messages := await poll()) or prepared is None:
                 self._read = transactional_positions(subscriber).limits or subscriber.positions
                 if merged == 1 and any(self._read):
                     raise MemberFenced(f"Feed {self._feed} has got further partitions.")
                 if (prepared := await self._prepare(messages)) is not None:
                     await self._commit(producer, subscriber, prepared)
-            self.on_progress()
+            self._progressed()
 
     async def _commit(
         self, producer: Producer, subscriber: Subscriber, items: Sequence[Any]
@@ -159,6 +166,14 @@ class FeedPublisher(FeedFollower):
             self._timeouts += self._engine.cluster.now() - begun >= TIMEOUTS.pause_s(self._timeouts)
             raise
         self.published += sum(sent)
+
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        if self._stands_by:
+            return await self._has_members()
+        if (reader := self._reader) is None or not await is_caught_up(reader, ends):
+            return False
+        merged = transactional_positions(reader).limits or reader.positions
+        return all(at >= ends.get(TopicPartition(self._feed, n), 0) for n, at in merged.items())
 
     async def _has_members(self) -> bool:
         cluster, deadline = self._engine.cluster, self._engine.deadline(None)

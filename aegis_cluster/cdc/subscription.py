@@ -74,14 +74,15 @@ class ChangeSubscription:
         timeout: float | None,
         *,
         tables_now: Callable[[], Awaitable[Mapping[ChangeSource, Sequence[str]]]] | None = None,
+        on_raised: Callable[[], None] = lambda: None,
     ) -> None:
         """tables: names or patterns, with or without the schema. failure: returns the error that
         stopped the connector, or None. tables_now: returns the database's tables with their
-        columns, to check names."""
+        columns, to check names. on_raised: called before that error is raised."""
         self._engine, self._feed = engine, feed
         self._tables = tables
         self._config = config
-        self._failure = failure
+        self._failure, self._on_raised = failure, on_raised
         self._tables_now = tables_now
         if tuple(tables) == ("*",) and not config.masks and not config.columns:
             self._tables_now = None
@@ -142,6 +143,7 @@ class ChangeSubscription:
             failure = self._failure()
             self._fetched.extend(await self._subscriber.poll(self._ahead, timeout=LOOK_S))
             if failure is not None and not self._fetched:
+                self._on_raised()
                 raise failure
         return True
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.failure import is_news
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
@@ -84,8 +85,10 @@ async def run(engine: StreamingEngine, config: ConnectorConfig, skip: tuple[str,
     Example:
       aegis cdc run shop.toml
     """
-    from aegis_cluster.cdc import CDCEngine
+    from aegis_cluster.cdc.engine import CDCEngine, log
 
+    log.addFilter(is_news)
+    click.get_current_context().call_on_close(lambda: log.removeFilter(is_news))
     async with CDCEngine(
         engine,
         config.source,
@@ -132,6 +135,7 @@ async def _follow(capture: CDCEngine, what: str, make: Callable[[], FeedFollower
     while True:
         try:
             async with make() as follower:
+                follower._failure.on_change = lambda _: None  # it gets the name from the file
                 follower.on_progress = partial(capture._warn, what, None)
                 follower.on_trouble = lambda error: capture._warn(what, f"{what} waits: {error}")
                 await follower.stopped()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics import children
+from aegis_cluster.basics.failure import is_news
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.basics.process_tree import guarded_descendants
 from aegis_cluster.cli.app import CommandFailed
@@ -28,8 +29,6 @@ from aegis_cluster.cli.output.terminal import note, say, write, write_json
 from aegis_cluster.cli.positions import START_HELP, both_readings, parse_start
 
 if TYPE_CHECKING:
-    import logging
-
     from aegis_cluster import Offset, StreamingEngine
     from aegis_cluster.stream import StreamProcessor, Totals
 
@@ -112,8 +111,8 @@ async def run(engine: StreamingEngine, make: Any, until_end: bool) -> None:
 
     click.get_current_context().with_resource(guarded_descendants())
     processor = make(engine)
-    LOG.addFilter(_is_news)
-    click.get_current_context().call_on_close(lambda: LOG.removeFilter(_is_news))
+    LOG.addFilter(is_news)
+    click.get_current_context().call_on_close(lambda: LOG.removeFilter(is_news))
     with Bars("records") as bars:
         running = await processor.start(
             engine, on_restore=lambda name, at: bars.show(f"restoring {name}", at.done, at.total)
@@ -134,11 +133,6 @@ def _summary(application_id: str, totals: Totals) -> str:
         f"{application_id} has stopped: {totals.read:,} read, {totals.written:,} written,"
         f" {totals.late:,} late, {totals.skipped:,} skipped{unmatched}."
     )
-
-
-def _is_news(record: logging.LogRecord) -> bool:
-    """False for the error that stops the processor, because the command ends with it."""
-    return not getattr(record, "is_raised", False)
 
 
 @stream.command()

@@ -32,6 +32,12 @@ class Health:
     def __bool__(self) -> bool:
         return self.ok
 
+    @classmethod
+    def of(cls, *reasons: str) -> Health:
+        """The result for these problems, of which empty ones do not count."""
+        reason = " ".join(dict.fromkeys(filter(None, reasons)))
+        return cls(not reason, reason)
+
 
 async def health_of(check: Callable[[float], Awaitable[object]], timeout: Timeout) -> Health:
     """Run a check, which gets its seconds and raises what is wrong."""

@@ -17,11 +17,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import uuid
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.failure import Failure, end_block
 from aegis_cluster.basics.names import made
 from aegis_cluster.basics.steady_clock import steady_s
 from aegis_cluster.basics.tasks import Tasks
@@ -57,9 +59,12 @@ _RENEW_AGAIN: Final = Backoff(0.25, 0.25)
 _LOOK_S: Final = 1.0
 """The longest delay of `lost` after the machine has slept."""
 
+log = logging.getLogger(__name__)
+
 
 class Lease:
-    """A lease, made by `Leases.acquire`. As an async context manager it renews itself."""
+    """A lease, made by `Leases.acquire`. As an async context manager it renews itself. If it is
+    lost meanwhile, and the holder never learns of that, the end of the block raises `LeaseLost`."""
 
     def __init__(
         self, leases: Leases, name: str, holder: str, token: int, *, ttl: float, until: float
@@ -72,11 +77,18 @@ class Lease:
         self._leases = leases
         self._until = until
         self._ended = asyncio.Event()
-        self._tasks = Tasks()
+        self._failure = Failure(f"The renewal of {name!r}", log)
+        self._is_end_known = False
+        self._tasks = Tasks(self._failure.report)
 
     @property
     def is_valid(self) -> bool:
         """Whether this process may do the job at this moment."""
+        lasts = self._lasts()
+        self._is_end_known |= not lasts
+        return lasts
+
+    def _lasts(self) -> bool:
         return not self._ended.is_set() and steady_s() < self._until
 
     def check(self) -> None:
@@ -94,16 +106,26 @@ class Lease:
         """Extend the lease. Raises `LeaseLost`, and the errors of `acquire` if no node can
         decide."""
         self.check()
+        if not await self._renewed(timeout):
+            self._is_end_known = True
+            raise self._loss()
+
+    def _loss(self) -> LeaseLost:
+        return LeaseLost(f"The lease of {self.name!r} has ended, or another holder has it now.")
+
+    async def _renewed(self, timeout: float) -> bool:
         asked_at = steady_s()
         reply = await self._leases.ask("renew", self, timeout)
         if reply.outcome != "granted":
             self._ended.set()
-            raise LeaseLost(f"The lease of {self.name!r} has ended, or another holder has it now.")
+            return False
         self._until = max(self._until, asked_at + LEASE_HOLDER_SHARE * self.ttl)
+        return True
 
     async def release(self, *, timeout: float = RELEASE_S) -> None:
         """Release the lease. It is no longer valid after this call, even if no node answers."""
-        was_valid = self.is_valid
+        was_valid = self._lasts()
+        self._tasks.cancel()
         self._ended.set()
         if was_valid:
             await self._leases.ask("release", self, timeout)
@@ -114,23 +136,25 @@ class Lease:
         self._tasks.start(self._keep(), name=f"lease {self.name}")
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self._tasks.close()
         with contextlib.suppress(AegisError):  # without an answer it ends by itself
             await self.release()
+        if not self._is_end_known:
+            end_block(kind, self._failure)
 
     async def _keep(self) -> None:
         pause_s = self.ttl / RENEWALS_PER_TTL
-        while self.is_valid:
+        while self._lasts():
             await asyncio.sleep(min(pause_s, max(0.0, self._until - steady_s())))
             try:
-                await self.renew(timeout=max(0.0, self._until - steady_s()))
-            except LeaseLost:
-                return
+                if self._lasts():
+                    await self._renewed(max(0.0, self._until - steady_s()))
             except AegisError as error:
                 pause_s = _RENEW_AGAIN.pause_s(0, error)
             else:
                 pause_s = self.ttl / RENEWALS_PER_TTL
+        self._failure.report(self._loss())
 
 
 class Leases:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
@@ -12,10 +14,12 @@ from aegis_cluster.client.connection.background import Background
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.failure import Failure
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.home_loop import HomeLoop
     from aegis_cluster.config import StreamingConfig
+    from aegis_cluster.ids import TopicPartition
 
 T = TypeVar("T")
 
@@ -23,6 +27,8 @@ CALLER: Final[ContextVar[object]] = ContextVar("caller")
 """Identifies the caller when it is not an asyncio task: `sync` sets this to the calling thread."""
 IS_FAILING: Final[ContextVar[bool]] = ContextVar("is_failing", default=False)
 """Whether the calling thread is handling an exception. The event loop's thread cannot see that."""
+FUNCTION: Final[ContextVar[str]] = ContextVar("function", default="")
+"""The name of the application's function that runs as a part of a `Background`."""
 LEAVE_S: Final = 2.0
 """Seconds that a cancelled program, or one ended with Ctrl-C, waits for its messages."""
 _HURRIED: Final = (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit)
@@ -59,14 +65,50 @@ class Sending(Protocol):
     def _abandon(self) -> None: ...
 
 
-class _Open(dict[T, None]):
-    """A set in the order of opening, so that a simulated run closes its objects in one order."""
+class Work(Protocol):
+    """Work that goes on by itself, and for which a test can wait."""
+
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        """Whether it has nothing left to do, if the partitions end at these offsets."""
+
+
+class Observer:
+    """What the engines of this process share with a `testing.Sandbox`."""
+
+    def __init__(self, cluster_id: str) -> None:
+        self.cluster_id = cluster_id
+        self.skipped_ms = 0
+        self.stopped_ms: int | None = None
+        """The real time at which the clock stands during a call of the sandbox."""
+        self.failed_jobs: deque[tuple[str, BaseException]] = deque()
+        self.opened: list[Session] = []
+
+    def sessions(self) -> list[Session]:
+        """The sessions that are connected to the sandbox."""
+        return [session for session in dict.fromkeys(self.opened) if session.observer is self]
+
+
+OBSERVERS: Final[list[Observer]] = []
+"""Empty except in tests."""
+
+
+class _Open(dict[T, str]):
+    """A set in the order of opening, so that a simulated run closes its objects in one order.
+    Each has the `FUNCTION` that has opened it."""
 
     def add(self, item: T) -> None:
-        self[item] = None
+        self[item] = FUNCTION.get()
 
     def discard(self, item: T) -> None:
         self.pop(item, None)
+
+    @contextmanager
+    def having(self, item: T) -> Iterator[None]:
+        self.add(item)
+        try:
+            yield
+        finally:
+            self.discard(item)
 
 
 class Session:
@@ -82,6 +124,9 @@ class Session:
         """Subscribers, which have to be closed before the producers."""
         self.producers = _Open[Sending]()
         """Producers, which have to be closed before the links."""
+        self.work = _Open[Work]()
+        self.failures: dict[Failure, None] = {}
+        """The failures of background work that no call has raised yet."""
         self.schemas: Any = None
         """The copy of the schema registry that all decoders share, once one has needed it."""
         self.isolation: Any = None
@@ -96,6 +141,22 @@ class Session:
         """Send requests to this cluster, whose nodes may not answer yet. connect: creates a client
         for another event loop."""
         self._cluster, self._connect = cluster, connect
+        for observer in OBSERVERS:
+            observer.opened.append(self)
+
+    @property
+    def observer(self) -> Observer | None:
+        """The sandbox that this engine is connected to, if any."""
+        for observer in OBSERVERS:
+            if (cluster := self._cluster) and cluster.metadata.cluster_id == observer.cluster_id:
+                return observer
+        return None
+
+    def time_at(self, real_ms: int) -> int:
+        """The time for schedules and processors, which differs only in a sandbox."""
+        if (observer := self.observer) is None:
+            return real_ms
+        return (observer.stopped_ms or real_ms) + observer.skipped_ms
 
     async def open(self, cluster: ClusterClient, connect: Callable[[], ClusterClient]) -> None:
         """Connect to the cluster, with the arguments of `use`. Raises `Unavailable`."""

@@ -23,8 +23,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
@@ -34,8 +34,10 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.retries import RESTART, outlast
+from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check, has_lost_records
+from aegis_cluster.client.started import Started
 from aegis_cluster.errors import Misuse, OffsetOutOfRange, SourceUnavailable
 from aegis_cluster.event.names import Filter, check_plain
 from aegis_cluster.event.postgres_target import SCHEMES, PostgresConnection, PostgresTarget
@@ -43,9 +45,12 @@ from aegis_cluster.event.state import BYTES_AS_TEXT, addition_for, packed, packe
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subscription import Position
 from aegis_cluster.event.target import SQLiteTarget, Target
+from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.read.continuity import CheckpointStatus
+    from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.event.model import Event
     from aegis_cluster.event.subscription import EventSubscription
 
@@ -198,8 +203,12 @@ class ProjectionRunner:
         self._checkpoint = Checkpoint()
         self._news = asyncio.Event()
         """Set at the next commit, and then replaced by a new event."""
+        self._outage = ""
         self.applied = 0
         """The number of events that were applied since the runner was opened or rebuilt."""
+
+    def __repr__(self) -> str:
+        return f"<ProjectionRunner {self._projection.name}>"
 
     async def __aenter__(self) -> Self:
         try:
@@ -225,11 +234,15 @@ class ProjectionRunner:
         """Do work that is safe to repeat, and wait through outages of a server."""
         while True:
             try:
-                return await self._once(partial(work, *arguments))
+                result = await self._once(partial(work, *arguments))
             except SourceUnavailable as error:
                 if self._postgres is None or not self._store.engine.session.is_open:
                     raise
-                self._warning.warn("target", f"Projection {self._projection.name!r} waits. {error}")
+                self._outage = f"Projection {self._projection.name!r} waits. {error}"
+                self._warning.warn("target", self._outage)
+            else:
+                self._outage = ""
+                return result
             await asyncio.sleep(RESTART.pause_s(0))
 
     @property
@@ -282,7 +295,22 @@ class ProjectionRunner:
 
     async def run(self) -> None:
         """Apply stored and new events, until the engine is closed or the call is cancelled."""
-        await self._follow(None, {}, live=True)
+        with self._store.engine.session.work.having(self):
+            await self._follow(None, {}, live=True)
+
+    @asynccontextmanager
+    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
+        async with self:
+            yield Started(self.run, self._healthy)
+
+    async def _healthy(self, *, timeout: Timeout) -> Health:
+        return Health.of(self._outage)
+
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        read = [TopicPartition(self._store.topic, number) for number in await self._partitions()]
+        if self._postgres is not None and self._postgres.is_rebuilding:
+            return False
+        return all(self._checkpoint.offsets.get(p.partition, 0) >= ends.get(p, 0) for p in read)
 
     async def rebuild(self, progress: Progress | None = None) -> int:
         """Create the tables again, and apply all events; see `catch_up`. In PostgreSQL, the old

@@ -27,6 +27,7 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
 from aegis_cluster.event.reader import Bounds, MergingReader, Piece, Reader
+from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
@@ -99,7 +100,7 @@ class EventSubscription:
         self._ahead: deque[Piece] = deque()
         """Pieces that were read already and come after `_ready`."""
         self._closed = False
-        self._is_at_end = False
+        self._is_at_end = self._is_waiting = False
         self.buffer_bytes_max = BUFFER_BYTES_MAX
         """How much it fetches ahead; it counts if it is set before the first event is read."""
 
@@ -199,7 +200,9 @@ class EventSubscription:
         if self._coming is None:
             self._coming = self._tasks.start_awaited(self._next_piece(self._pieces))
         left = None if until is None else max(0.0, until - asyncio.get_running_loop().time())
+        self._is_waiting = True
         done, _ = await asyncio.wait({self._coming}, timeout=left)
+        self._is_waiting = False
         if not done or self._closed:
             return False
         if length_hint(self._ready) and self._coming.exception() is not None:
@@ -248,6 +251,14 @@ class EventSubscription:
         pieces, self._pieces = self._pieces, None
         if pieces is not None:
             await pieces.aclose()
+
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        """See `Work`."""
+        read = [partition for partition in ends if partition.topic == self._store.topic]
+        if (name := self._filter.name) is not None:
+            read = [TopicPartition(self._store.topic, await self._store.partition_of(name))]
+        offsets = self.checkpoint.offsets
+        return self._is_waiting and all(offsets.get(p.partition, 0) >= ends.get(p, 0) for p in read)
 
     # ---- reading
 

@@ -15,10 +15,11 @@ import os
 import threading
 import uuid
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import zmq
 
@@ -66,6 +67,8 @@ FIRST_ADDRESS: Final = NodeAddress("127.0.0.1", 7100)
 """The address of a node without a node file. Nothing listens there."""
 CATCH_UP_MS: Final = 30_000
 """The time limit between recovery and serving. Usually this takes only a few syncs."""
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -134,6 +137,22 @@ class InProcessNode:
             self._lock.release()
             self._lock = None
         self.context.destroy(linger=0)  # the loop may have left links open
+
+    def call(self, work: Callable[[Shard], T]) -> Future[T]:
+        """Run a function on the thread of the running shard, for a test's sandbox."""
+        loop, future = self._loop, Future[T]()
+        assert loop is not None
+        assert self._workers is not None
+
+        def run(_: object) -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(work(loop.shard))
+                except Exception as error:  # noqa: BLE001 - the caller gets it
+                    future.set_exception(error)
+
+        self._workers.submit(READ, lambda: None, run)
+        return future
 
     # ---- the directory
 

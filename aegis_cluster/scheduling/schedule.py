@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
@@ -13,11 +14,14 @@ from cronsim import CronSimError
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.failure import Failure, end_block
 from aegis_cluster.basics.options import Options, one_of, option, refusal, seconds, text
 from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
+from aegis_cluster.client.started import Started
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedVersion
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
@@ -28,8 +32,9 @@ from aegis_cluster.topic_roles import SCHEDULES_PREFIX
 if TYPE_CHECKING:
     from datetime import tzinfo
 
-    from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.types import Key
 
 NAME_HEADER: Final = "aegis-schedule"
@@ -104,9 +109,16 @@ class Schedule:
     async def run(self, engine: StreamingEngine) -> None:
         """Publish the ticks until cancelled, and wait out failures of the cluster. Raises lasting
         errors, such as `TopicNotFound` and `Forbidden`."""
-        ticker = _Ticker(self, arguments.engine(engine, "Schedule"))
+        ticker = _Ticker(self, arguments.engine(engine, "Scheduler"))
         async with advising(engine.cluster, "scheduler", topic=[self.topic]):
             await ticker.run()
+
+    @asynccontextmanager
+    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
+        ticker = _Ticker(self, engine)
+        async with advising(engine.cluster, "scheduler", topic=[self.topic]):
+            await ticker.publish_due()
+            yield Started(ticker.run)
 
     def _message(self, tick_ms: int) -> Outgoing:
         message = Message(payload=self._payload, timestamp=from_ms(tick_ms))
@@ -152,12 +164,30 @@ class _Ticker:
         self._started_ms = 0
         self._written: ScheduleState | None = None
         self._is_warned = False
+        self._session = engine.session
+        self.next_ms = 0
+        """The next tick, as it was last read or written."""
+
+    def __repr__(self) -> str:
+        return repr(self._schedule)
+
+    def now_ms(self) -> int:
+        return self._session.time_at(now_ms())
+
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        if is_due := self.next_ms <= self.now_ms():  # `run` sleeps through skipped time
+            await self.publish_due()
+        return not is_due
 
     async def run(self) -> None:
+        with self._session.work.having(self):
+            await self._run()
+
+    async def _run(self) -> None:
         pauses = Pauses(RETRY)
         while True:
             try:
-                await _sleep_until(await self.publish_due())
+                await _sleep_until(await self.publish_due(), self.now_ms)
                 pauses.reset()
             except AegisError as error:
                 if not is_passing(error):
@@ -172,6 +202,7 @@ class _Ticker:
         stored, local_ms = await self._store.read(schedule.name), now_ms()
         # One clock that is far ahead would publish future ticks, and so silence the schedule.
         time_ms = min(local_ms, (stored.leader_ms or local_ms) + SKEW_MS)
+        local_ms, time_ms = map(self._session.time_at, (local_ms, time_ms))
         started_ms = self._started_ms = self._started_ms or time_ms
         ticks, state = advance(
             stored.state, schedule._timing, schedule._policy, started_ms=started_ms, now_ms=time_ms
@@ -182,9 +213,10 @@ class _Ticker:
                 messages = list(map(schedule._message, ticks))
                 await self._store.write(schedule.name, stored, state, messages)
             except WrongExpectedVersion:
-                return now_ms() + _standby_ms()
+                return self.now_ms() + _standby_ms()
             self._written = state
             self._report(stored.state, state, ticks)
+        self.next_ms = state.next_ms
         return local_ms + state.next_ms - time_ms + (0 if state == self._written else _standby_ms())
 
     def _report(self, before: ScheduleState | None, state: ScheduleState, ticks: list[int]) -> None:
@@ -215,10 +247,10 @@ def _standby_ms() -> int:
     return round(1000 * STANDBY.pause_s(0))
 
 
-async def _sleep_until(time_ms: int) -> None:
+async def _sleep_until(time_ms: int, clock: Callable[[], int]) -> None:
     """Sleep until a time of day, but no longer than a minute."""
     for _ in range(NAPS):
-        if (left_ms := time_ms - now_ms()) > 0:
+        if (left_ms := time_ms - clock()) > 0:
             await asyncio.sleep(min(left_ms / 1000, NAP_S))
 
 
@@ -234,10 +266,11 @@ class Scheduler:
         hint = "give each Schedule(…) as an argument of its own"
         check_distinct(arguments.instance(it, Schedule, "schedule", hint) for it in schedules)
         self._tickers = [_Ticker(schedule, engine) for schedule in schedules]
-        self._tasks = Tasks(self._failed)
-        self._failure: BaseException | None = None
+        self._failure = Failure("A schedule", log, engine.session.failures)
+        self._tasks = Tasks(self._failure.report)
 
     async def __aenter__(self) -> Self:
+        self._failure.clear()
         await together(_Ticker.publish_due, self._tickers)
         self._engine.session.users.add(self)
         for ticker in self._tickers:
@@ -246,15 +279,13 @@ class Scheduler:
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         await self.close()
-        failure, self._failure = self._failure, None
-        if kind is None and failure is not None:
-            raise failure
+        end_block(kind, self._failure)
 
     async def close(self) -> None:
         """Stop publishing in this process. Closing the engine does so, too."""
         self._engine.session.users.discard(self)
         await self._tasks.close()
 
-    def _failed(self, error: BaseException) -> None:
-        log.error("A schedule has stopped: %s", error)
-        self._failure = self._failure or error
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        """Whether all of its schedules run."""
+        return Health.of(self._failure.reason or ("" if self._tasks else "No schedule runs."))

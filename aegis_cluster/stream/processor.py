@@ -7,7 +7,8 @@ refused at once.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import cached_property
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.client.started import Started
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream import describe
@@ -182,6 +184,11 @@ class StreamProcessor:
         an engine.
         """
         return await start(self.topology, self.settings, self._chosen(engine), on_restore)
+
+    @asynccontextmanager
+    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
+        async with await start(self.topology, self.settings, engine) as running:
+            yield Started(running.wait, running.healthy, value=running)
 
     async def plan(self, engine: StreamingEngine | None = None) -> Plan:
         """Return which state `start` would keep, fill and drop, or why it would be rejected. This

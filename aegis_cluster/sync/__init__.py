@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING
 from aegis_cluster.basics.lazy_imports import lazy_imports
 
 if TYPE_CHECKING:
+    from aegis_cluster.sync.background import Background as Background
+    from aegis_cluster.sync.background import Worker as Worker
     from aegis_cluster.sync.changes import CDCEngine as CDCEngine
     from aegis_cluster.sync.changes import ChangeSubscription as ChangeSubscription
     from aegis_cluster.sync.changes import DebeziumPublisher as DebeziumPublisher
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
 __all__, _find = lazy_imports(
     __name__,
     {
+        "background": "Background Worker",
         "changes": "CDCEngine ChangeSubscription DebeziumPublisher Mirror OutboxRouter",
         "engine": "Channel StreamingEngine",
         "events": "EventConsumer EventStore EventSubscription LeasedEvent ProjectionRunner",

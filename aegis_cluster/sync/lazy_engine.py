@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Final, Self
+from weakref import WeakSet
 
 from aegis_cluster import engine
 from aegis_cluster.client.portal import NO_PORTAL, Blocking, Portal
@@ -13,6 +14,14 @@ from aegis_cluster.sync.engine import StreamingEngine
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.location import Location
+
+_BY_ENVIRONMENT: Final[WeakSet[LazyEngine]] = WeakSet()
+
+
+def disconnect_all() -> None:
+    """Let the engines without an address of their own read `AEGIS_BOOTSTRAP` again."""
+    for lazy in list(_BY_ENVIRONMENT):
+        lazy.close()
 
 
 class LazyEngine(StreamingEngine):
@@ -24,6 +33,8 @@ class LazyEngine(StreamingEngine):
     def __init__(self, bootstrap: Location | None = None, **options: Any) -> None:
         self._present = NO_PORTAL
         self._make = partial(engine.StreamingEngine.connect, bootstrap, **options)
+        if bootstrap is None:
+            _BY_ENVIRONMENT.add(self)
 
     def __repr__(self) -> str:
         return "<LazyEngine, not connected>" if self._present is NO_PORTAL else super().__repr__()

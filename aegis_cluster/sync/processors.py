@@ -23,6 +23,7 @@ class Running(Blocking[running.Running]):
     stop = closing(running.Running.stop)
     finish = blocking(running.Running.finish)
     wait = blocking(running.Running.wait)
+    healthy = blocking(running.Running.healthy)
     pause = blocking(running.Running.pause)
     resume = plain(running.Running.resume)
     query = blocking(running.Running.query)

@@ -13,11 +13,12 @@ disks, networks and clocks, with clients whose history is checked.
     with simulated(seed=7) as world:          # your own coroutines, with a simulated cluster
         world.run(main(world.bootstrap))
 
+`sandbox` and the Kafka brokers are real nodes for the tests of applications.
 `simulator` has the simulated time, machines, networks, programs and faults. `load` has the clients,
 and `verdicts` has the checks of what they did and saw.
 
-The rule: a seed repeats every failure. So nothing here reads a real clock, and all random numbers
-come from the seed.
+The rule: a seed repeats every failure. So no simulation reads a real clock, and all random
+numbers come from the seed.
 """
 
 from __future__ import annotations
@@ -26,5 +27,5 @@ from aegis_cluster.basics.lazy_imports import lazy_imports
 
 # On first use, so that the simulator does not load stream processing.
 __all__, __getattr__ = lazy_imports(
-    __name__, {"topology": "TopologyTestDriver", "world": "simulated"}
+    __name__, {"sandbox.sandbox": "Sandbox", "topology": "TopologyTestDriver", "world": "simulated"}
 )

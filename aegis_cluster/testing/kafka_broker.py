@@ -6,6 +6,7 @@ notices nothing of the clocks, sockets and files that a test patches.
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -22,6 +23,7 @@ from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.gateways import HTTP_MODULE, Gateway
 from aegis_cluster.node.local_cluster.kafka_probe import brokers_at, is_served
 from aegis_cluster.testing.kafka_options import KafkaOptions
+from aegis_cluster.testing.served_directory import served
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,12 +36,14 @@ _MODULE: Final = "aegis_cluster.testing.broker_process"
 class KafkaBroker:
     """A running broker.
 
-    bootstrap_servers: its address. engine: a blocking engine with the same topics.
+    bootstrap_servers: its address for Kafka clients. bootstrap: its address for `connect()` and
+    `AEGIS_BOOTSTRAP`. engine: a blocking engine with the same topics.
     """
 
     bootstrap_servers: str
     engine: sync.StreamingEngine
     _http: str = ""
+    bootstrap: str = ""
 
     @property
     def producer_config(self) -> dict[str, str]:
@@ -56,10 +60,10 @@ class KafkaBroker:
 
 
 class _OnlyEngine(engine.StreamingEngine):
-    """The engine of the broker's node. Like an embedded one, it is the only one there is."""
+    """The engine of the broker's node. It acts as one on a shared directory."""
 
     def __init__(self, routes: OneNodeRoutes, control: str, address: HostPort) -> None:
-        super().__init__(bootstrap=[control], config=StreamingConfig(), kafka=address)
+        super().__init__(bootstrap=[control], config=StreamingConfig(), kafka=address, shared=True)
         self._routes = routes
 
     def _client(self) -> ClusterClient:
@@ -91,6 +95,8 @@ def kafka_broker(*, directory: Path | None = None, **keywords: Any) -> Iterator[
         brokers_at(address, START_S)
         control = gateways.endpoints.control
         only = _OnlyEngine(OneNodeRoutes(*gateways.endpoints), control, address)
-        with sync.StreamingEngine(only) as blocking:
+        with served(data, gateways.endpoints), sync.StreamingEngine(only) as blocking:
             options.create_in(blocking)
-            yield KafkaBroker(str(address), blocking, f"http://{http}" if http else "")
+            yield KafkaBroker(
+                str(address), blocking, f"http://{http}" if http else "", os.path.abspath(data)
+            )

@@ -129,6 +129,13 @@ def kafka_cluster(*, directory: Path | None = None, **keywords: Any) -> Iterator
             with StreamingEngine.connect(told["nodes"], config=StreamingConfig()) as engine:
                 options.create_in(engine)
                 servers, urls = ",".join(told["kafka"]), ",".join(told["http"])
-                yield KafkaCluster(servers, engine, urls, brokers=brokers, _keeper=keeper)
+                yield KafkaCluster(
+                    servers,
+                    engine,
+                    urls,
+                    ",".join(engine._inner._bootstrap),
+                    brokers=brokers,
+                    _keeper=keeper,
+                )
         finally:
             keeper.close()

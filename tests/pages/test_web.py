@@ -107,7 +107,7 @@ def test_several_workers_store_each_order_once(command: str, programs: Path, nod
 
 
 @pytest.mark.release
-def test_the_health_route_reports_a_worker_that_has_lost_its_topic(programs, node):
+def test_the_health_route_follows_a_worker_that_loses_its_topic(programs, node):
     def status(url):
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         try:
@@ -121,5 +121,6 @@ def test_the_health_route_reports_a_worker_that_has_lost_its_topic(programs, nod
         wait_until(lambda: status(url) == 200, "the worker is healthy")
         with StreamingEngine.connect(node) as engine:
             engine.delete_topic("orders")
+            wait_until(lambda: status(url) == 503, "the worker has stopped")
             engine.create_topic("orders")
-        wait_until(lambda: status(url) == 503, "the worker has stopped")
+        wait_until(lambda: status(url) == 200, "the worker has recovered")

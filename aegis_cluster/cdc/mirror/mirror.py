@@ -133,6 +133,10 @@ class Mirror(FeedFollower):
             async with meanwhile(self._moved.wait()) as (moved,):
                 await asyncio.wait([moved, self._running], return_when=asyncio.FIRST_COMPLETED)
 
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        feed = (partition for partition in ends if partition.topic == self._feed)
+        return all(self._next.get(p.partition, 0) >= ends[p] for p in feed)
+
     async def _do(self, work: Callable[[], Any]) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
@@ -231,7 +235,7 @@ class Mirror(FeedFollower):
                 if not held:
                     self._next = feed.positions  # also past offsets without records
                 self._moved.set()
-                self.on_progress()
+                self._progressed()
 
     async def _apply_or_read_on(
         self, held: list[ReceivedMessage], count: int, feed: SourceOrder

@@ -16,14 +16,15 @@ import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.tasks import meanwhile, watch
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import better, is_answer, is_passing
-from aegis_cluster.errors import AegisError, Misuse, NotLeader, Throttled
+from aegis_cluster.errors import AegisError, Misuse, NotLeader, OutcomeUnknown, Throttled
 from aegis_cluster.wire.messages.groups import (
     Assignment,
     Beat,
@@ -109,6 +110,7 @@ class GroupSession:
         self._session, self._version = uuid.uuid4().hex, 0
         self._owned = frozenset()
         self._running = self._background.spawn(self._run(self._session))
+        watch(self._running, partial(self._broke_down, self._session))
 
     def reads(self, partitions: frozenset[TopicPartition], version: int) -> None:
         """Report at once which partitions the member reads or will read. The other partitions are
@@ -200,6 +202,9 @@ class GroupSession:
     def _report(self, session: str, news: News) -> None:
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._deliver, session, news)
+
+    def _broke_down(self, session: str, error: BaseException) -> None:
+        self._deliver(session, OutcomeUnknown(f"The heartbeats broke down: {error!r}."))
 
     def _deliver(self, session: str, news: News) -> None:
         if session == self._session:  # otherwise the member has joined again since

@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.changes import Follower
-from aegis_cluster.basics.tasks import Tasks, together
+from aegis_cluster.basics.tasks import Tasks, together, watch
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
@@ -79,7 +79,9 @@ class TopicWatch:
         denied topics."""
         if fetcher is not None or (self._patterns and self._session.cluster.metadata.user):
             self._matching()
-            self._tasks.start(self._discover(fetcher))
+            looking = self._tasks.start(self._discover(fetcher))
+            if fetcher is not None:
+                watch(looking, fetcher._broke_down)
 
     async def close(self) -> None:
         await self._tasks.close()

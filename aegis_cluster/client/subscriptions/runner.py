@@ -27,7 +27,7 @@ from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.basics.options import Options, integer, option, seconds
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
-from aegis_cluster.basics.tasks import Alarm, Tasks, meanwhile
+from aegis_cluster.basics.tasks import Alarm, Tasks, meanwhile, watch
 from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.handlers import ThreadCall, Threads, is_async
 from aegis_cluster.client.subscriptions.hooks import HOOKS, await_in_hooks, call_in_hooks
@@ -168,6 +168,7 @@ class Runner:
             self._watcher.started(self, subscription)
         background = self._engine.background
         keeping = background.spawn(keep_locks(background, consumer, self._locks_at))
+        watch(keeping, self._break_down)
         try:
             with self._isolation.joined(self):
                 await self._until_stopped()
@@ -426,6 +427,8 @@ class Runner:
         message, most = job.message, self._consumer.opened.rules.max_deliveries
         count, why = message.delivery_count, in_one_line(error)
         log.warning(FAILED, count, job, why, exc_info=error)
+        if observer := self._engine.observer:
+            observer.failed_jobs.append((str(job), error))
         delay_s = retry_delay_s(self.retries, count, most)
         try:
             try:

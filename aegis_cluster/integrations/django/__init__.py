@@ -16,11 +16,12 @@ from aegis_cluster.basics.lazy_imports import lazy_imports
 
 if TYPE_CHECKING:
     from aegis_cluster.integrations.django.backend import TaskBackend as TaskBackend
+    from aegis_cluster.integrations.django.execution import workers as workers
 
 WORKER_VARIABLE: Final = "DJANGO_AEGIS_WORKER"
 """Takes the arguments of the command to its processes, as JSON."""
 
-__all__, _find = lazy_imports(__name__, {"backend": "TaskBackend"})
+__all__, _find = lazy_imports(__name__, {"backend": "TaskBackend", "execution": "workers"})
 
 if not TYPE_CHECKING:
     __getattr__ = _find

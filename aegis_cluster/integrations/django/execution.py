@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from asgiref.sync import async_to_sync
 from django import db
-from django.tasks import TaskContext, TaskResult
+from django.tasks import TaskContext, TaskResult, task_backends
 from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_finished, task_started
 from msgspec.structs import replace
@@ -47,6 +47,11 @@ DATABASE_WAIT_S: Final = 30
 LOST: Final = "The attempt ended without a result: its worker died, or exceeded a limit."
 
 log = logging.getLogger(__name__)
+
+
+def workers(backend: str = "default", queues: Sequence[str] = ()) -> list[Worker | Schedule]:
+    """Return what `manage.py aegis_worker` runs, for a `Background` or a test."""
+    return Executor(task_backends[backend]).jobs(queues)
 
 
 class Executor:

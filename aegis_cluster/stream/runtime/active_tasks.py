@@ -130,6 +130,10 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     # ---- their work
 
+    def now_ms(self) -> int:
+        """The time of processing."""
+        return self.engine.session.time_at(now_ms())
+
     def touch(self, partition: TopicPartition) -> None:
         """Note that a partition is not idle."""
         self.active_at[partition] = asyncio.get_running_loop().time()
@@ -145,7 +149,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             return
         new = part_of(batch, done, len(batch)) if done else batch
         self.touch(partition)
-        await task.process(new, now_ms(), new.columns.appended_ms)
+        await task.process(new, self.now_ms(), new.columns.appended_ms)
         task.last = Point(task.position, batch.columns.fingerprint)
         self.cycle.absorbed += task.absorbed(len(new))
         self.cycle.add(task, new)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.failure import Failure
 from aegis_cluster.config import ConsumerSettings
 from aegis_cluster.errors import (
     AegisError,
@@ -64,7 +65,7 @@ class Membership:
         self.is_stopping = False
         self.broken: AegisError | None = None
         """An error that makes everything since the last commit void. The worker raises it."""
-        self.failure: BaseException | None = None
+        self.failure = Failure(self._group, LOG, self._engine.session.failures)
 
     async def run(self, work: Callable[[Subscriber], Awaitable[None]]) -> None:
         """Call `work` whenever the group was joined."""
@@ -75,7 +76,7 @@ class Membership:
                 await self._join(work)
             except Exception as error:  # noqa: BLE001 - the top of this task; `wait` raises it
                 if not _passes(error):
-                    self._fail(error)
+                    self.fail(error)
                     return
                 verb = "stops at" if self.is_stopping else "restarts from"
                 LOG.warning("%s %s its last commit: %s", self._group, verb, error)
@@ -95,9 +96,8 @@ class Membership:
             raise MemberFenced("This worker is leaving its group.")
         await self._subscriber._membership.confirm(partition, self._engine.deadline(None))
 
-    def _fail(self, error: BaseException) -> None:
-        LOG.error("%s has stopped: %s", self._group, error, extra={"is_raised": True})
-        self.failure = error
+    def fail(self, error: BaseException) -> None:
+        self.failure.report(error)
         self.is_stopping = True
         self.started.set()
 
@@ -179,7 +179,7 @@ class Membership:
             try:
                 await self._keep_starting(partition)
             except Exception as error:  # noqa: BLE001 - the caller cannot report it
-                self._fail(error)
+                self.fail(error)
 
     async def _keep_starting(self, partition: TopicPartition) -> None:
         """Start a task, and retry until it runs: the group assigns a partition only once."""

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from aegis_cluster.client.message import Message, now_ms
+from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.layout import make_progress_topic
@@ -140,7 +140,7 @@ class EventTime:
             if was_blocked or is_paused:
                 self._tasks.touch(source)
             if task.goes_by_clock and not is_paused:
-                await self._move_on(task, now_ms())
+                await self._move_on(task, self._tasks.now_ms())
         await self._find_idle(subscriber, mine, now)
         moves = list(self._moves(self._board.of_others(now) | self._standings(), sources))
         # An idle partition may have got records that cannot be read yet: it has no leader, or an
@@ -197,7 +197,7 @@ class EventTime:
     def present_ms(self) -> int:
         """Return the current time, but at least the time of the newest record that was read, since
         the clock may be slow."""
-        return max(now_ms(), self.newest_ms)
+        return max(self._tasks.now_ms(), self.newest_ms)
 
     def _standings(self) -> dict[TopicPartition, Standing]:
         """Return the standings of this worker's source partitions."""

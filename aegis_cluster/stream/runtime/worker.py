@@ -12,7 +12,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.tasks import Tasks, meanwhile
+from aegis_cluster.client.health import Health
+from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange
+from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.end_of_input import EndOfInput
@@ -22,15 +25,17 @@ from aegis_cluster.stream.runtime.own_offsets import with_advice
 from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.shared_time import Board, EventTime
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
-from aegis_cluster.stream.sinks.table_sinks import TableSinks
+from aegis_cluster.stream.sinks.table_sinks import Databases, TableSinks
 from aegis_cluster.stream.stores.state import NO_TIME
 from aegis_cluster.stream.stores.state_files import StateFiles
 from aegis_cluster.stream.stores.state_queries import Answer, Desk
 from aegis_cluster.wire.values import ZONES
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.read.subscriber import MessageBatch, Subscriber
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.deployments.layout import Layout
     from aegis_cluster.stream.runtime.notices import Totals
     from aegis_cluster.stream.settings import ProcessorSettings
@@ -82,8 +87,12 @@ class Worker:
         self._table_sinks = TableSinks(tasks)
         self._end: EndOfInput | None = None
         self._paused = False
+        self._ticks = 0
         self._background = Tasks()
         self._main: asyncio.Task[None] | None = None
+
+    def __repr__(self) -> str:
+        return f"<StreamProcessor {self._tasks.application_id}>"
 
     # ---- from outside
 
@@ -96,8 +105,7 @@ class Worker:
         except asyncio.CancelledError:  # the caller gets no worker that it could stop
             await self._background.close()
             raise
-        if self._member.failure is not None:
-            raise self._member.failure
+        self._member.failure.check()
 
     async def stop(self) -> None:
         """Commit all processed records, leave the group, and stop.
@@ -119,8 +127,14 @@ class Worker:
         """Wait until the processor has stopped. Raises the error that stopped it."""
         if self._main is not None:
             await asyncio.shield(self._main)
-        if self._member.failure is not None:
-            raise self._member.failure
+        self._member.failure.check()
+
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        """Whether the processor runs, and reaches the databases of its table sinks."""
+        name = self._tasks.application_id
+        ended = f"{name} has stopped." if self._member.is_stopping else ""
+        waits = f"{name} waits for a database." if self._table_sinks._outage else ""
+        return Health.of(self._member.failure.reason or ended or waits)
 
     async def pause(self) -> None:
         """Commit all processed records, and read no others until `resume`. The processor stays in
@@ -144,11 +158,18 @@ class Worker:
         """Return the answers of all processes. Raises the errors of `Running.query`."""
         tasks = list(map(str, self._tasks.layout.stateful_tasks))
         limit = self._tasks.engine.request_timeout if timeout_s is None else timeout_s
-        return await self._desk.ask(query, tasks, limit)
+        try:
+            return await self._desk.ask(query, tasks, limit)
+        except Exception as error:
+            if error is self._member.failure.error:
+                self._member.failure.dismiss()
+            raise
 
     def _answer(self, query: Query) -> Answer:
         if self._main is None or self._main.done():  # also while a query waits for other processes
-            raise self._member.failure or Misuse("This processor has stopped; start it to ask it.")
+            raise self._member.failure.error or Misuse(
+                "This processor has stopped; start it to ask it."
+            )
         return self._tasks.answer(query)
 
     @property
@@ -179,22 +200,45 @@ class Worker:
         """The numbers of records in all commits of this process, also after it has stopped."""
         return self._committer.notices.totals
 
+    # ---- for tests of applications
+
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        if self._paused or not await is_caught_up(self._member._subscriber, ends):
+            return self._paused
+        tasks = self._tasks.values()
+        if self._tasks.cycle.changed or Databases.unwritten(tasks):
+            return False
+        return not any(
+            task.has_more_to_do or isinstance(task, FillTask) or (task.held and task.held.awaited)
+            for task in tasks
+        )
+
+    async def _end_idle_timeout(self) -> None:
+        """Let all partitions count as idle, and wait until event time has followed."""
+        if any(node.follows_event_time for node in self._tasks.layout.topology.nodes):
+            async with self._tasks.lock:
+                self._tasks.active_at.clear()
+                ticks = self._ticks
+            while self._ticks == ticks and not self._member.is_stopping:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S / 10)
+
     # ---- its work
 
     async def _run(self) -> None:
         ZONES.set(self._committer.zones)
         try:
-            await self._member.run(self._work)
+            with self._tasks.engine.session.work.having(self):
+                await self._member.run(self._work)
         finally:
             self._committer.notices.tell_all()
             self._table_sinks.close()
             self._tasks.files.folder.close()
 
     async def _work(self, subscriber: Subscriber) -> None:
-        async with meanwhile(*self._other_work(subscriber)):
+        async with meanwhile(*self._other_work(subscriber), on_failure=self._member.fail):
             await self._loop(subscriber)
             async with self._tasks.lock:
-                if self._member.failure is None and self._member.broken is None:
+                if self._member.failure.error is None and self._member.broken is None:
                     await self._committer.commit(is_last=True)
                     await self._table_sinks.write(is_last=True)
 
@@ -223,7 +267,7 @@ class Worker:
                     stall = now() - last_round > STALL_S
                     await self._time.advance(subscriber, is_paused=is_paused, was_blocked=stall)
                     committer.notices.tell(now())
-                    tick_at = now() + TICK_S
+                    tick_at, self._ticks = now() + TICK_S, self._ticks + 1
                 # A stop may have interrupted the subscriber on its way back to the last commit.
                 if is_joining and not member.is_stopping and (is_tick or committer.is_due(now())):
                     await self._joins.pass_ends(subscriber)

@@ -6,7 +6,7 @@ import itertools
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from aegis_cluster import Schedule, Worker
+from aegis_cluster import Background, Schedule, Worker
 from aegis_cluster.client.message import from_ms, to_ms
 from aegis_cluster.errors import MemberFenced, TransactionAborted
 from chaos.application.feature import Fact, Feature, Writer
@@ -164,7 +164,9 @@ class Ticks(Feature):
     every_ms = 3_000
 
     async def run(self, engine: StreamingEngine) -> None:
-        await Schedule("ticks", "often", every=f"{self.every_ms}ms", missed="all").run(engine)
+        often = Schedule("ticks", "often", every=f"{self.every_ms}ms", missed="all")
+        async with Background(engine, often) as background:
+            await background.wait()
 
     def result(self) -> Iterable[Fact]:
         ticks = [to_ms(it.timestamp) for it in self.cluster.records("ticks") if it.timestamp]

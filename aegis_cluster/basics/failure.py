@@ -1,0 +1,72 @@
+"""The failure of work that runs in the background of a block.
+
+The rule it protects: such a failure is logged immediately, shows in the state of the work, and is
+raised at the end of the block unless a call has raised it before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from aegis_cluster.errors import AegisError
+
+if TYPE_CHECKING:
+    import logging
+
+
+class Failure:
+    """Holds the first error of one piece of work. reason: a sentence about it, or ""."""
+
+    def __init__(
+        self, name: str, log: logging.Logger, unseen: dict[Failure, None] | None = None
+    ) -> None:
+        """unseen: has this object while no call has raised its error; see `Session.failures`."""
+        self.name = name
+        self.error: BaseException | None = None
+        self.reason = ""
+        self.on_change: Callable[[Failure], object] = lambda _: None
+        self._log = log
+        self.unseen = {} if unseen is None else unseen
+
+    def report(self, error: BaseException) -> None:
+        """Note the error that has ended the work."""
+        is_ours = isinstance(error, AegisError)
+        reason = f"{self.name} has stopped: {error if is_ours else repr(error)}"
+        if not vars(error).get("_is_logged"):  # by the work within this one
+            vars(error)["_is_logged"] = True
+            trace = None if is_ours else error
+            self._log.error("%s", reason, exc_info=trace, extra={"is_raised": True})
+        if self.error is None:
+            self.error, self.reason, self.unseen[self] = error, reason, None
+            self.on_change(self)
+
+    def check(self) -> None:
+        """Raise the error, if there is one."""
+        self.dismiss()
+        if self.error is not None:
+            raise self.error
+
+    def dismiss(self) -> None:
+        """Note that the application knows of the error."""
+        self.unseen.pop(self, None)
+
+    def clear(self) -> None:
+        """Forget the error, because the work runs again."""
+        self.dismiss()
+        self.error, self.reason = None, ""
+        self.on_change(self)
+
+
+def is_news(record: logging.LogRecord) -> bool:
+    """A filter for commands, which print the error of their work themselves."""
+    return not getattr(record, "is_raised", False)
+
+
+def end_block(raised: object, *failures: Failure) -> None:
+    """Raise the first error that nobody has seen. raised: the block's own exception, which wins."""
+    unseen = [failure for failure in failures if failure in failure.unseen]
+    for failure in unseen:
+        failure.dismiss()
+    if unseen and raised is None:
+        unseen[0].check()

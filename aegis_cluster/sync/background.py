@@ -1,0 +1,74 @@
+"""Background work for code that blocks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from aegis_cluster import background, worker
+from aegis_cluster.basics import process_end
+from aegis_cluster.client.portal import Blocking, Job, blocking, closing
+from aegis_cluster.errors import Misuse
+from aegis_cluster.sync.engine import StreamingEngine
+from aegis_cluster.sync.engine import parts as parts_of
+from aegis_cluster.sync.queues import PersistentSubscription
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds
+
+
+class Worker(worker.Worker):
+    """See `aegis_cluster.Worker`."""
+
+    def run(self, engine: StreamingEngine) -> Any:  # type: ignore[override]
+        """Open the queue, and block while it handles messages; see `PersistentSubscription.run`."""
+        given: Any = engine
+        if not isinstance(given, StreamingEngine):  # as in `aegis worker`
+            return super().run(given)
+        with engine.persistent_subscription(self.topic, self.name, **self._of_queue) as jobs:
+            return jobs.run(self.handler, **self._of_run)
+
+
+class Background(Job[background.Background]):
+    """See `aegis_cluster.Background`. Async functions run on the engine's event loop, and get its
+    asyncio form."""
+
+    healthy = blocking(background.Background.healthy)
+    close = closing(background.Background.close)
+
+    def __init__(
+        self, engine: StreamingEngine, *parts: object, restart: bool = False, grace: Seconds = "20s"
+    ) -> None:
+        portal, inner = parts_of(engine)
+        given = list(background.flattened(parts))
+        for part in given:
+            if isinstance(part, Blocking) and part._portal._loop is not portal._loop:
+                raise Misuse(f"{part!r} belongs to another engine; run it in a Background there.")
+        made = background.Background(inner, *map(_inner_of, given), restart=restart, grace=grace)
+        super().__init__(portal, made)
+        self._again = lambda: Background(engine, *parts, restart=restart, grace=grace)
+
+    def wait(self) -> None:
+        """See `aegis_cluster.Background.wait`."""
+        with process_end.stopped_by_sigterm(self.stop):
+            self._portal.run(self._inner.wait())
+
+    def stop(self) -> None:
+        """See `aegis_cluster.Background.stop`."""
+        self._inner.stop()
+
+    def running(self, part: object) -> Any:
+        """See `aegis_cluster.Background.running`."""
+        found = self._inner.running(_inner_of(part))
+        if isinstance(part, worker.Worker):
+            jobs: PersistentSubscription = PersistentSubscription(self._portal, found)
+            jobs._portal.release()  # the block closes it
+            return jobs
+        if found is _inner_of(part):
+            return part
+        from aegis_cluster.sync.processors import Running  # only processors need its imports
+
+        return Running(self._portal.branch(), found)
+
+
+def _inner_of(part: object) -> object:
+    return part._inner if isinstance(part, Blocking) else part

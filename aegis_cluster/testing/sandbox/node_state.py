@@ -1,0 +1,93 @@
+"""Reads what a sandbox's node has left to do, and shortens its delays, on the shard's thread.
+
+The rule it protects: no clock is set, so retention, sessions, locks and leases notice nothing. And
+no request does this, so it cannot happen to a node in production.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from aegis_cluster import topic_roles
+from aegis_cluster.broker.delayed.planning import NEVER
+from aegis_cluster.broker.subscriptions.queues import KeyQueues
+from aegis_cluster.ids import TopicPartition
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.delayed.scheduler import Scheduler
+    from aegis_cluster.broker.shard import Shard
+    from aegis_cluster.broker.subscriptions.live import LiveSubscription
+
+
+@dataclass
+class NodeState:
+    """ends: those of the partitions with an application's records. public_ends: the same without
+    the topics of processors. queues: whether each one with consumers is idle, by topic and name.
+    due_ms: the time until the next delay ends; 0 while delayed messages are under way."""
+
+    ends: dict[TopicPartition, int] = field(default_factory=dict)
+    public_ends: dict[TopicPartition, int] = field(default_factory=dict)
+    queues: dict[tuple[str, str], bool] = field(default_factory=dict)
+    due_ms: float = math.inf
+
+
+def state_of(shard: Shard) -> NodeState:
+    state = NodeState()
+    for topic in shard.table.topics.values():
+        is_public = topic.role is topic_roles.USER
+        if is_public or topic.name.endswith(".repartition"):
+            for number, placed in enumerate(topic.partitions):
+                partition = shard.env.partitions.get(placed.log_id)
+                name = TopicPartition(topic.name, number)
+                state.ends[name] = partition.high_watermark if partition else 0
+                state.public_ends |= {name: state.ends[name]} if is_public else {}
+    waits = list(map(_due_ms, shard.later))
+    for coordinator in shard.subscriptions:
+        waits += [0] if coordinator.fold.table.outbox else []
+        for key, live in coordinator.live.items():
+            waits += [due_ms - live.now_ms for due_ms, *_ in live.dispatcher._delayed[:1]]
+            if live.consumers:
+                state.queues[key.topic, key.name] = _is_idle(
+                    live, state
+                ) and not coordinator.is_orphan(live.state)
+    state.due_ms = min(waits, default=math.inf)
+    return state
+
+
+def skip(shard: Shard, ms: int) -> None:
+    """Let all delayed messages and retries be due so much earlier."""
+    for scheduler in shard.later:
+        scheduler.clock._ahead_ms += ms
+    for coordinator in shard.subscriptions:
+        for live in coordinator.live.values():
+            live.dispatcher.shorten_delays(ms)
+        coordinator._rewrite_delays()
+    shard.later.tick()
+    shard.subscriptions.tick()
+
+
+def _due_ms(scheduler: Scheduler) -> float:
+    partition = scheduler.partition
+    is_planned = scheduler._planned == (partition.log.last_index, scheduler._env.table.index)
+    is_sending = scheduler._under_way or scheduler._arrived or scheduler._failing
+    is_committing = partition.last_stable_offset < partition.high_watermark
+    if not is_planned or scheduler._is_in_round or is_sending or is_committing:
+        scheduler.tick(scheduler._env.now_ms)
+        return 0
+    if scheduler._due_ms == NEVER:
+        return math.inf
+    return scheduler._due_ms - scheduler.clock.now().lived_ms
+
+
+def _is_idle(live: LiveSubscription, state: NodeState) -> bool:
+    dispatcher, queue, topic = live.dispatcher, live.dispatcher.queue, live.state.key.topic
+    # Messages may wait behind a retry with their key.
+    is_ready = queue._buckets if isinstance(queue, KeyQueues) else len(queue)
+    if is_ready or dispatcher.held or dispatcher.dead_letters:
+        return False
+    return all(
+        dispatcher.scan_from(log) >= state.ends.get(TopicPartition(topic, number), 0)
+        for log, number in live.logs.items()
+    )

@@ -1,0 +1,157 @@
+"""The object behind the fixture `aegis`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from aegis_cluster import sync
+from aegis_cluster.background import Background
+from aegis_cluster.basics import arguments
+from aegis_cluster.client.location import BOOTSTRAP_VARIABLE
+from aegis_cluster.client.publish.delayed import When
+from aegis_cluster.client.session import OBSERVERS, Observer
+from aegis_cluster.config import KafkaSettings
+from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.errors import Misuse
+from aegis_cluster.node.embedded_gateways import EmbeddedGateways
+from aegis_cluster.node.in_process import InProcessNode
+from aegis_cluster.node.lease_file import LeaseFile
+from aegis_cluster.sync.lazy_engine import disconnect_all
+from aegis_cluster.testing.sandbox.driver import Driver
+from aegis_cluster.testing.served_directory import served
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds
+
+TIMEOUT: Final = "60s"
+
+
+class Sandbox:
+    """An empty broker in this process, which `connect()` and `LazyEngine()` find while the block
+    runs: `with Sandbox() as aegis:`. The pytest fixture `aegis` is one.
+
+    bootstrap: its address, which is also in `AEGIS_BOOTSTRAP`. engine: a blocking engine for it.
+    """
+
+    bootstrap: str
+    engine: sync.StreamingEngine
+
+    def __init__(self, *, directory: Path | None = None) -> None:
+        """directory: where it keeps its files meanwhile; None: among the temporary files."""
+        self._directory = directory
+        self._stack: ExitStack | None = None
+
+    def __enter__(self) -> Self:
+        if self._stack is not None:
+            raise Misuse("This Sandbox runs already.")
+        with ExitStack() as stack:
+            self._start_node(stack)
+            self._observer = Observer(self._node.call(lambda it: it.context.cluster_id).result())
+            OBSERVERS.append(self._observer)
+            stack.callback(OBSERVERS.remove, self._observer)
+            stack.callback(_point_to, os.environ.get(BOOTSTRAP_VARIABLE))
+            _point_to(self.bootstrap)
+            self.engine = stack.enter_context(sync.StreamingEngine.connect(self.bootstrap))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *raised: Any) -> None:
+        stack, self._stack = self._stack, None
+        if stack is not None:
+            stack.__exit__(*raised)
+
+    def _start_node(self, stack: ExitStack) -> None:
+        made = tempfile.TemporaryDirectory(prefix="aegis-", dir=self._directory)
+        self.bootstrap = data = os.path.abspath(stack.enter_context(made))
+        endpoints = stack.enter_context(closing(EmbeddedGateways(KafkaSettings()))).endpoints
+        self._node = InProcessNode(
+            Path(data),
+            durability="memory",
+            on_failed=lambda _: None,  # it logs the error, and calls then fail
+            listens_also=endpoints,
+            leases=LeaseFile(Path(data, "leases"), holders_remain=False).answer,
+        )
+        stack.enter_context(closing(self._node)).start()
+        stack.enter_context(served(data, endpoints))
+
+    def run_until_idle(
+        self, *parts: object, allow_failures: bool = False, timeout: Seconds = TIMEOUT
+    ) -> list[BaseException]:
+        """Wait until the background work of this process, in any thread, has nothing left to do.
+        Delayed messages and retries that are not due yet stay; see `advance`.
+
+        parts: further work, as for `Background`, which runs during this call.
+        allow_failures: return the errors of jobs and parts, instead of raising the first one.
+        Raises `RequestTimeout`, which names what is still busy.
+        """
+        return self.advance(0, *parts, allow_failures=allow_failures, timeout=timeout)
+
+    def advance(
+        self,
+        time: Seconds,
+        *parts: object,
+        jump: bool = False,
+        allow_failures: bool = False,
+        timeout: Seconds = TIMEOUT,
+    ) -> list[BaseException]:
+        """Skip time for delayed messages, retries, schedules and `PROCESSING_TIME`. It stops at
+        each due time, and at both ends, for `run_until_idle`, whose arguments it takes.
+
+        jump: make one step, as after an outage. `datetime.now()`, timestamps, retention, sessions,
+        locks and leases keep real time.
+        """
+        drive = self._prepared(time, jump, allow_failures, timeout)
+        for session in self._observer.sessions():
+            is_here = session.home is not None and session.home._loop is asyncio._get_running_loop()
+            if is_here and (session.work or session.users):
+                raise Misuse(
+                    "This call would block the application's event loop. Await"
+                    " run_until_idle_async() or advance_async() instead."
+                )
+        with sync.Background(self.engine, *parts, grace=0):
+            return self.engine._portal.run(drive())
+
+    async def run_until_idle_async(
+        self, *parts: object, allow_failures: bool = False, timeout: Seconds = TIMEOUT
+    ) -> list[BaseException]:
+        """`run_until_idle` for asyncio. The parts run on the caller's event loop."""
+        return await self.advance_async(0, *parts, allow_failures=allow_failures, timeout=timeout)
+
+    async def advance_async(
+        self,
+        time: Seconds,
+        *parts: object,
+        jump: bool = False,
+        allow_failures: bool = False,
+        timeout: Seconds = TIMEOUT,
+    ) -> list[BaseException]:
+        """`advance` for asyncio. The parts run on the caller's event loop."""
+        drive = self._prepared(time, jump, allow_failures, timeout)
+        async with AsyncExitStack() as stack:
+            if parts:
+                engine = await stack.enter_async_context(StreamingEngine.connect(self.bootstrap))
+                await stack.enter_async_context(Background(engine, *parts, grace=0))
+            return await drive()
+
+    def _prepared(
+        self, time: Seconds, jump: bool, allow_failures: bool, timeout: Seconds
+    ) -> Callable[[], Coroutine[Any, Any, list[BaseException]]]:
+        if self._stack is None:
+            raise Misuse("The sandbox is not running; use `with Sandbox() as aegis:`.")
+        driver = Driver(self._node, self._observer, arguments.seconds(timeout), allow_failures)
+        return partial(driver.advance, When.of(time, None).delay_ms, jumps=jump)
+
+
+def _point_to(bootstrap: str | None) -> None:
+    if bootstrap is None:
+        os.environ.pop(BOOTSTRAP_VARIABLE, None)
+    else:
+        os.environ[BOOTSTRAP_VARIABLE] = bootstrap
+    disconnect_all()
