@@ -13,7 +13,6 @@ from aegis_cluster.client.gateway_start import gateway_start
 from aegis_cluster.kafka.__main__ import serve
 from aegis_cluster.node.embedded_gateways import OneNodeEndpoints
 from aegis_cluster.node.in_process import InProcessNode
-from aegis_cluster.node.lease_file import LeaseFile
 
 
 def main(argument: str) -> None:
@@ -25,7 +24,6 @@ def main(argument: str) -> None:
         durability="memory",
         on_failed=lambda _: os.kill(os.getpid(), signal.SIGTERM),
         listens_also=OneNodeEndpoints(given.nodes[0], given.data),
-        leases=LeaseFile(Path(given.directory, "leases"), holders_remain=True).answer,
     )
     with closing(node):
         node.start()

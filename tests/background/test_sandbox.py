@@ -16,6 +16,7 @@ from aegis_cluster import (
     RequestTimeout,
     Schedule,
     StreamingEngine,
+    Unavailable,
     Worker,
     sync,
 )
@@ -212,3 +213,12 @@ def test_a_lazy_engine_follows_the_sandboxes():
             lazy.create_topic("orders")
             assert aegis.engine.list_topics() == ["orders"]
     assert os.environ.get("AEGIS_BOOTSTRAP") == before
+
+
+@pytest.mark.processes
+def test_the_kafka_fixture_has_a_native_address_and_its_other_one_is_named(kafka):
+    with sync.StreamingEngine.connect(kafka.bootstrap) as engine:
+        engine.create_topic("orders")
+    assert kafka.engine.list_topics() == ["orders"]
+    with pytest.raises(Unavailable, match="listener for Kafka clients"):
+        sync.StreamingEngine.connect(kafka.bootstrap_servers).start()

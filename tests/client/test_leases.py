@@ -169,6 +169,17 @@ def test_a_lease_ends_at_once_when_another_client_has_it() -> None:
     with_leases(test)
 
 
+def test_a_loss_that_the_holder_never_noticed_is_logged_and_raised(caplog) -> None:
+    async def test(node: FakeNode, leases: Leases) -> None:
+        node.answers[Api.LEASE] = Asked(GRANTED, LOST)
+        async with await leases.acquire("job", ttl=TTL, timeout=5):
+            await asyncio.sleep(TTL)
+            assert "The lease of 'job' has ended" in caplog.text
+
+    with pytest.raises(LeaseLost):
+        with_leases(test)
+
+
 def test_a_lease_that_cannot_be_renewed_ends_by_itself() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
         node.answers[Api.LEASE] = Asked(GRANTED, NotReady("down"))

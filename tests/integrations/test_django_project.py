@@ -22,7 +22,7 @@ from tests.waiting import PATIENCE_S, wait_until
 
 pytestmark = [pytest.mark.release, needs_django6, needs_postgres(), pytest.mark.timeout(900)]
 
-SETTINGS, TASKS, _, COMMANDS, OPTIONS, ACLS, _ = (
+SETTINGS, TASKS, _, COMMANDS, OPTIONS, ACLS, *_ = (
     block.text for block in blocks((ROOT / "docs/guides/django.md").read_text("utf-8"))
 )
 MORE_TASKS = """

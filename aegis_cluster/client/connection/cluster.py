@@ -26,7 +26,7 @@ from aegis_cluster.client.connection.bundles import Bundles
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.failures import better, is_answer, is_undecided
 from aegis_cluster.client.connection.first_answer import first_answer
-from aegis_cluster.client.connection.link import Link, NotAccepted
+from aegis_cluster.client.connection.link import Link, NotAccepted, WrongPort
 from aegis_cluster.client.connection.metadata import (
     NO_NODE,
     Metadata,
@@ -364,7 +364,7 @@ class ClusterClient:
             self.refusal = next(filter(is_answer, failures), None) if reply is None else None
             if reply is not None:
                 return reply
-            if all(isinstance(failure, NotAccepted | WrongCluster) for failure in failures):
+            if all(isinstance(it, NotAccepted | WrongCluster | WrongPort) for it in failures):
                 return failures[0]  # every node has refused permanently, so waiting does not help
             raise reduce(better, failures)
 

@@ -79,6 +79,10 @@ class Stranger(WrongCluster, Unavailable):
     if this one were down."""
 
 
+class WrongPort(Unavailable):
+    """Another protocol is spoken at the address."""
+
+
 class Link:
     """Connects in the background, and again after each failure, until `close`. `ready` waits for
     the connection."""

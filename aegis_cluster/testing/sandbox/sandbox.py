@@ -22,7 +22,6 @@ from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Misuse
 from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.in_process import InProcessNode
-from aegis_cluster.node.lease_file import LeaseFile
 from aegis_cluster.sync.lazy_engine import disconnect_all
 from aegis_cluster.testing.sandbox.driver import Driver
 from aegis_cluster.testing.served_directory import served
@@ -76,7 +75,6 @@ class Sandbox:
             durability="memory",
             on_failed=lambda _: None,  # it logs the error, and calls then fail
             listens_also=endpoints,
-            leases=LeaseFile(Path(data, "leases"), holders_remain=False).answer,
         )
         stack.enter_context(closing(self._node)).start()
         stack.enter_context(served(data, endpoints))
