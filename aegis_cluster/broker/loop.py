@@ -50,6 +50,9 @@ READ: Final = "read"
 COMPACT: Final = "compact"
 LOOK_MS: Final = 20
 """The interval of the checks in `_look_around`."""
+_PEERS: Final = Listener.PEERS
+_CONTROL: Final = Listener.CONTROL
+_DATA: Final = Listener.DATA
 
 log = logging.getLogger(__name__)
 
@@ -125,24 +128,28 @@ class ShardLoop:
             self._turn()
         if self._stopping:
             self.shard.violations.flush()
+            self._store.rounds.write_behind()
         if self._stopping and self._unsynced is not None and not self._syncing_behind:
             self._store.rounds.sync(self._unsynced)
 
     def _turn(self) -> None:
         shard, sockets = self.shard, self._sockets
         pause_ms = 0 if shard.has_more_to_do else shard.next_turn_ms - monotonic_ms()
-        sockets.poll(max(0, pause_ms))
-        if sockets.is_ready(self._workers_fd):
+        sockets.poll(pause_ms if pause_ms > 0 else 0)
+        unread, has_other_input = sockets.unread, sockets.has_other_input
+        if has_other_input and sockets.is_ready(self._workers_fd):
             self._workers.drain()
-        self._drain(Listener.PEERS)
-        for key, message in sockets.peer_messages(SHARD_DRAIN_MESSAGES):
-            shard.link_message(key, message)
-        self._follow_links()
-        self._drain(Listener.CONTROL)
-        for listener, origin, was_silent in sockets.clients_gone():
-            shard.client_gone(listener, origin, was_silent)
-        self._drain(Listener.DATA)
-        if self._supervisor is not None and sockets.is_ready(self._supervisor_fd):
+        if unread[_PEERS]:
+            self._drain(_PEERS)
+        if has_other_input:
+            self._follow_links()
+        if unread[_CONTROL] or has_other_input:
+            self._drain(_CONTROL)
+            for listener, origin, was_silent in sockets.clients_gone():
+                shard.client_gone(listener, origin, was_silent)
+        if unread[_DATA]:
+            self._drain(_DATA)
+        if has_other_input and self._supervisor is not None:
             self._hear_supervisor(self._supervisor)
         now_ms = monotonic_ms()
         if now_ms >= self._look_ms:
@@ -150,7 +157,8 @@ class ShardLoop:
             self._look_around(now_ms)
         shard.turn(now_ms)
         self._write()
-        self._sync_behind()
+        if self._unsynced is not None:
+            self._sync_behind(self._unsynced)
         if self._store.rounds.blocked:
             self._checkpoint(now_ms)
 
@@ -170,31 +178,34 @@ class ShardLoop:
         produced. If we read fewer than arrive, replies queue up until their requests have timed
         out, and elections never finish.
         """
-        received = self._sockets.receive(listener)
-        if received is None:
-            return
-        size, taken = 0, 0
-        until_ms = None if listener is Listener.PEERS else monotonic_ms() + SHARD_DRAIN_MS
-        while received is not None:
+        sockets, size, taken = self._sockets, 0, 0
+        until_ms = None
+        while (received := sockets.receive(listener)) is not None:
             origin, message = received
-            if listener is Listener.PEERS:
+            if listener is _PEERS:
                 self.shard.peer_api.handle(origin, message)
             else:
-                self.shard.client_api.handle(listener, origin, message, self._sockets.proof)
+                until_ms = until_ms or monotonic_ms() + SHARD_DRAIN_MS
+                self.shard.client_api.handle(listener, origin, message, sockets.proof)
+            if not sockets.unread[listener]:
+                return
             size, taken = size + sum(map(len, message)), taken + 1
             if size >= SHARD_DRAIN_BYTES or taken >= SHARD_DRAIN_MESSAGES:
                 return
             if until_ms is not None and monotonic_ms() >= until_ms:
                 return
-            received = self._sockets.receive(listener)
 
     def _hear_supervisor(self, supervisor: SupervisorLine) -> None:
+        if not self._sockets.is_ready(self._supervisor_fd):
+            return
         supervisor.drain()
         if not supervisor.is_open:
             self._sockets.unregister(self._supervisor_fd)
             self._supervisor = None
 
     def _follow_links(self) -> None:
+        for key, message in self._sockets.peer_messages(SHARD_DRAIN_MESSAGES):
+            self.shard.link_message(key, message)
         for key, is_up in self._sockets.link_events():
             if is_up:
                 self.shard.links.connected(key)
@@ -225,7 +236,7 @@ class ShardLoop:
             number, written = begun
             if written is None:
                 self.shard.manager.end_round(number, None)
-            elif self.shard.manager.end_in_memory(number, written):
+            elif self.shard.manager.in_memory and self.shard.manager.end_in_memory(number, written):
                 self.shard.links.flush()  # writers wait for these acknowledgements
                 self._unsynced = written
             elif self._pace.is_quick and not self._syncing_behind:  # one sync at a time
@@ -259,10 +270,10 @@ class ShardLoop:
         self._store.rounds.syncs_at_once = self._pace.is_quick and not self.shard.manager.in_memory
         self.shard.disks.note_sync(round(took_ms))
 
-    def _sync_behind(self) -> None:
+    def _sync_behind(self, unsynced: Round) -> None:
         """Sync acknowledged rounds in a helper thread from time to time."""
-        unsynced, store = self._unsynced, self._store
-        if unsynced is None or self._syncing_behind:
+        store = self._store
+        if self._syncing_behind:
             return
         if monotonic_ms() < self._sync_behind_ms and len(store.rounds.open) < ROUNDS_BEHIND_MAX:
             return

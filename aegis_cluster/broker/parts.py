@@ -8,8 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.errors import invariant
-from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.protocol import Api
+from aegis_cluster.wire.protocol import Api, convert
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Client
@@ -84,7 +83,7 @@ class Parts:
             self.on_client_gone.append(on_client_gone)
 
     def _admit(self, kind: Any, method: Callable[..., None], exchange: Exchange) -> None:
-        request = read(kind, exchange.fields)
+        request = convert(kind, exchange.request.fields)
         if self.authorization is None or self.authorization.admit(exchange, request):
             method(exchange, request)
 
@@ -109,4 +108,4 @@ def _add(handlers: dict[Api, Handler], methods: Methods) -> None:
 
 
 def _decode(kind: type[Request[Any]], method: Callable[..., None], exchange: Exchange) -> None:
-    method(exchange, read(kind, exchange.fields))
+    method(exchange, convert(kind, exchange.request.fields))

@@ -65,20 +65,21 @@ class RaftMessages:
 
     def receive(self, exchange: Exchange, request: SendRaft) -> None:
         """Handle the Raft messages that another shard has sent in one turn."""
-        hello = exchange.client.hello
-        assert hello is not None, "a peer has greeted"
-        sender = Member(NodeId(hello.node), hello.incarnation)
+        sender, parts, partitions = (
+            exchange.client.member,
+            exchange.request.parts,
+            self.env.partitions,
+        )
+        assert sender is not None, "a peer has greeted"
         for item in request.messages:
-            log_id, part = item.log, item.part
-            frames = None if part < 0 else memoryview(take_part(exchange.parts, part, "frames"))
-            partition = self.env.partitions.get(log_id)
-            if partition is None and log_id == METADATA_LOG:
+            frames = None if item.part < 0 else take_part(parts, item.part, "frames")
+            partition = partitions.get(item.log)
+            if partition is None and item.log == METADATA_LOG:
                 partition = self.join_metadata(sender)
             if partition is None:
                 continue
             if sender in partition.replica.voters or self._knows(sender, partition):
-                message = message_from_fields(item.fields)
-                partition.receive(sender, message, frames)
+                partition.receive(sender, message_from_fields(item.fields), frames)
                 partition.due()
             else:
                 self.violations.say(

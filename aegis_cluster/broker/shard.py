@@ -323,46 +323,46 @@ class Shard:
     def turn(self, now_ms: int) -> None:
         """Advance the clock, run what is due, and send the queued messages."""
         self.env.now_ms = now_ms
-        if now_ms >= self._next_tick_ms:
+        if now_ms >= self._ticked_ms + RAFT_TICK_MS and now_ms >= self._next_tick_ms():
             # One tick is enough after any pause. The inbox was read first, and time that this
             # process spent suspended says nothing about other nodes.
             self._ticked_ms = now_ms
             self.env.parts.tick(now_ms)
         # Everything that can commit comes before the readers, so that they see it in this turn.
-        self.backend.turn()
+        if self.backend.to_remove:
+            self.backend.turn()
         self.manager.turn(now_ms)
-        if self.elections.turn():  # the writes that it has kept are proposed now
+        if self.elections.waiting and self.elections.turn():  # its writes are proposed now
             self.manager.turn(now_ms)
         self.manager.snapshots.turn(now_ms)
-        self.offsets.turn()
-        self.fetches.turn()
-        self.links.flush()
+        if self.offsets.look_ups:
+            self.offsets.turn()
+        if self.fetches.woken:
+            self.fetches.turn()
+        if self.links.has_queued:
+            self.links.flush()
 
     def _tick(self) -> None:
         self.manager.tick()
         self.links.expire(self.env.now_ms)
         self.violations.tick()
 
-    @property
     def _next_tick_ms(self) -> int:
-        is_idle = self.manager.is_quiet and self.now_ms - self.client_api.heard_ms >= IDLE_MS
+        is_idle = self.env.now_ms - self.client_api.heard_ms >= IDLE_MS and self.manager.is_quiet
         return self._ticked_ms + (IDLE_TICK_MS if is_idle else RAFT_TICK_MS)
 
     @property
     def has_more_to_do(self) -> bool:
         """Whether the next turn should start at once, because this one left work for later."""
-        return (
-            self.offsets.has_more_to_do
-            or self.fetches.has_more_to_do
-            or self.backend.has_more_to_do
-            or self.manager.snapshots.has_more_to_do
-        )
+        if self.offsets.look_ups or self.fetches.woken or self.backend.to_remove:
+            return True
+        return self.manager.snapshots.has_more_to_do
 
     @property
     def next_turn_ms(self) -> int:
         """The latest time for the next turn if no input arrives."""
-        hurry_ms = self.manager.hurry.due_ms
-        return self._next_tick_ms if hurry_ms is None else min(self._next_tick_ms, hurry_ms)
+        tick_ms, hurry_ms = self._next_tick_ms(), self.manager.hurry.due_ms
+        return tick_ms if hurry_ms is None or tick_ms < hurry_ms else hurry_ms
 
     # ---- callbacks from the parts
 

@@ -22,11 +22,8 @@ class SyncPace:
 
     def __init__(self) -> None:
         self._lacking = QUICK_IN_A_ROW
-
-    @property
-    def is_quick(self) -> bool:
+        self.is_quick = False
         """Whether the loop may wait for the next sync."""
-        return self._lacking == 0
 
     def note(self, took_ms: float) -> None:
         """Record how long a sync took, in whichever thread."""
@@ -34,3 +31,4 @@ class SyncPace:
             self._lacking = max(self._lacking, QUICK_IN_A_ROW, int(took_ms))
         elif self._lacking:
             self._lacking -= 1
+        self.is_quick = not self._lacking

@@ -9,11 +9,12 @@ The rule it protects: on any input, decoding returns a valid message or raises `
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import astuple
 
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import Member, NodeId
@@ -37,15 +38,10 @@ NUMBER_MAX: Final = 2**63 - 1
 """The highest term or index. It fits the integers of all formats."""
 INCARNATION_CHARS_MAX: Final = 64
 MEMBERS_MAX: Final = 64
+_LISTS: Final = (list, tuple)
 _Incarnation = Annotated[str, Meta(max_length=INCARNATION_CHARS_MAX)]
 _Member = tuple[Annotated[int, Meta(ge=0, le=NUMBER_MAX)], _Incarnation]
 _Members = Annotated[list[_Member], Meta(max_length=MEMBERS_MAX)]
-
-
-def _flag(value: object) -> bool:
-    if type(value) is not bool:
-        raise PeerViolation("not a flag", have=value)
-    return value
 
 
 def membership_to_fields(membership: Membership) -> list[Any]:
@@ -65,29 +61,27 @@ def membership_from_fields(value: object) -> Membership:
     return Membership(tuple(voters), tuple(learners))
 
 
-_Check = Callable[[object], Any]
-
-# Type number -> message, how many of its first fields are numbers, and the check of the field after
-# them, if there is one. Type numbers are never used again.
-_LAYOUTS: Final[dict[int, tuple[type[Message], int, _Check | None]]] = {
-    1: (PreVoteRequest, 4, None),
-    2: (PreVoteReply, 2, _flag),
-    3: (VoteRequest, 3, _flag),
-    4: (VoteReply, 1, _flag),
-    5: (AppendRequest, 6, None),
-    6: (AppendReply, 3, None),
-    7: (AppendRefusal, 4, None),
-    8: (Heartbeat, 3, _flag),
-    9: (HeartbeatReply, 3, _flag),
-    10: (TimeoutNow, 1, None),
-    11: (InstallSnapshot, 3, membership_from_fields),
+# Type number -> message, and the types of that number and of its fields. A membership is checked
+# apart. Type numbers are never used again.
+_LAYOUTS: Final[dict[int, tuple[Callable[..., Message], list[type]]]] = {
+    1: (PreVoteRequest, [int] * 5),
+    2: (PreVoteReply, [int] * 3 + [bool]),
+    3: (VoteRequest, [int] * 4 + [bool]),
+    4: (VoteReply, [int] * 2 + [bool]),
+    5: (AppendRequest, [int] * 7),
+    6: (AppendReply, [int] * 4),
+    7: (AppendRefusal, [int] * 5),
+    8: (Heartbeat, [int] * 4 + [bool]),
+    9: (HeartbeatReply, [int] * 4 + [bool]),
+    10: (TimeoutNow, [int] * 2),
+    11: (InstallSnapshot, [int] * 4),
 }
-_NUMBERS: Final = {kind: number for number, (kind, _, _) in _LAYOUTS.items()}
+_NUMBERS: Final = {kind: number for number, (kind, _) in _LAYOUTS.items()}
 
 
 def message_to_fields(message: Message) -> list[Any]:
     """Return [type number, fields...]. An AppendRequest is sent without its entries."""
-    fields: list[Any] = [_NUMBERS[type(message)], *message]
+    fields: list[Any] = [_NUMBERS[type(message)], *astuple(message)]
     if isinstance(message, AppendRequest):
         fields.pop()
     elif isinstance(message, InstallSnapshot):
@@ -95,26 +89,20 @@ def message_to_fields(message: Message) -> list[Any]:
     return fields
 
 
-def message_from_fields(fields: Sequence[object]) -> Message:
+def message_from_fields(fields: Any) -> Message:
     """Return the message with these fields. Raises `PeerViolation`."""
-    if not isinstance(fields, (list, tuple)) or not fields or type(fields[0]) is not int:
-        raise PeerViolation("not a Raft message", have=fields)
-    layout = _LAYOUTS.get(fields[0])
-    if layout is None:
-        raise PeerViolation("unknown Raft message", have=fields[0])
-    kind, numbers, last = layout
-    values = list(fields[1:])
-    want = numbers + (last is not None)
-    if len(values) != want:
-        raise PeerViolation("wrong number of fields", have=len(values), want=want)
-    for value in values[:numbers]:
-        if type(value) is not int or not 0 <= value <= NUMBER_MAX:
-            raise PeerViolation("not a number of the log", have=value)
-    if last is not None:
-        values[-1] = last(values[-1])
-    if kind is AppendRequest:
-        values.append(())
-    message = kind._make(values)
+    try:
+        kind, types = _LAYOUTS[fields[0]]
+        values = fields[1:]
+    except (LookupError, TypeError):
+        raise PeerViolation("not a Raft message", have=fields) from None
+    if kind is InstallSnapshot:
+        values, fields = [*values[:-1], membership_from_fields(fields[-1])], fields[:-1]
+    if type(fields) not in _LISTS or [*map(type, fields)] != types:
+        raise PeerViolation("a Raft message with wrong fields", have=fields)
+    if min(fields) < 0 or max(fields) > NUMBER_MAX:
+        raise PeerViolation("not a number of the log", have=fields)
+    message = kind(*values)
     if isinstance(message, AppendRequest) and message.last_index < message.prev_index:
         raise PeerViolation("an append that ends before it begins", have=message.last_index)
     return message

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from aegis_cluster.errors import NotLeader, invariant
+from aegis_cluster.errors import InvariantBroken, NotLeader, invariant
 from aegis_cluster.ids import NO_INDEX, HardState, LogIndex, Member, Term, is_leap
 from aegis_cluster.raft.effects import Effects, SnapshotInstall, SnapshotNeed
 from aegis_cluster.raft.messages import Entry, Envelope, Message, PreVoteRequest
@@ -104,22 +104,15 @@ class Core:
         self._truncate_from: LogIndex | None = None
         self._hard_state_due = False
         self._hard_state_durable = True
-        self._commit_handed = NO_INDEX
+        self.has_effects = self.commit_index > NO_INDEX
+        """Whether `take_effects` may have something to return."""
         self._stored_last: LogIndex = self.log.last_index
         """The last index in storage, as of the effects taken so far."""
-        self._effects_number = 0
         self._unfinished: deque[Effects] = deque()
-        self._unfinished_last: deque[LogIndex] = deque()
-        """The last durable index after each unfinished effects. Truncation lowers it."""
         self._membership_changed()
         self._draw_timeout()
 
     # -- membership ---------------------------------------------------------------------------
-
-    @property
-    def membership(self) -> Membership:
-        """The membership in effect, committed or not (thesis §4.1)."""
-        return self._history.effective
 
     @property
     def membership_index(self) -> LogIndex:
@@ -132,6 +125,8 @@ class Core:
 
     def _membership_changed(self) -> None:
         """Cache values that depend on the membership, because they are read often."""
+        self.membership: Membership = self._history.effective
+        """The membership in effect, committed or not (thesis §4.1)."""
         self.voters = self.membership.voters
         self.is_voter = self.me in self.voters
         """Whether this replica counts towards majorities."""
@@ -143,7 +138,7 @@ class Core:
     def is_bygone(self) -> bool:
         """Whether it has heard of a recovery, and has no entry from since then. Its log may differ
         from the recovered one even where it is committed."""
-        return is_leap(self.log.last_term, self.term)
+        return self.log.last_term != self.term and is_leap(self.log.last_term, self.term)
 
     def _set_hard_state(self, term: Term, vote: Member | None) -> None:
         invariant(term >= self.term, "terms only rise", have=self.term, want=term)
@@ -153,7 +148,7 @@ class Core:
         if (term, vote) != (self.term, self.vote):
             self._leaderless_terms += term > self.term
             self.term, self.vote = term, vote
-            self._hard_state_due = True
+            self._hard_state_due = self.has_effects = True
             self._hard_state_durable = False
 
     def become_follower(self, term: Term, leader: Member | None) -> None:
@@ -197,6 +192,7 @@ class Core:
 
     def say(self, to: Member, message: Message) -> None:
         """Send a message that depends only on the current term and vote."""
+        self.has_effects = True
         if self._hard_state_durable:
             self._send.append(Envelope(to, message))
         else:
@@ -204,65 +200,32 @@ class Core:
 
     def _promise(self, to: Member, message: Message) -> None:
         """Send a message after the disk writes of this step are done."""
+        self.has_effects = True
         self._reply.append(Envelope(to, message))
 
-    @property
-    def _has_collected(self) -> bool:
-        """Whether there are new effects, besides those that a leader adds when they are taken."""
-        if self._append or self._send or self._reply:
-            return True
+    def _take_collected(self) -> Effects:
+        self._stored_last = last_index = self.log.last_index
+        append, send, reply = tuple(self._append), tuple(self._send), tuple(self._reply)
+        effects = Effects(append, send, reply, self.commit_index, last_index, len(append) > 0)
+        self._append, self._send, self._reply, self.has_effects = [], [], [], False
+        if self._hard_state_due or self._install is not None or self._truncate_from is not None:
+            effects.needs_disk = True
+            effects.durable = HardState(self.term, self.vote) if self._hard_state_due else None
+            effects.install, effects.truncate_from = self._install, self._truncate_from
+            self._hard_state_due, self._install, self._truncate_from = False, None, None
         if self.read_ready or self.read_failed or self.snapshots:
-            return True
-        return (
-            self._hard_state_due
-            or self.commit_index != self._commit_handed
-            or self._truncate_from is not None
-            or self._install is not None
-        )
-
-    def take_effects(self) -> Effects:
-        """Return the effects of all steps since the last call."""
-        self._effects_number += 1
-        effects = Effects(
-            self._effects_number,
-            HardState(self.term, self.vote) if self._hard_state_due else None,
-            self._install,
-            self._truncate_from,
-            tuple(self._append),
-            tuple(self._send),
-            tuple(self._reply),
-            self.commit_index,
-            tuple(self.read_ready),
-            tuple(self.read_failed),
-            tuple(self.snapshots),
-        )
-        self._clear_outbox()
+            effects.read_ready, self.read_ready = tuple(self.read_ready), []
+            effects.read_failed, self.read_failed = tuple(self.read_failed), []
+            effects.snapshots, self.snapshots = tuple(self.snapshots), []
         self._unfinished.append(effects)
-        self._unfinished_last.append(self._stored_last)
         return effects
 
-    def _clear_outbox(self) -> None:
-        self._commit_handed = self.commit_index
-        self._stored_last = self.log.last_index
-        self._hard_state_due = False
-        self._install = self._truncate_from = None
-        self._append.clear()
-        self._send.clear()
-        self._reply.clear()
-        if self.read_ready or self.read_failed or self.snapshots:
-            self.read_ready.clear()
-            self.read_failed.clear()
-            self.snapshots.clear()
-
-    def effects_done(self, effects: Effects) -> None:
-        """Report that the disk writes of these effects, and of all earlier ones, are done."""
-        invariant(bool(self._unfinished), "nothing is under way", number=effects.number)
-        head = self._unfinished.popleft()
-        invariant(head.number == effects.number, "effects finish in order", have=effects.number)
-        self.durable_index = self._unfinished_last.popleft()
-        durable = effects.durable
-        if durable is not None and durable == (self.term, self.vote):  # no later one is under way
-            self._hard_state_durable = True
+    def _limit_durable(self, last: LogIndex) -> None:
+        """Keep entries after `last`, which will be replaced, from counting as durable."""
+        self.durable_index = min(self.durable_index, last)
+        self.has_effects = True
+        for effects in self._unfinished:
+            effects.last_index = min(effects.last_index, last)
 
     # -- log --------------------------------------------------------------------------------------
 
@@ -272,6 +235,7 @@ class Core:
         else:
             self.log.append(entry.index, entry.term, entry.size)
         self._append.append(entry)
+        self.has_effects = True
         if entry.membership is not None:
             self._history.append(entry.index, entry.membership)
             self._membership_changed()
@@ -290,17 +254,16 @@ class Core:
         if last < self._stored_last:
             self._truncate_from = from_index
             self._stored_last = last
-        # Writes in progress beyond this index will be replaced, so they must not count as durable.
-        self._unfinished_last = deque(min(stored, last) for stored in self._unfinished_last)
-        self.durable_index = min(self.durable_index, last)
+        self._limit_durable(last)
         if self._history.truncate(from_index):
             self._membership_changed()
 
     def commit(self, index: LogIndex) -> None:
         """Mark all entries up to `index` as committed."""
-        invariant(index <= self.log.last_index, "commit beyond the log's end", commit=index)
+        if index > self.log.last_index:
+            raise InvariantBroken("commit beyond the log's end", commit=index)
         if index > self.commit_index:
-            self.commit_index = index
+            self.commit_index, self.has_effects = index, True
 
     def applied(self, index: LogIndex) -> None:
         """Report that the shell has applied all entries up to `index`."""

@@ -2,12 +2,14 @@
 
 The idea: the core decides and keeps state. All work on disks and sockets is returned as data.
 
-The rule it protects: a reply is sent only when the state that it depends on is on disk (Raft §5.1
+The rule it protects: a reply is sent only when the state that it depends on is on disk (Raft §5).
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
+
+from aegis_cluster.basics.values import Value
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import HardState, LogIndex, Member, Term
@@ -35,17 +37,9 @@ class SnapshotInstall(NamedTuple):
     membership: Membership
 
 
-class Effects(NamedTuple):
+class Effects(Value):
     """The work of one round. Several rounds may be in progress; they finish in order."""
 
-    number: int
-    """Rises by one each time; `effects_done` checks it."""
-    durable: HardState | None
-    """The term and vote to write before any `reply` of this or a later round is sent."""
-    install: SnapshotInstall | None
-    """The snapshot to install, before `truncate_from` and `append`."""
-    truncate_from: LogIndex | None
-    """Entries from this index on are replaced. Remove them from disk before `append`."""
     append: tuple[Entry, ...]
     """The entries to write. They may share a sync with `durable`."""
     send: tuple[Envelope, ...]
@@ -54,18 +48,18 @@ class Effects(NamedTuple):
     """Messages to send when the disk writes of this round and of all earlier ones are done."""
     commit_index: LogIndex
     """Apply entries up to this index, inclusive. It never falls."""
-    read_ready: tuple[tuple[int, LogIndex], ...]
+    last_index: LogIndex
+    """The last durable index after this round. A later truncation lowers it."""
+    needs_disk: bool
+    """Whether the round has disk writes, which `reply` must wait for."""
+    durable: HardState | None = None
+    """The term and vote to write before any `reply` of this or a later round is sent."""
+    install: SnapshotInstall | None = None
+    """The snapshot to install, before `truncate_from` and `append`."""
+    truncate_from: LogIndex | None = None
+    """Entries from this index on are replaced. Remove them from disk before `append`."""
+    read_ready: tuple[tuple[int, LogIndex], ...] = ()
     """Reads as (context, index), to be served once that index is applied."""
-    read_failed: tuple[int, ...]
+    read_failed: tuple[int, ...] = ()
     """Reads that this replica cannot answer because it no longer leads."""
-    snapshots: tuple[SnapshotNeed, ...]
-
-    @property
-    def needs_disk(self) -> bool:
-        """Whether the round has disk writes, which `reply` must wait for."""
-        return bool(
-            self.append
-            or self.durable is not None
-            or self.truncate_from is not None
-            or self.install is not None
-        )
+    snapshots: tuple[SnapshotNeed, ...] = ()

@@ -13,6 +13,7 @@ that happens often, entries go to all members at once for a while, which gets lo
 from __future__ import annotations
 
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.ids import NO_INDEX, LogIndex
@@ -29,6 +30,7 @@ SLOW_MAX: Final = 2
 ASK_ALL_ENTRIES_MIN: Final = 100
 ASK_ALL_ENTRIES_MAX: Final = 12_800
 """The number of entries without thrift after slow commits. Each failure doubles it."""
+_RANK: Final = attrgetter("matched", "is_needed")
 
 
 class SlowCommits:
@@ -66,35 +68,26 @@ class LazyReplication:
         """All members get the newest entries in the next round."""
         self._config = config
         self._log = log
-        self._needed: list[MemberProgress] = []
 
     def choose(self, voters: Iterable[MemberProgress], count: int) -> None:
         """Choose the `count` voters with the longest logs.
 
         If two are equal, the one chosen before stays, so the first to reply stays ahead.
         """
-        able = [each for each in voters if each.takes_entries]
-        able.sort(key=lambda each: (each.matched, each in self._needed), reverse=True)
-        self._needed = able[:count]
+        for each in sorted(voters, key=_RANK, reverse=True):
+            each.is_needed = count > 0 and each.takes_entries
+            count -= each.is_needed
         self.holds_back = False
 
     def may_wait(self, progress: MemberProgress) -> bool:
         """Whether a member may get the newest entries later."""
+        if progress.is_needed or self.asks_all or not progress.had_all:
+            return False
+        log, config, held = self._log, self._config, LogIndex(progress.next_index - 1)
         waits = (
-            not self.asks_all
-            and progress not in self._needed
-            and progress.had_all
-            and self._lacks_little(progress)
-        )
-        self.holds_back = self.holds_back or waits
-        return waits
-
-    def _lacks_little(self, progress: MemberProgress) -> bool:
-        log, config = self._log, self._config
-        held = LogIndex(progress.next_index - 1)
-        return (
-            log.last_index - held < config.thrift_entries
-            and log.last_index >= self.slow_commits.ask_all_until
+            self.slow_commits.ask_all_until <= log.last_index < held + config.thrift_entries
             and progress.next_index >= log.tail_first
             and log.bytes_between(held, log.last_index) < config.thrift_bytes
         )
+        self.holds_back |= waits
+        return waits

@@ -12,9 +12,10 @@ voter (the bug in the thesis's single-server change, raft-dev 2015).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.errors import Misuse, NotReady, Throttled, invariant
+from aegis_cluster.errors import InvariantBroken, Misuse, NotReady, Throttled
 from aegis_cluster.ids import NO_INDEX, LogIndex
 from aegis_cluster.limits import RAFT_RESEND_DOUBLINGS_MAX
 from aegis_cluster.raft.effects import SnapshotNeed
@@ -30,7 +31,7 @@ from aegis_cluster.raft.messages import (
     HeartbeatReply,
     TimeoutNow,
 )
-from aegis_cluster.raft.progress import Following, MemberProgress
+from aegis_cluster.raft.progress import REPLICATE, Following, MemberProgress
 from aegis_cluster.raft.quorum import majority_value, quorum_size
 from aegis_cluster.raft.reads import Reads
 from aegis_cluster.raft.voters import is_single_step
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import Member
     from aegis_cluster.raft.core import Core
     from aegis_cluster.raft.voters import Membership
+
+_MATCHED: Final = attrgetter("matched")
 
 
 class Leadership:
@@ -60,7 +63,7 @@ class Leadership:
         self._transfer_deadline = 0
         self.term_start = LogIndex(log.last_index + 1)
         """The index of the leader's own no-op. Counting commits only from here on."""
-        self.replicate_due = False
+        self._replicate_due = False
         self._heartbeat_elapsed = 0
         self._quorum_due = core.now + config.quorum_ticks
         """The tick at which to check whether a majority still replies."""
@@ -83,7 +86,7 @@ class Leadership:
             if member != core.me
         }
         self._voters = tuple(self.progress[voter] for voter in core.voters if voter != core.me)
-        self.replicate_due = True
+        self._replicate_soon()
 
     def _new_progress(self, member: Member) -> MemberProgress:
         now = self._core.now
@@ -123,7 +126,7 @@ class Leadership:
 
     def _active(self) -> None:
         """Note activity, so that the log does not become quiet for a while."""
-        self.replicate_due = True
+        self._replicate_soon()
         self._active_at = self._core.now
         if self._core.quiet:
             self.wake()
@@ -135,16 +138,19 @@ class Leadership:
 
     # -- sending ----------------------------------------------------------------------------------
 
+    def _replicate_soon(self) -> None:
+        self._replicate_due = self._core.has_effects = True
+
     def before_effects(self) -> None:
         """Send all that has become due since the last effects."""
-        if self.replicate_due:
-            self.replicate_due = False
+        if self._replicate_due:
+            self._replicate_due = False
             if self._config.thrift_entries:
                 self.thrift.choose(self._voters, self._core.quorum - self._core.is_voter)
             last_index = self._log.last_index
             for progress in self.progress.values():
                 lacks = progress.next_index <= last_index
-                if (lacks or progress.state is not Following.REPLICATE) and (
+                if (lacks or progress.state is not REPLICATE) and (
                     self.successor is not None or not self.thrift.may_wait(progress)
                 ):
                     self._replicate(progress)
@@ -161,12 +167,13 @@ class Leadership:
             return
         if progress.held and self._log.can_follow(LogIndex(progress.next_index - 1)):
             return
-        if progress.state is Following.REPLICATE:
+        if progress.state is REPLICATE:
             self._fill_pipeline(progress)
         elif not self._log.can_follow(LogIndex(progress.next_index - 1)):
             progress.become(Following.SNAPSHOT)
             progress.waiting = True
             self._core.snapshots.append(SnapshotNeed(progress.member, self._log.first_index))
+            self._core.has_effects = True
         elif progress.state is Following.PROBE:
             self._send_append(progress, self._probe_end(progress))
         elif progress.next_index <= self._log.last_index:
@@ -186,15 +193,14 @@ class Leadership:
                 return
             upto = log.fit(progress.next_index, config.append_bytes_max)
             upto = max(upto, progress.next_index)
-            if not self._has_room(progress, upto):
+            # An entry above the limit is sent alone.
+            if progress.in_flight and not self._has_room(progress, upto):
                 return
             self._send_append(progress, upto)
         progress.had_all = True
 
     def _has_room(self, progress: MemberProgress, upto: LogIndex) -> bool:
         """Whether flow control allows one more append, up to `upto`."""
-        if not progress.in_flight:
-            return True  # otherwise an entry above the limit would never be sent
         if len(progress.in_flight) >= self._config.in_flight_appends_max:
             return False
         in_flight = self._log.bytes_between(progress.matched, upto)
@@ -233,7 +239,7 @@ class Leadership:
         progress = self.progress.get(member)
         if progress is not None and progress.state is Following.SNAPSHOT:
             progress.probe(LogIndex(self._log.last_index + 1))
-            self.replicate_due = True
+            self._replicate_soon()
 
     def hold(self, member: Member, *, held: bool) -> None:
         """See `Replica.hold`."""
@@ -256,7 +262,7 @@ class Leadership:
         if member == self.successor:
             self.successor = None  # it has probably ended, and nothing is accepted meanwhile
         progress.probe(progress.next_index)
-        self.replicate_due = True  # the commit may need other members now
+        self._replicate_soon()  # the commit may need other members now
 
     def link_up(self, member: Member) -> None:
         """Handle a new link to a member."""
@@ -272,7 +278,7 @@ class Leadership:
         self._core.links_lost.discard(progress.member)
         progress.link_lost = False
         self._probe_end_of_log(progress)
-        self.replicate_due = True
+        self._replicate_soon()
 
     # -- replies ----------------------------------------------------------------------------------
 
@@ -290,8 +296,8 @@ class Leadership:
         progress = self._hear(sender)
         if progress is None:
             return
-        is_ours = reply.matched <= self._log.last_index
-        invariant(is_ours, "acknowledged beyond the log's end", have=reply, member=sender)
+        if reply.matched > self._log.last_index:
+            raise InvariantBroken("acknowledged beyond the log's end", have=reply, member=sender)
         progress.sent_at = self._core.now
         if reply.commit_index > progress.commit_known:
             progress.commit_known = reply.commit_index
@@ -299,10 +305,10 @@ class Leadership:
         # If the reply to a repeated append caused the next one to be sent again, every later one
         # would go twice (the Sorcerer's Apprentice of RFC 1123, 4.2.3.1).
         is_repeat = not moved and progress.waiting and progress.state is Following.CATCH_UP
-        if progress.state is not Following.REPLICATE and not is_repeat:
+        if progress.state is not REPLICATE and not is_repeat:
             self._leave_probe(progress, reply.matched)
         if progress.next_index <= self._log.last_index:
-            self.replicate_due = True
+            self._replicate_soon()
         if moved:
             self._active_at = self._core.now
             self.advance_commit()
@@ -317,12 +323,12 @@ class Leadership:
             # The next entries were compacted in the meantime, so the member needs a snapshot.
             if progress.state is not Following.SNAPSHOT:
                 progress.probe(LogIndex(progress.matched + 1))
-                self.replicate_due = True
+                self._replicate_soon()
             return
         in_memory = progress.matched >= self._log.tail_first - 1
         # A new learner gets what was there before it one append at a time, so it can be slowed.
         is_new = matched < self._core.membership_index and progress.member not in self._core.voters
-        progress.become(Following.REPLICATE if in_memory and not is_new else Following.CATCH_UP)
+        progress.become(REPLICATE if in_memory and not is_new else Following.CATCH_UP)
         progress.next_index = LogIndex(progress.matched + 1)
         progress.had_all = progress.matched == self._log.last_index
 
@@ -331,7 +337,7 @@ class Leadership:
         progress = self._hear(sender)
         if progress is None or progress.is_stale_refusal(refusal.prev_index):
             return
-        if progress.state is Following.REPLICATE:
+        if progress.state is REPLICATE:
             # A gap in a pipeline causes one refusal for every later append, and late replies look
             # like new ones. If each refusal started a probe, and each probe's reply filled the
             # pipeline again, messages would multiply. `_ask_again` helps if this ignored too many.
@@ -339,7 +345,7 @@ class Leadership:
                 return
             progress.probed_at = self._core.now
         progress.probe(self._back_off(refusal))
-        self.replicate_due = True
+        self._replicate_soon()
 
     def _back_off(self, refusal: AppendRefusal) -> LogIndex:
         """Return the next index to try, skipping a whole term per round trip (end of Raft §5.3).
@@ -367,6 +373,7 @@ class Leadership:
         """Serve every round that a majority of voters has answered."""
         if self.reads.rounds:
             self._core.read_ready += self.reads.take_proved(self._confirmed_round())
+            self._core.has_effects = True
 
     def _confirmed_round(self) -> int:
         answered = [progress.read_round for progress in self._voters]
@@ -387,7 +394,7 @@ class Leadership:
     def advance_commit(self) -> None:
         """Commit the entries that a majority of voters has on disk."""
         core = self._core
-        held = [progress.matched for progress in self._voters]
+        held = [*map(_MATCHED, self._voters)]
         if core.is_voter:
             held.append(self._held_by_me())
         candidate = LogIndex(majority_value(held))
@@ -414,7 +421,7 @@ class Leadership:
     def best_successor(self) -> MemberProgress | None:
         """Return the voter with the longest log among the other voters that can receive entries."""
         able = [each for each in self._voters if each.takes_entries]
-        return max(able, key=lambda each: each.matched, default=None)
+        return max(able, key=_MATCHED, default=None)
 
     def transfer(self, to: Member | None) -> Member:
         """See `Replica.transfer_leadership`."""
@@ -478,7 +485,7 @@ class Leadership:
     def is_caught_up(self, member: Member) -> bool:
         """Whether a member has nearly all committed entries."""
         progress = self.progress.get(member)
-        if progress is None or progress.state is not Following.REPLICATE:
+        if progress is None or progress.state is not REPLICATE:
             return False
         lag = self._core.commit_index - progress.matched
         return lag <= self._config.promotion_lag_entries_max
@@ -505,7 +512,8 @@ class Leadership:
 
     def ask_all(self) -> None:
         """Send the newest entries to all members, even if no majority needs them."""
-        self.thrift.asks_all = self.replicate_due = True
+        self.thrift.asks_all = True
+        self._replicate_soon()
 
     def _check_quorum(self) -> bool:
         """Whether a majority was heard within `quorum_ticks` (thesis §6.2)."""
@@ -550,11 +558,11 @@ class Leadership:
     def _ask_again(self, progress: MemberProgress) -> None:
         """Send a single append again. For a pipeline, only ask how far the member got."""
         prev_index = LogIndex(progress.next_index - 1)
-        if progress.state is Following.REPLICATE and self._log.can_follow(prev_index):
+        if progress.state is REPLICATE and self._log.can_follow(prev_index):
             self._request_append(progress, prev_index)
             progress.sent_at = self._core.now
             return
-        if progress.state is Following.REPLICATE:
+        if progress.state is REPLICATE:
             progress.probe(progress.next_index)  # the log no longer has the entries that follow
         elif progress.state is Following.CATCH_UP:  # copies of megabytes make a slow member slower
             progress.resends = min(progress.resends + 1, RAFT_RESEND_DOUBLINGS_MAX)

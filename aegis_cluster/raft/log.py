@@ -94,6 +94,8 @@ class RaftLog:
 
     def matches(self, index: LogIndex, term: Term) -> bool:
         """Whether this log has that entry (the consistency check of Raft §5.3)."""
+        if index == self.last_index >= self.first_index:
+            return term == self.last_term
         return self.can_follow(index) and self.term_at(index) == term
 
     def is_newer_than(self, last_index: LogIndex, last_term: Term) -> bool:

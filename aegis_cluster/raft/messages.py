@@ -1,6 +1,6 @@
 """The messages between replicas of one log, and the entries that they name.
 
-The idea: every message is an immutable tuple with the sender's term, so a receiver recognises old
+The idea: every message is a value with the sender's term, so a receiver recognises old
 messages (Raft §5.1). Messages refer to entries by index and term; the core never sees the bytes of
 an entry.
 
@@ -10,7 +10,9 @@ what it promises, and its meaning does not depend on when it arrives.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.values import Value
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogIndex, Member, Term
@@ -21,10 +23,10 @@ KIND_NOOP: Final = 2
 KIND_MEMBERSHIP: Final = 3
 
 
-class Entry(NamedTuple):
+class Entry(Value):
     """An entry of the log without its bytes, which the shell stores by (index, term)."""
 
-    index: LogIndex  # type: ignore[assignment] # hides tuple.index
+    index: LogIndex
     term: Term
     kind: int
     """The frame kind. The core interprets only no-op and membership."""
@@ -37,7 +39,7 @@ class Entry(NamedTuple):
     has. They are committed, and have the same term."""
 
 
-class PreVoteRequest(NamedTuple):
+class PreVoteRequest(Value):
     """Asks whether a vote would be granted. No state changes (thesis §9.6)."""
 
     term: Term
@@ -48,7 +50,7 @@ class PreVoteRequest(NamedTuple):
     last_term: Term
 
 
-class PreVoteReply(NamedTuple):
+class PreVoteReply(Value):
     """The reply to a pre-vote. It is not a promise, so nothing has to be on disk."""
 
     term: Term
@@ -57,7 +59,7 @@ class PreVoteReply(NamedTuple):
     granted: bool
 
 
-class VoteRequest(NamedTuple):
+class VoteRequest(Value):
     """Asks for a vote (Raft §5.2), once the candidate's own term and vote are durable."""
 
     term: Term
@@ -67,14 +69,14 @@ class VoteRequest(NamedTuple):
     """The current leader asked for this election, so voters ignore loyalty (thesis §4.2.3)."""
 
 
-class VoteReply(NamedTuple):
+class VoteReply(Value):
     """A durable vote, or a refusal."""
 
     term: Term
     granted: bool
 
 
-class AppendRequest(NamedTuple):
+class AppendRequest(Value):
     """Entries `prev_index + 1 .. last_index`, and the commit index (Raft §5.3).
 
     It leaves the core as a range with `entries=()`. The shell adds entries and bytes and may
@@ -93,7 +95,7 @@ class AppendRequest(NamedTuple):
     entries: tuple[Entry, ...] = ()
 
 
-class AppendReply(NamedTuple):
+class AppendReply(Value):
     """Acknowledges that the sender has the leader's log on disk up to and including `matched`."""
 
     term: Term
@@ -102,7 +104,7 @@ class AppendReply(NamedTuple):
     """The sender's commit index, from which the leader learns when all members are up to date."""
 
 
-class AppendRefusal(NamedTuple):
+class AppendRefusal(Value):
     """The sender has no entry (`prev_index`, `prev_term`). The logs may agree at the hint."""
 
     term: Term
@@ -115,7 +117,7 @@ class AppendRefusal(NamedTuple):
     hint_term: Term
 
 
-class Heartbeat(NamedTuple):
+class Heartbeat(Value):
     """Shows that the leader is alive. One message can carry those of many logs."""
 
     term: Term
@@ -128,7 +130,7 @@ class Heartbeat(NamedTuple):
     """All members are up to date, so the leader stops its heartbeats until something happens."""
 
 
-class HeartbeatReply(NamedTuple):
+class HeartbeatReply(Value):
     """Confirms that the sender follows this leader in this term."""
 
     term: Term
@@ -138,17 +140,17 @@ class HeartbeatReply(NamedTuple):
     """The sender has become quiet too."""
 
 
-class TimeoutNow(NamedTuple):
+class TimeoutNow(Value):
     """Tells a voter to campaign at once, to transfer leadership (thesis §3.10)."""
 
     term: Term
 
 
-class InstallSnapshot(NamedTuple):
+class InstallSnapshot(Value):
     """Reports that the shell has a complete snapshot from the leader, up to `index`."""
 
     term: Term
-    index: LogIndex  # type: ignore[assignment] # hides tuple.index
+    index: LogIndex
     index_term: Term
     membership: Membership
 
@@ -168,7 +170,7 @@ Message = (
 )
 
 
-class Envelope(NamedTuple):
+class Envelope(Value):
     """A message and its receiver."""
 
     to: Member

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import NO_INDEX, LogIndex
@@ -30,6 +30,10 @@ class Following(Enum):
     REPLICATE = "replicate"
     CATCH_UP = "catch-up"
     SNAPSHOT = "snapshot"
+
+
+REPLICATE: Final = Following.REPLICATE
+"""Python 3.11 is slow to find a member of an enum."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +64,8 @@ class MemberProgress:
     read_round: int = 0
     is_quiet: bool = False
     link_lost: bool = False
+    is_needed: bool = False
+    """The member gets new entries at once; see `lazy_replication`."""
     held: bool = False
     """The member accepts no entries for now, so none are sent; see `Replica.hold`."""
 
@@ -83,14 +89,14 @@ class MemberProgress:
         if matched <= self.matched:
             return False
         self.matched = matched
-        if self.next_index <= matched or self.state is not Following.REPLICATE:
+        if self.next_index <= matched or self.state is not REPLICATE:
             self.next_index = LogIndex(matched + 1)
         return True
 
     def sent(self, last_index: LogIndex, now: int) -> None:
         """Note that an append up to `last_index` was sent."""
         self.sent_at = now
-        if self.state is not Following.REPLICATE:
+        if self.state is not REPLICATE:
             self.waiting = True
             return
         invariant(last_index >= self.next_index - 1, "appends follow each other", last=last_index)
@@ -99,7 +105,7 @@ class MemberProgress:
 
     def is_stale_refusal(self, prev_index: LogIndex) -> bool:
         """Whether a refusal belongs to an append that no longer matters."""
-        if self.state is Following.REPLICATE:
+        if self.state is REPLICATE:
             return prev_index <= self.matched
         return self.state is not Following.PROBE or prev_index != self.next_index - 1
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from aegis_cluster.errors import invariant
+from aegis_cluster.errors import InvariantBroken
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import Member
@@ -28,8 +28,9 @@ def quorum_size(voters: int) -> int:
 def majority_value(values: Iterable[int]) -> int:
     """Return the highest value that a majority has reached, given one value per voter."""
     ordered = sorted(values)
-    invariant(bool(ordered), "a log has at least one voter")
-    return ordered[len(ordered) - quorum_size(len(ordered))]
+    if not ordered:
+        raise InvariantBroken("a log has at least one voter")
+    return ordered[(len(ordered) - 1) // 2]
 
 
 def election_outcome(voters: Iterable[Member], votes: Mapping[Member, bool]) -> VoteResult:

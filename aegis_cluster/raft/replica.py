@@ -18,11 +18,10 @@ one that has committed other entries counts as damaged.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.errors import PeerViolation, invariant
+from aegis_cluster.errors import InvariantBroken, PeerViolation, invariant
 from aegis_cluster.ids import NO_INDEX, LogIndex, Term
 from aegis_cluster.raft.core import Core, Role
 from aegis_cluster.raft.effects import Effects, SnapshotInstall
@@ -49,6 +48,8 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import Member
     from aegis_cluster.raft.progress import MemberProgress
     from aegis_cluster.raft.voters import Membership
+
+_CANDIDATE: Final = Role.CANDIDATE
 
 
 class Replica(Core):
@@ -78,27 +79,23 @@ class Replica(Core):
         if self.leadership is not None:
             self.leadership.wake()
 
-    @property
-    def has_effects(self) -> bool:
-        """Whether `take_effects` has anything to return."""
-        leadership = self.leadership
-        return (leadership is not None and leadership.replicate_due) or self._has_collected
-
     def take_effects(self) -> Effects:
         """Return the effects of all steps since the last call."""
         if self.leadership is not None:
             self.leadership.before_effects()
-        return super().take_effects()
+        return self._take_collected()
 
     def effects_done(self, effects: Effects) -> None:
         """Report that the disk writes of these effects, and of all earlier ones, are done."""
-        super().effects_done(effects)
+        if not self._unfinished or self._unfinished.popleft() is not effects:
+            raise InvariantBroken("effects finish in order", have=effects)
+        self.durable_index = effects.last_index
+        if effects.durable is not None and effects.durable == (self.term, self.vote):
+            self._hard_state_durable = True  # no later one is under way
         if self.leadership is not None:
             if self.durable_index > self.commit_index:
                 self.leadership.advance_commit()
-        elif (
-            self.role is Role.CANDIDATE and self._hard_state_durable and self.me not in self._votes
-        ):
+        elif self.role is _CANDIDATE and self._hard_state_durable and self.me not in self._votes:
             self._count_vote(self.me, granted=True)
 
     # -- messages ---------------------------------------------------------------------------------
@@ -287,7 +284,7 @@ class Replica(Core):
     def _stop_leading(self) -> None:
         if self.leadership is not None:
             self.read_failed += self.leadership.end()
-            self.leadership = None
+            self.leadership, self.has_effects = None, True
         # The shell adds entries later, and by then other ones may have replaced them.
         self._send = [each for each in self._send if not isinstance(each.message, AppendRequest)]
 
@@ -312,7 +309,6 @@ class Replica(Core):
         self.role = Role.CANDIDATE
         self._start_leading()
 
-    @property
     def _may_differ(self) -> bool:
         """Whether the leader may lack entries that are committed here."""
         return self.config.may_lose_tail or self.is_bygone
@@ -441,7 +437,7 @@ class Replica(Core):
         if self.damaged:
             return
         _check_entries(request)
-        if self._may_differ and self._contradicts(request):
+        if self._may_differ() and self._contradicts(request):
             self.mark_damaged()
         elif request.prev_index < self.commit_index:
             # An older request: every later leader has the entries committed here (Raft §5.4).
@@ -471,7 +467,7 @@ class Replica(Core):
 
     def _common_with(self, request: AppendRequest) -> LogIndex:
         """Return the last index committed here that the leader's log is known to contain."""
-        if not self._may_differ:
+        if not self._may_differ():
             return self.commit_index
         return LogIndex(min(self.commit_index, _end_of(request)))
 
@@ -564,9 +560,7 @@ class Replica(Core):
         self._truncate_from = None
         self._install = SnapshotInstall(index, term, membership)
         self._stored_last = index
-        # No entry of the new log is durable until the snapshot is on disk.
-        self.durable_index = NO_INDEX
-        self._unfinished_last = deque(NO_INDEX for _ in self._unfinished_last)
+        self._limit_durable(NO_INDEX)  # until the snapshot is on disk
         self.commit_index = index
         self.applied_index = max(self.applied_index, index)
 
@@ -693,10 +687,10 @@ def _end_of(request: AppendRequest) -> LogIndex:
 
 def _check_entries(request: AppendRequest) -> None:
     """Raise `PeerViolation` for entries that no correct leader sends."""
-    want = request.prev_index
+    want: int = request.prev_index
     term = request.prev_term
     for entry in request.entries:
-        want = LogIndex(want + 1 + entry.skipped)
+        want += 1 + entry.skipped
         if entry.index != want or not term <= entry.term <= request.term:
             raise PeerViolation(
                 "append with impossible entries", have=(entry.index, entry.term), want=(want, term)

@@ -50,11 +50,11 @@ from aegis_cluster.storage.shard.rounds import Rounds
 from aegis_cluster.storage.shard.snapshots import Snapshots
 from aegis_cluster.storage.shard.space import Space
 from aegis_cluster.storage.types import NO_HARD_STATE, HardState, StoreLimits
+from aegis_cluster.wire.frame import Framed, framed
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.files.manifest import ManifestEntry
-    from aegis_cluster.wire.frame import FrameHeader
 
 
 class ShardStore:
@@ -92,7 +92,7 @@ class ShardStore:
             own, node_dir, health, logs, space, rounds, clock_ms, limits.checkpoint_interval_ms
         )
         self.snapshots = Snapshots(own, node_dir, health, logs, space, rounds)
-        self.compactions = Compactions(own, disk, health, logs)
+        self.compactions = Compactions(own, disk, health, logs, self.rounds)
 
     # ---- start and end
 
@@ -233,20 +233,18 @@ class ShardStore:
 
     # ---- staging
 
-    def append(
-        self, log_id: LogId, frames: Sequence[bytes], headers: Sequence[FrameHeader] | None = None
-    ) -> None:
+    def append(self, log_id: LogId, frames: Sequence[bytes]) -> None:
         """Stage frames that follow the log's end. They are readable at once and durable after a
-        round.
+        round."""
+        self.append_framed(log_id, [*map(framed, frames)])
 
-        headers: the headers of the frames, if they were already decoded.
-        """
+    def append_framed(self, log_id: LogId, frames: list[Framed]) -> None:
+        """Like `append`, for frames whose headers are decoded."""
         stored = self.logs.get(log_id)
-        bytes_max = min(self.limits.journal_bytes // 4, self.limits.new_journal_bytes // 2)
-        for start, end in _parts(frames, bytes_max):
-            op = stored.log.stage_frames(frames[start:end], headers[start:end] if headers else None)
+        for part in [frames] if len(frames) == 1 else _parts(frames, self.limits):
+            op = stored.log.stage_frames(part)
             stored.staged.append(op)
-            self.logs.note_staged(stored)
+            self.logs.note_staged(stored, op.size)
 
     def truncate(self, log_id: LogId, from_index: LogIndex) -> None:
         """Stage the removal of every frame at or above `from_index`."""
@@ -272,9 +270,8 @@ class ShardStore:
 
     def note_commit(self, log_id: LogId, index: LogIndex) -> None:
         """Note a commit index for the next checkpoint. The next start uses it as a lower bound."""
-        stored = self.logs.get(log_id)
+        stored = self.logs.changed[log_id] = self.logs.get(log_id)
         stored.log.note_commit(index)
-        self.logs.note_changed(stored)
 
     def drop_before(self, log_id: LogId, index: LogIndex) -> LogIndex:
         """Drop whole segments below `index`. Returns the first remaining index."""
@@ -285,15 +282,14 @@ class ShardStore:
         return stored.log.first_index
 
 
-def _parts(frames: Sequence[bytes], bytes_max: int) -> list[tuple[int, int]]:
-    """Return ranges of the frames that fit the journal, which is nearly always one."""
-    parts = []
-    start = size = 0
-    for number, frame in enumerate(frames):
-        if size and size + len(frame) > bytes_max:
-            parts.append((start, number))
-            start, size = number, 0
-        size += len(frame)
-    if start < len(frames):
-        parts.append((start, len(frames)))
+def _parts(frames: list[Framed], limits: StoreLimits) -> list[list[Framed]]:
+    """Divide frames into runs that fit the journal, which is nearly always one."""
+    parts: list[list[Framed]] = []
+    left = 0
+    for frame in frames:
+        if frame.header.size > left:
+            parts.append([])
+            left = min(limits.journal_bytes // 4, limits.new_journal_bytes // 2)
+        parts[-1].append(frame)
+        left -= frame.header.size
     return parts

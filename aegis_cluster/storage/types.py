@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from aegis_cluster import limits
+from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.ids import HardState as HardState
@@ -64,7 +65,7 @@ class Damage(NamedTuple):
         return f"{self.reason} ({self.file}, byte {self.position}, index {self.index})"
 
 
-class ReadResult(NamedTuple):
+class ReadResult(Value):
     """Whole consecutive frames. Both indexes are inclusive.
 
     A gap is whole too, so it may begin before `first`, and end after the index that was asked for.
@@ -112,6 +113,9 @@ class StoreLimits:
     """A log with at least this many bytes in a round may skip the journal."""
     direct_logs: int = 8
     """The most logs that skip the journal in one round."""
+    behind_bytes: int = 256 * limits.KIB
+    behind_logs: int = 32
+    """The most that is only in the journal, and waits to be written to segments together."""
     open_segments: int = 256
     """The number of sealed segments whose file and index stay open."""
 

@@ -23,7 +23,8 @@ invariant(
 )
 
 _value: Final[Callable[[Any], int]] = google_crc32c.value
-_extend: Final[Callable[[int, bytes], int]] = google_crc32c.extend
+crc32c_extend: Final[Callable[[int, bytes], int]] = google_crc32c.extend
+"""Return the CRC-32C of the data that a CRC covers, followed by more."""
 
 
 def _accepts_views() -> bool:
@@ -35,14 +36,9 @@ def _accepts_views() -> bool:
     return True
 
 
-_ACCEPTS_VIEWS: Final = _accepts_views()
+def _of_copy(data: Any) -> int:
+    return _value(bytes(data))
 
 
-def crc32c(data: Any) -> int:
-    """Return the CRC-32C of bytes or a memoryview as an unsigned 32-bit number."""
-    return _value(data if _ACCEPTS_VIEWS else bytes(data))
-
-
-def crc32c_extend(crc: int, data: bytes) -> int:
-    """Return the CRC-32C of the data that `crc` covers followed by `data`."""
-    return _extend(crc, data)
+crc32c: Final[Callable[[Any], int]] = _value if _accepts_views() else _of_copy
+"""Return the CRC-32C of bytes or a memoryview as an unsigned 32-bit number."""

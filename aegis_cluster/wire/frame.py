@@ -26,10 +26,11 @@ import struct
 from collections.abc import Iterator
 from enum import IntEnum
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits, versions
-from aegis_cluster.errors import CorruptRecord, invariant
+from aegis_cluster.basics.values import Value
+from aegis_cluster.errors import CorruptRecord, InvariantBroken, invariant
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, BATCH_UNCOVERED_BYTES, Bytes
 
@@ -46,14 +47,14 @@ _HEADER: Final = struct.Struct("<IIBBHIQQq8s")
 _COVERED: Final = struct.Struct("<QIBBHIQQq")
 """The log id, then the header without its CRC and chain."""
 _EMPTY_HASH: Final = blake2b(digest_size=CHAIN_BYTES)
-_CRC: Final = struct.Struct("<I")
 _ORIGIN: Final = struct.Struct("<I4s")
 REWRITTEN: Final = 1
 """The flag of a frame whose batch lost records to compaction."""
 GAP_BYTES: Final = FRAME_HEADER_BYTES + 40
 _NO_BATCH_CRC: Final = bytes(4)
-_STAMP_OFFSET: Final = struct.Struct(">q")
-_STAMP_EPOCH: Final = struct.Struct(">i")
+_STAMP: Final = struct.Struct(">q4si5s")
+"""The start of a batch: offset, length, epoch, and magic with CRC."""
+_LINK: Final = struct.Struct("<8sI4s")
 _LENGTH_AND_CRC: Final = struct.Struct(">8xi5xI")
 """The length and checksum of a batch."""
 _INDEX: Final = struct.Struct("<24xQ")
@@ -75,10 +76,12 @@ class FrameKind(IntEnum):
     """Stands for frames that compaction has removed, and for their offsets; see `gap`."""
 
 
+DATA: Final = FrameKind.DATA
+"""The kind of nearly all frames. Python 3.11 is slow to find a member of an enum."""
 _KINDS: Final = {kind.value: kind for kind in FrameKind}
 
 
-class FrameHeader(NamedTuple):
+class FrameHeader(Value):
     """The fixed part of a frame."""
 
     size: int
@@ -87,7 +90,7 @@ class FrameHeader(NamedTuple):
     kind: FrameKind
     annotation_size: int
     term: Term
-    index: LogIndex  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: LogIndex
     time_ms: int
     """The leader's clock at append. It never decreases within a partition."""
     chain: bytes
@@ -97,6 +100,13 @@ class FrameHeader(NamedTuple):
     def is_rewritten(self) -> bool:
         """Whether compaction removed records from its batch."""
         return bool(self.flags & REWRITTEN)
+
+
+class Framed(Value):
+    """A frame with its decoded header."""
+
+    header: FrameHeader
+    data: bytes
 
 
 def encode_frame(
@@ -111,16 +121,15 @@ def encode_frame(
     annotation: bytes = b"",
 ) -> bytes:
     """Build one frame. The payload of a DATA frame is one stamped batch."""
-    is_data = kind is FrameKind.DATA
+    is_data = kind is DATA
     head = bytes(payload[:BATCH_UNCOVERED_BYTES]) if is_data else bytes(payload)
-    header = _encode_header(
+    _, header = _encode_header(
         log_id, index, term, kind, time_ms, previous_chain, len(payload), annotation, head
     )
     return b"".join((header, annotation, payload))
 
 
 def encode_data_frame(
-    *,
     log_id: LogId,
     index: LogIndex,
     term: Term,
@@ -129,20 +138,15 @@ def encode_data_frame(
     batch: Bytes,
     base_offset: RecordOffset,
     annotation: bytes = b"",
-) -> bytes:
+) -> Framed:
     """Stamp a checked client batch and build its frame, while copying it only once."""
-    head = b"".join(
-        (
-            _STAMP_OFFSET.pack(base_offset),
-            batch[8:12],
-            _STAMP_EPOCH.pack(term),
-            batch[16:BATCH_UNCOVERED_BYTES],
-        )
+    _, length, _, magic_and_crc = _STAMP.unpack_from(batch)
+    head = _STAMP.pack(base_offset, length, term, magic_and_crc)
+    header, start = _encode_header(
+        log_id, index, term, DATA, time_ms, previous_chain, len(batch), annotation, head
     )
-    header = _encode_header(
-        log_id, index, term, FrameKind.DATA, time_ms, previous_chain, len(batch), annotation, head
-    )
-    return b"".join((header, annotation, head, memoryview(batch)[BATCH_UNCOVERED_BYTES:]))
+    rest = memoryview(batch)[BATCH_UNCOVERED_BYTES:]
+    return Framed(header, b"".join((start, annotation, head, rest)))
 
 
 def _encode_header(
@@ -155,27 +159,26 @@ def _encode_header(
     payload_size: int,
     annotation: bytes,
     head: bytes,
-) -> bytes:
+) -> tuple[FrameHeader, bytes]:
     """Build the header. head: the part of the payload that the frame's CRC covers."""
-    size = FRAME_HEADER_BYTES + len(annotation) + payload_size
-    least = BATCH_HEADER_BYTES if kind is FrameKind.DATA else 0
-    possible = (
-        least <= payload_size
+    noted = len(annotation)
+    size = FRAME_HEADER_BYTES + noted + payload_size
+    if not (
+        (kind is not DATA or payload_size >= BATCH_HEADER_BYTES)
         and size <= limits.FRAME_BYTES_MAX
-        and len(annotation) <= limits.ANNOTATION_BYTES_MAX
+        and noted <= limits.ANNOTATION_BYTES_MAX
         and len(previous_chain) == CHAIN_BYTES
         and 0 < index <= _NUMBER_MAX
         and 0 <= term <= TERM_MAX
-    )
-    invariant(possible, "a frame within its limits", size=size, index=index, term=term, kind=kind)
-    covered = _COVERED.pack(
-        log_id, size, FRAME_VERSION, kind, len(annotation), 0, term, index, time_ms
-    )
-    crc = crc32c(b"".join((covered, annotation, head)))
-    chain = _next_chain(previous_chain, crc, kind, head)
-    return _HEADER.pack(
-        size, crc, FRAME_VERSION, kind, len(annotation), 0, term, index, time_ms, chain
-    )
+    ):
+        raise InvariantBroken(
+            "a frame within its limits", size=size, index=index, term=term, kind=kind
+        )
+    covered = _COVERED.pack(log_id, size, FRAME_VERSION, kind, noted, 0, term, index, time_ms)
+    crc = crc32c(covered + annotation + head)
+    chain = _link(previous_chain, crc, head[17:21] if kind is DATA else _NO_BATCH_CRC)
+    packed = _HEADER.pack(size, crc, FRAME_VERSION, kind, noted, 0, term, index, time_ms, chain)
+    return FrameHeader(size, crc, kind, noted, term, index, time_ms, chain), packed
 
 
 def rewrite_frame(log_id: LogId, frame: bytes, batch: bytes) -> bytes:
@@ -186,7 +189,7 @@ def rewrite_frame(log_id: LogId, frame: bytes, batch: bytes) -> bytes:
     last offset.
     """
     header = decode_header(frame)
-    invariant(header.kind is FrameKind.DATA, "only batches lose records", index=header.index)
+    invariant(header.kind is DATA, "only batches lose records", index=header.index)
     payload = frame_payload(frame, header)
     if header.is_rewritten:
         origin = frame[FRAME_HEADER_BYTES : FRAME_HEADER_BYTES + _ORIGIN.size]
@@ -202,14 +205,9 @@ def rewrite_frame(log_id: LogId, frame: bytes, batch: bytes) -> bytes:
     return b"".join((head, annotation, batch))
 
 
-def _next_chain(previous_chain: bytes, crc: int, kind: FrameKind, head: bytes) -> bytes:
-    batch_crc = head[17:21] if kind is FrameKind.DATA else _NO_BATCH_CRC
-    return _link(previous_chain, crc, batch_crc)
-
-
 def _link(previous_chain: bytes, crc: int, batch_crc: bytes) -> bytes:
     link = _EMPTY_HASH.copy()
-    link.update(previous_chain + _CRC.pack(crc) + batch_crc)
+    link.update(_LINK.pack(previous_chain, crc, batch_crc))
     return link.digest()
 
 
@@ -229,17 +227,21 @@ def decode_header(buffer: Bytes, position: int = 0) -> FrameHeader:
             "unknown frame version or kind", position=position, version=version, kind=kind_number
         )
     smallest = FRAME_HEADER_BYTES + annotation_size
-    if kind is FrameKind.DATA:
+    if kind is DATA:
         smallest += BATCH_HEADER_BYTES
     elif kind is FrameKind.GAP and (annotation_size or size != GAP_BYTES):
         raise CorruptRecord("impossible size of a gap", position=position, have=size)
-    if flags and (kind is not FrameKind.DATA or annotation_size < _ORIGIN.size):
+    if flags and (kind is not DATA or annotation_size < _ORIGIN.size):
         raise CorruptRecord("no frame that was rewritten", position=position, kind=kind_number)
     if not smallest <= size <= limits.FRAME_BYTES_MAX:
         raise CorruptRecord("impossible frame size", position=position, have=size, least=smallest)
     if not (0 < index <= _NUMBER_MAX and term <= TERM_MAX):
         raise CorruptRecord("impossible index or term", position=position, index=index, term=term)
     return FrameHeader(size, crc, kind, annotation_size, term, index, time_ms, chain, flags)
+
+
+def framed(frame: Bytes) -> Framed:
+    return Framed(decode_header(frame), bytes(frame))
 
 
 def frame_index(frame: Bytes) -> int:
@@ -257,28 +259,33 @@ def check_frame(
     Raises `CorruptRecord`.
     """
     header = decode_header(buffer, position)
-    payload_start = position + FRAME_HEADER_BYTES + header.annotation_size
-    end = position + header.size
+    start, end = position + FRAME_HEADER_BYTES, position + header.size
+    payload_start, is_data = start + header.annotation_size, header.kind is DATA
     if end > len(buffer):
         raise CorruptRecord("the log ends inside a frame", position=position, want=header.size)
-    is_data = header.kind is FrameKind.DATA
-    head_end = payload_start + BATCH_UNCOVERED_BYTES if is_data else end
-    crc = _frame_crc(log_id, header, buffer[position + FRAME_HEADER_BYTES : head_end])
+    head = bytes(buffer[start : payload_start + BATCH_UNCOVERED_BYTES if is_data else end])
+    crc = _frame_crc(log_id, header, head)
     if crc != header.crc:
         raise CorruptRecord(
             "frame checksum", position=position, index=header.index, have=crc, want=header.crc
         )
     if is_data:
         _check_batch(buffer, payload_start, end, header.index)
-    if header.kind is FrameKind.GAP:
-        _check_gap(header, previous_chain, bytes(buffer[payload_start:end]))
-    elif previous_chain is not None:
-        origin = buffer[position + FRAME_HEADER_BYTES : payload_start]
-        _check_chain(header, previous_chain, origin, buffer[payload_start:head_end])
+    elif header.kind is FrameKind.GAP:
+        _check_gap(header, previous_chain, head)
+        return header
+    if previous_chain is not None:
+        batch_crc = head[-4:] if is_data else _NO_BATCH_CRC
+        if header.flags & REWRITTEN:
+            crc, batch_crc = _ORIGIN.unpack_from(head)
+        if (chain := _link(previous_chain, crc, batch_crc)) != header.chain:
+            raise CorruptRecord(
+                "frame does not continue the log", index=header.index, have=header.chain, want=chain
+            )
     return header
 
 
-def _frame_crc(log_id: LogId, header: FrameHeader, annotation_and_head: Bytes) -> int:
+def _frame_crc(log_id: LogId, header: FrameHeader, annotation_and_head: bytes) -> int:
     covered = _COVERED.pack(
         log_id,
         header.size,
@@ -290,7 +297,7 @@ def _frame_crc(log_id: LogId, header: FrameHeader, annotation_and_head: Bytes) -
         header.index,
         header.time_ms,
     )
-    return crc32c(b"".join((covered, annotation_and_head)))
+    return crc32c(covered + annotation_and_head)
 
 
 def _check_batch(buffer: Bytes, start: int, end: int, index: LogIndex) -> None:
@@ -312,19 +319,6 @@ def _check_gap(header: FrameHeader, previous_chain: bytes | None, payload: bytes
         raise CorruptRecord("gap does not continue the log", index=header.index)
 
 
-def _check_chain(
-    header: FrameHeader, previous_chain: bytes, annotation: Bytes, head: Bytes
-) -> None:
-    if header.flags & REWRITTEN:
-        chain = _link(previous_chain, *_ORIGIN.unpack_from(annotation))
-    else:
-        chain = _next_chain(previous_chain, header.crc, header.kind, bytes(head))
-    if chain != header.chain:
-        raise CorruptRecord(
-            "frame does not continue the log", index=header.index, have=header.chain, want=chain
-        )
-
-
 def frame_payload(buffer: Bytes, header: FrameHeader, position: int = 0) -> memoryview:
     """Return the payload of the frame; for DATA this is one batch."""
     start = position + FRAME_HEADER_BYTES + header.annotation_size
@@ -334,7 +328,7 @@ def frame_payload(buffer: Bytes, header: FrameHeader, position: int = 0) -> memo
 def frame_annotation(buffer: Bytes, header: FrameHeader, position: int = 0) -> memoryview:
     """Return the annotation, which holds data for the state built from the log, if there is any."""
     start = position + FRAME_HEADER_BYTES
-    skipped = _ORIGIN.size if header.is_rewritten else 0
+    skipped = _ORIGIN.size if header.flags & REWRITTEN else 0
     return memoryview(buffer)[start + skipped : start + header.annotation_size]
 
 

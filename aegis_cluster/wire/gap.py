@@ -42,6 +42,7 @@ from aegis_cluster.wire.layout import (
 )
 
 _PAYLOAD: Final = struct.Struct("<8s8sQqq")
+_GAP: Final = FrameKind.GAP
 _KIND_AT: Final = 9
 _BATCH_OFFSETS_MAX: Final = 2**31 - 1
 
@@ -83,7 +84,7 @@ def decode_gap(buffer: Bytes, header: FrameHeader, position: int = 0) -> Gap:
 
 def first_index(buffer: Bytes, header: FrameHeader, position: int = 0) -> LogIndex:
     """Return the first index that a frame of any kind stands for."""
-    if header.kind is FrameKind.GAP:
+    if header.kind is _GAP:
         return decode_gap(buffer, header, position).first
     return header.index
 
@@ -95,7 +96,7 @@ def check_received(
 
     chain: that of the frame before, if it is known.
     """
-    if position + _KIND_AT < len(buffer) and buffer[position + _KIND_AT] == FrameKind.GAP:
+    if position + _KIND_AT < len(buffer) and buffer[position + _KIND_AT] == _GAP:
         header = check_frame(log_id, buffer, position, previous_chain=None)
         if first_index(buffer, header, position) < index <= header.index:
             return header

@@ -14,12 +14,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum, unique
-from typing import Annotated, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, TypeAlias, TypeVar
 
 import msgpack
 import msgspec
 
 from aegis_cluster import limits, versions
+from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import PeerViolation, UnsupportedVersion, invariant
 
 T = TypeVar("T")
@@ -203,7 +204,7 @@ API_VERSIONS: Final[dict[int, tuple[int, int]]] = {
 _APIS: Final = {api.value: api for api in Api}
 
 
-class Request(NamedTuple):
+class Request(Value):
     """A request. `api` may be a number that `Api` does not have."""
 
     api: int
@@ -215,7 +216,7 @@ class Request(NamedTuple):
     parts: list[Part]
 
 
-class Reply(NamedTuple):
+class Reply(Value):
     """A reply. `code` is 0 for success; the other codes are in `codes`."""
 
     api: int
@@ -306,12 +307,12 @@ def _decode_message(message: Sequence[Part], control_bytes_max: int) -> list[Any
             f"A message begins with {_FIXED_FIELDS} fields; this one has {len(fields)}.",
             have=len(fields),
         )
-    for index in range(_FIXED_FIELDS):
-        number = fields[index]
-        if type(number) is not int or not 0 <= number <= NUMBER_MAX:
-            raise PeerViolation(
-                "The first four fields of a message are numbers from 0 on; here they are not."
-            )
+    api, version, correlation, fourth = fields[:_FIXED_FIELDS]
+    are_numbers = type(api) is type(version) is type(correlation) is type(fourth) is int
+    if not (are_numbers and 0 <= api | version | correlation | fourth <= NUMBER_MAX):
+        raise PeerViolation(
+            "The first four fields of a message are numbers from 0 on; here they are not."
+        )
     return fields
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.broker.machine_clock import MachineClock
 from aegis_cluster.broker.replica.applier import Applier
-from aegis_cluster.broker.replica.frames import Framed
 from aegis_cluster.broker.replica.log_time import LogTime
 from aegis_cluster.broker.shard import state_of
 from aegis_cluster.errors import Corruption
@@ -27,7 +26,7 @@ from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.testing.simulator.tables import aborted_in, table_of
 from aegis_cluster.testing.simulator.watch import ReplicaWatch
-from aegis_cluster.wire.frame import FrameKind, iter_frames
+from aegis_cluster.wire.frame import Framed, FrameKind, iter_frames
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

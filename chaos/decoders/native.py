@@ -190,7 +190,7 @@ FRAME: Final = encode_data_frame(
     previous_chain=bytes(8),
     batch=BATCHES[0],
     base_offset=RecordOffset(0),
-)
+).data
 NODE: Final = [1, "one", "node-1", "127.0.0.1", 7100, 1, "boot"]
 SETTINGS: Final = ["topic", None, None, "delete", "none", 1_000]
 PLACED: Final = [[1, MEMBERS]]

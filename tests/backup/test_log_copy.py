@@ -30,7 +30,7 @@ def make_log():
         head = {"log_id": 7, "index": index, "term": 1 + (index > 8), "time_ms": 0}
         *_, chain, offset = points[-1]
         frames.append(
-            encode_data_frame(**head, previous_chain=chain, batch=batch, base_offset=offset)
+            encode_data_frame(**head, previous_chain=chain, batch=batch, base_offset=offset).data
         )
         points.append(LogPoint(index, head["term"], decode_header(frames[-1]).chain, offset + 2))
     return frames, points

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 def partition(log_id: int, *, last_index: int, commit_index: int) -> Partition:
     log = SimpleNamespace(last_index=last_index)
-    replica = SimpleNamespace(log=log, commit_index=commit_index)
+    replica = SimpleNamespace(log=log, commit_index=commit_index, relies_on_few=True)
     return cast("Partition", SimpleNamespace(log_id=log_id, replica=replica))
 
 
@@ -22,15 +22,33 @@ def test_only_a_commit_that_still_waits_is_late() -> None:
     hurry = SlowCommits()
     quick, slow = (partition(log_id, last_index=5, commit_index=4) for log_id in (1, 2))
     assert hurry.due_ms is None
-    hurry.watch(quick, 10)
-    hurry.watch(slow, 11)
-    hurry.watch(quick, 12)  # a later entry; the oldest one counts
+    hurry.follow(quick, 10)
+    hurry.follow(slow, 11)
+    hurry.follow(quick, 12)  # a later entry; the oldest one counts
     assert hurry.due_ms == 10 + HURRY_MS
     quick.replica.commit_index = quick.replica.log.last_index
     assert list(hurry.late(10 + HURRY_MS)) == []
     assert hurry.due_ms == 11 + HURRY_MS
     assert list(hurry.late(11 + HURRY_MS)) == [slow]
     assert hurry.due_ms is None
+
+
+def test_a_quick_commit_leaves_no_reason_to_wake_up() -> None:
+    hurry, one = SlowCommits(), partition(1, last_index=5, commit_index=4)
+    hurry.follow(one, 10)
+    one.replica.commit_index, one.replica.relies_on_few = 5, False
+    hurry.follow(one, 11)
+    assert hurry.due_ms is None
+
+
+def test_commits_get_more_time_only_while_rounds_have_several_partitions() -> None:
+    hurry, one = SlowCommits(), partition(1, last_index=5, commit_index=4)
+    hurry.crowd = 2
+    hurry.follow(one, 0)
+    assert (hurry.late(HURRY_MS), hurry.late(2 * HURRY_MS)) == ([], [one])
+    hurry.tick()
+    hurry.follow(one, 100)
+    assert hurry.late(100 + HURRY_MS) == [one]
 
 
 def test_every_replica_learns_of_a_commit_without_another_entry() -> None:

@@ -21,7 +21,7 @@ class FakePartition:
         self.log_id = LogId(log_id)
         self.step = step
         self.damage = None
-        self.replica = SimpleNamespace(quiet=True, relies_on_few=False, damaged=False)
+        self.replica = SimpleNamespace(quiet=True, leadership=None, damaged=False)
 
 
 def test_a_replica_removed_during_a_turn_is_not_stepped() -> None:

@@ -78,6 +78,7 @@ def follower_acknowledges_before_its_fsync(patch: pytest.MonkeyPatch) -> None:
 
     def acknowledge(self: Replica, sender: Member, matched: LogIndex) -> None:
         self._send.append(Envelope(sender, AppendReply(self.term, matched, self.commit_index)))
+        self.has_effects = True
 
     patch.setattr(Replica, "_acknowledge", acknowledge)
 
@@ -87,6 +88,7 @@ def promises_leave_before_the_round(patch: pytest.MonkeyPatch) -> None:
 
     def promise(self: Replica, to: Member, message: Message) -> None:
         self._send.append(Envelope(to, message))
+        self.has_effects = True
 
     patch.setattr(Replica, "_promise", promise)
 

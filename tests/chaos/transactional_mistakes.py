@@ -53,7 +53,7 @@ def fetches_that_waited_ignore_the_last_stable_offset(patch: pytest.MonkeyPatch)
     right = Fetches.turn
 
     def turn(self: Fetches) -> None:
-        for call in self._woken.values():
+        for call in self.woken.values():
             call.committed = False
         right(self)
 
@@ -65,9 +65,8 @@ def sequences_are_lost_with_the_leader(patch: pytest.MonkeyPatch) -> None:
     right_role, right_decide = Partition._note_role, ProducerTable.decide
 
     def note_role(self: Partition) -> None:
-        before = self._led_term
         right_role(self)
-        if self._led_term is not None and self._led_term != before:
+        if self.leads:
             self.state.producers.known_from = self.log.last_index  # type: ignore[attr-defined]
 
     def decide(self: ProducerTable, *batch: Any) -> Any:

@@ -163,7 +163,7 @@ class FakeNode:
                 previous_chain=decode_header(frames[-1]).chain if frames else bytes(8),
                 batch=batch,
                 base_offset=offset,  # type: ignore[arg-type]
-            )
+            ).data
         )
         return offset
 

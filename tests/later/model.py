@@ -52,7 +52,7 @@ class Log:
         else:
             frame = encode_data_frame(
                 **head, batch=batch, base_offset=self.ends[-1], annotation=note
-            )
+            ).data
         self.frames.append(frame)
         self.ends.append(self.ends[-1] + (batch_header(batch).count if batch else 0))
         return range(*self.ends[-2:])

@@ -141,6 +141,11 @@ class World:
             self._post(host.take())
             for context, index in host.ready[ready:]:
                 self._check_read(context, index)
+        else:
+            core = host.replica
+            assert not any([core._append, core._send, core._reply, core._hard_state_due])
+            assert not any([core.read_ready, core.read_failed, core.snapshots, core._install])
+            assert not (core._truncate_from or (core.leadership and core.leadership._replicate_due))
         self.check(host)
 
     def _post(self, letters: list[Letter]) -> None:

@@ -54,6 +54,7 @@ class PromisesBeforeItsFsync(Replica):
 
     def _promise(self, to: Member, message: Message) -> None:
         self._send.append(Envelope(to, message))
+        self.has_effects = True
 
 
 class VotesTwice(Replica):

@@ -391,7 +391,8 @@ class Machine:
         for store in self.stores:
             proved: set[int] = set()
             for current in list(store.rounds.open):
-                proved.update(range(current.durable_from, current.number + 1))
+                if current.synced:
+                    proved.update(range(current.number - current.covers, current.number + 1))
             ready = None
             for current in list(store.rounds.open):
                 if current.number not in proved:

@@ -74,7 +74,7 @@ def data_frame(
         batch=payload or batch(),
         base_offset=before.offset,
         annotation=annotation,
-    )
+    ).data
 
 
 def plain_frame(log_id: LogId, before: LogPoint, kind: FrameKind, *, term: int = 1) -> bytes:
@@ -166,9 +166,10 @@ def open_store(
 
 
 def commit_round(store: ShardStore) -> dict[LogId, LogIndex]:
-    """Write, sync and end one round."""
+    """Write, sync and end one round, with its frames in their segments."""
     current = store.rounds.begin()
     assert current is not None
+    store.rounds.write_behind()
     store.rounds.sync(current)
     return store.rounds.end(current)
 

@@ -131,9 +131,21 @@ def ignores_truncations_in_rounds_under_way(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Rounds, "truncated", lower)
 
 
+def frees_the_journal_before_frames_are_in_segments(patch: pytest.MonkeyPatch) -> None:
+    right = Checkpoints.begin
+
+    def begin(self: Checkpoints) -> Checkpoint:
+        with patch.context() as meanwhile:
+            meanwhile.setattr(Rounds, "write_behind", lambda self: None)
+            return right(self)
+
+    patch.setattr(Checkpoints, "begin", begin)
+
+
 MISTAKES: list[Callable[[pytest.MonkeyPatch], None]] = [
     says_synced_without_syncing,
     forgets_directories,
+    frees_the_journal_before_frames_are_in_segments,
     covers_no_earlier_round,
     cuts_segments_before_the_journal_is_durable,
     skips_the_journal_after_a_truncation,

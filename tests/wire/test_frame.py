@@ -152,7 +152,7 @@ def test_stamping_and_framing_in_one_step_gives_the_same_bytes() -> None:
             batch=source,
             base_offset=RecordOffset(90),
             annotation=b"note",
-        )
+        ).data
         two_steps = encode_frame(
             log_id=LOG_ID,
             index=LogIndex(4),

@@ -147,7 +147,7 @@ class Replay:
                 batch=batch,
                 base_offset=offset,
                 annotation=annotation,
-            )
+            ).data
         )
 
     def _take(self, frame: bytes) -> None:

@@ -23,7 +23,7 @@ from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.storage.log.segment import HandleCache, LogHome
 from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.storage.recovery.shard import log_state, sync_log
-from aegis_cluster.wire.frame import decode_header
+from aegis_cluster.wire.frame import Framed, decode_header
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
@@ -82,7 +82,7 @@ class NewReplica:
                 log.roll_ms and headers[end].time_ms - headers[first].time_ms >= log.roll_ms // 4
             ):
                 continue
-            log.write(log.stage_frames(frames[first:end], headers[first:end]))
+            log.write(log.stage_frames(map(Framed, headers[first:end], frames[first:end])))
             self._cache.trim()
             first = end
             if log.dirty.sealed:  # their files stay open until they are synced

@@ -20,7 +20,7 @@ from aegis_cluster.broker.network.exchange import Exchange, OwnExchange
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.cluster.controller import was_removed
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, StorageFailed, WrongCluster
-from aegis_cluster.ids import NodeId
+from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.hello import Hello, agree, named_in
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.quotas.delays import Delays
     from aegis_cluster.wire.protocol import Part
 
+_HELLO: Final = Api.HELLO
 WAITING_BYTES: Final = 1 * KIB
 """The least memory that a waiting request is assumed to take."""
 WAITING_GROWTH: Final = 8
@@ -67,7 +68,7 @@ class _Listeners(ABC):
         exchange = Exchange(request, client, self._env.transport)
         try:
             api = check_version(request)
-            if api is Api.HELLO:
+            if api is _HELLO:
                 hello = Hello.from_fields(request.fields)
                 named = named_in(request.fields)
                 self._greet(client, hello)
@@ -189,6 +190,7 @@ class PeerListener(_Listeners):
         if (removed := self._env.table.removed.get(NodeId(hello.node))) is not None:
             raise was_removed(removed)
         client.hello, client.greeted = hello, True
+        client.member = Member(NodeId(hello.node), hello.incarnation)
         self._peers[client.origin] = client
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)

@@ -23,6 +23,7 @@ from aegis_cluster.errors import Throttled
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import Listener, Transport
+    from aegis_cluster.ids import Member
     from aegis_cluster.wire.hello import Hello
 
 
@@ -93,6 +94,7 @@ class Client:
     waiting_bytes: int = 0
     hello: Hello | None = None
     """A peer's description of itself."""
+    member: Member | None = None
     release: int = 0
     """The release of the client library."""
     proof: str = ""

@@ -119,7 +119,7 @@ class Results:
     """Collects the results of a request with several items. `done` gets them all, in order."""
 
     def __init__(self, count: int, done: Callable[[list[list[Any]]], None]) -> None:
-        self._results: list[list[Any]] = [[] for _ in range(count)]
+        self._results: list[list[Any]] = [[]] * count
         self._open = count
         self._done: Callable[[list[list[Any]]], None] | None = done
 

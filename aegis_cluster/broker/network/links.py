@@ -39,6 +39,9 @@ class LinkState(Enum):
     UP = "up"
 
 
+_UP: Final = LinkState.UP
+
+
 @dataclass(slots=True)
 class Call:
     """A pending request. `done` gets the reply or the error."""
@@ -82,6 +85,8 @@ class Links:
         self._links: dict[PeerKey, Link] = {}
         self._unexpected: dict[PeerKey, NodeId] = {}
         self._correlation = 0
+        self.has_queued = False
+        """Whether `flush` may have something to send."""
         self.finalized = 0
         """The release at which the cluster is finalized. Links to older nodes do not come up."""
 
@@ -115,19 +120,19 @@ class Links:
 
     def is_up(self, key: PeerKey) -> bool:
         link = self._links.get(key)
-        return link is not None and link.state is LinkState.UP
+        return link is not None and link.state is _UP
 
     def greeting(self, key: PeerKey) -> Hello | None:
         """Return the hello of the process at the other end, or None while the link is not up."""
         link = self._links.get(key)
-        return link.hello if link is not None and link.state is LinkState.UP else None
+        return link.hello if link is not None and link.state is _UP else None
 
     def incarnations(self, node: NodeId) -> set[str]:
         """Return the incarnations with which the shards of a node answer us now."""
         return {
             link.member.incarnation
             for key, link in self._links.items()
-            if key.node == node and link.state is LinkState.UP and link.member is not None
+            if key.node == node and link.state is _UP and link.member is not None
         }
 
     def ups(self) -> list[PeerKey]:
@@ -155,7 +160,7 @@ class Links:
         link = self._links.get(key)
         if link is None:
             return
-        was_up, link.state = link.state is LinkState.UP, LinkState.DOWN
+        was_up, link.state = link.state is _UP, LinkState.DOWN
         self._drop_queue(link)
         calls, link.calls = link.calls, {}
         for call in calls.values():
@@ -174,7 +179,7 @@ class Links:
             return
         call = link.calls.pop(reply.correlation, None)
         is_call = reply.correlation != 0  # if it is not in `calls`, it has timed out
-        if not is_call and reply.code != 0 and link.state is LinkState.UP:
+        if not is_call and reply.code != 0 and link.state is _UP:
             # The other side has forgotten our hello, as it does after a malformed message.
             self.disconnected(key)
             self._greet(link)
@@ -207,7 +212,7 @@ class Links:
     ) -> None:
         """Send a request. `call.done` gets the reply or the error."""
         link = self._links.get(key)
-        if link is None or link.state is not LinkState.UP:
+        if link is None or link.state is not _UP:
             call.done(Unavailable(f"There is no link to node {key.node} now."))
             return
         self._correlation += 1
@@ -229,8 +234,9 @@ class Links:
     ) -> None:
         """Queue one Raft message for the end of the turn, or drop it if the link is not up."""
         link = self._links.get(key)
-        if link is None or link.state is not LinkState.UP or link.member != recipient:
+        if link is None or link.state is not _UP or link.member != recipient:
             return
+        self.has_queued = True
         if frames is None:
             link.raft.append([log_id, -1, fields])
         else:
@@ -245,6 +251,7 @@ class Links:
 
     def flush(self) -> None:
         """Send what was queued in this turn, in one message for each link."""
+        self.has_queued = False
         for link in self._links.values():
             if link.raft:
                 self._flush(link)
@@ -281,7 +288,7 @@ class Links:
             self._on_refused(link.key, error)
             return
         member = Member(NodeId(hello.node), hello.incarnation)
-        if link.state is LinkState.UP and link.member == member:
+        if link.state is _UP and link.member == member:
             return  # the answer to a repeated hello
-        link.member, link.hello, link.state = member, hello, LinkState.UP
+        link.member, link.hello, link.state = member, hello, _UP
         self._on_up(link.key, member)

@@ -135,6 +135,7 @@ class PlainSockets(Sockets):
         """The connections of each listener with messages, or with something to read."""
         self.peer_queue: deque[_Line] = deque()
         """The same for our own links."""
+        self.unread = self._queues
         self._all_queues = [*self._queues.values(), self.peer_queue]
         self._numbers = itertools.count(1)
         self._strangers: dict[_Line, None] = {}
@@ -319,7 +320,8 @@ class PlainSockets(Sockets):
         if line is None:
             return False
         is_sent = line.link.send(message)
-        self._watch_writing(line)
+        if line.is_blocked is not line.link.wants_to_write:
+            self._watch_writing(line)
         return is_sent
 
     def poll(self, timeout_ms: int) -> None:
@@ -328,25 +330,29 @@ class PlainSockets(Sockets):
         self._ready.clear()
         self._has_link_news = False
         self._busy_since = math.inf
-        now = time.monotonic()
-        until = now + timeout_ms / 1_000
-        if any(self._all_queues):
-            until = now
+        left_s = (
+            0.0 if timeout_ms < 0 or any(self._all_queues) or self._gone else timeout_ms / 1_000
+        )
+        until = time.monotonic() + left_s
         while True:
-            self._wait(until - now)
-            if self._ready or self._has_messages() or self._gone or self._has_link_news:
-                break
-            now = time.monotonic()
-            if now >= until:
+            self._wait(left_s)
+            has_input = self._ready or self._has_messages() or self._gone or self._has_link_news
+            if has_input or (left_s := until - time.monotonic()) <= 0:
                 break
         self._busy_since = time.monotonic()
+        self.has_other_input = bool(
+            self._ready or self.peer_queue or self._gone or self._has_link_news or self._peers_due
+        )
 
     def _has_messages(self) -> bool:
-        return any(map(self._first, filter(None, self._all_queues)))
+        for queue in self._all_queues:  # noqa: SIM110 - a generator costs twice as much
+            if queue and self._first(queue):
+                return True
+        return False
 
     def _wait(self, seconds: float) -> None:
         """Wait once, and note what is readable."""
-        timeout = max(0.0, seconds) * 1_000 / self._ms_per_unit
+        timeout = seconds * 1_000 / self._ms_per_unit
         polled: list[tuple[int, int]] = self._poller.poll(timeout)
         for fd, events in polled:
             line = self._lines.get(fd)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -76,6 +76,10 @@ class Sockets(ABC):
         self.proof = ""
         """The `KeyOwner` of the client's message that `receive` has returned last, as text. Empty
         without keys."""
+        self.unread: Mapping[Listener, object] = dict.fromkeys(Listener, True)
+        """False for a listener at which `receive` would find nothing."""
+        self.has_other_input = True
+        """False if the last `poll` has found nothing but messages at listeners."""
         self._connection_limit = ConnectionLimit()
         self._peers: dict[PeerKey, Dialer[Any]] = {}
         self._trouble: dict[PeerKey, str | None] = {}

@@ -53,7 +53,7 @@ class ReplicaReconciler:
         self._copies = copies
         self._follower = Follower()
         self._newest_index = LogIndex(0)
-        self._to_remove: OrderedDict[LogId, None] = OrderedDict()
+        self.to_remove: OrderedDict[LogId, None] = OrderedDict()
         self._to_open: OrderedDict[LogId, None] = OrderedDict()
         self._preparing: set[LogId] = set()
         self._refused: dict[LogId, str] = {}
@@ -86,13 +86,13 @@ class ReplicaReconciler:
             if self._is_gone(log_id):
                 self._refused.pop(log_id, None)
                 if log_id in self._env.partitions:
-                    self._to_remove[log_id] = None
+                    self.to_remove[log_id] = None
         self._prepare()
 
     def turn(self) -> None:
         """Remove a few replicas of deleted topics, so that heartbeats are not delayed."""
-        for _ in range(min(REMOVED_PER_TURN, len(self._to_remove))):
-            log_id, _ = self._to_remove.popitem(last=False)
+        for _ in range(min(REMOVED_PER_TURN, len(self.to_remove))):
+            log_id, _ = self.to_remove.popitem(last=False)
             if log_id in self._env.partitions:
                 log.info("Removing the replica of a deleted topic, log %s.", log_id)
                 self._replicas.remove(log_id)
@@ -110,11 +110,6 @@ class ReplicaReconciler:
                 why = f"it cannot be stored on this node: {reason}"
                 problems.append({"group": log_id, "topic": topic.name, "why": why})
         return problems
-
-    @property
-    def has_more_to_do(self) -> bool:
-        """Whether the next turn should start at once."""
-        return bool(self._to_remove)
 
     def _belongs_here(self, log_id: LogId) -> bool:
         context = self._env.context

@@ -27,7 +27,7 @@ class Elections:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._waiting: dict[LogId, list[Callable[[], None]]] = {}
+        self.waiting: dict[LogId, list[Callable[[], None]]] = {}
         self._until_ms: dict[LogId, int] = {}
         """The end of the wait, for each partition that had no leader when it was last written."""
         env.parts.register(jobs=[(EVERY_MS, self.tick)])
@@ -35,7 +35,7 @@ class Elections:
     def must_wait(self, partition: Partition) -> bool:
         """Whether a write that arrives now has to be kept."""
         log_id, now_ms = partition.log_id, self._env.now_ms
-        if log_id in self._waiting:
+        if log_id in self.waiting:
             return True
         if partition.is_electing:
             return now_ms < self._until_ms.setdefault(log_id, now_ms + WAIT_MS)
@@ -45,13 +45,13 @@ class Elections:
 
     def keep(self, partition: Partition, write: Callable[[], None]) -> None:
         """Call `write` when the wait has ended."""
-        self._waiting.setdefault(partition.log_id, []).append(write)
+        self.waiting.setdefault(partition.log_id, []).append(write)
 
     def turn(self) -> bool:
         """Continue the writes whose wait has ended. Returns whether there were any."""
-        ended = [log_id for log_id in self._waiting if self._has_ended(log_id)]
+        ended = [log_id for log_id in self.waiting if self._has_ended(log_id)]
         for log_id in ended:
-            for write in self._waiting.pop(log_id):
+            for write in self.waiting.pop(log_id):
                 write()
         return bool(ended)
 
@@ -59,7 +59,7 @@ class Elections:
         """Forget the elections of partitions that have left this shard."""
         partitions = self._env.partitions
         for log_id in [log_id for log_id in self._until_ms if log_id not in partitions]:
-            if log_id not in self._waiting:
+            if log_id not in self.waiting:
                 del self._until_ms[log_id]
 
     def _has_ended(self, log_id: LogId) -> bool:

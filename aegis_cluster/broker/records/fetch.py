@@ -125,7 +125,7 @@ class Fetches:
         self._clients = clients
         self._short_of_room: dict[Client, dict[int, FetchCall]] = {}
         """Fetches, by number, that wait for earlier answers to be sent."""
-        self._woken: dict[int, FetchCall] = {}
+        self.woken: dict[int, FetchCall] = {}
         """Fetches, by number, whose partitions have changed."""
         self._by_log: defaultdict[LogId, dict[int, FetchCall]] = defaultdict(dict)
         """Fetches outside of sessions."""
@@ -206,28 +206,24 @@ class Fetches:
         if self._clients.room(call.client) <= 0:
             self._wait_for_room(call)
         elif call.quota is not None:
-            self._woken[call.number] = call  # it can wait for its quota only with a number
+            self.woken[call.number] = call  # it can wait for its quota only with a number
 
     def wake(self, log_id: LogId) -> None:
         """Mark the partition's fetches to be checked, after new data or a change of its role."""
         waiting = self._by_log.get(log_id)
         if waiting:
-            self._woken.update(waiting)
+            self.woken.update(waiting)
         for number in self._sessions.wake(log_id):
-            self._woken[number] = self._in_sessions[number]
+            self.woken[number] = self._in_sessions[number]
 
     def turn(self) -> None:
         """Check a limited number of changed fetches, so that heartbeats are not delayed."""
-        for _ in range(min(len(self._woken), FETCHES_PER_TURN)):
-            number = next(iter(self._woken))
-            call = self._woken.pop(number)
+        for _ in range(min(len(self.woken), FETCHES_PER_TURN)):
+            number = next(iter(self.woken))
+            call = self.woken.pop(number)
             waits = number in self._short_of_room.get(call.client, ())
             if not waits and (call.done or self._try(call)):
                 self._forget(call)
-
-    @property
-    def has_more_to_do(self) -> bool:
-        return bool(self._woken)
 
     def tick(self) -> None:
         """Continue fetches whose clients have room again, and answer those that have timed out."""
@@ -255,7 +251,7 @@ class Fetches:
 
     def _forget(self, call: FetchCall) -> None:
         self._short_of_room.get(call.client, {}).pop(call.number, None)
-        self._woken.pop(call.number, None)
+        self.woken.pop(call.number, None)
         if call.quota is not None:
             self._over_quota.get(call.quota, {}).pop(call.number, None)
         for item in call.items:
@@ -338,7 +334,7 @@ class Fetches:
     def _quota_has_room(self, quota: Budget) -> None:
         calls = list(self._over_quota.pop(quota, {}).items())
         self._rng.shuffle(calls)  # the first may take all
-        self._woken.update(calls)
+        self.woken.update(calls)
 
     def _answer_changed(
         self, call: FetchCall, session: FetchSession, news: dict[LogId, _Answer]

@@ -26,17 +26,13 @@ class Offsets:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._look_ups: deque[Callable[[], None]] = deque()
+        self.look_ups: deque[Callable[[], None]] = deque()
         env.parts.register(handlers={ListOffsets: self.handle})
-
-    @property
-    def has_more_to_do(self) -> bool:
-        return bool(self._look_ups)
 
     def turn(self) -> None:
         """Look up some of the requested times."""
-        for _ in range(min(len(self._look_ups), LOOK_UPS_PER_TURN)):
-            self._look_ups.popleft()()
+        for _ in range(min(len(self.look_ups), LOOK_UPS_PER_TURN)):
+            self.look_ups.popleft()()
 
     def handle(self, exchange: Exchange, request: ListOffsets) -> None:
         """Answer once each partition has confirmed its leadership (read index)."""
@@ -60,7 +56,7 @@ class Offsets:
         else:
             call.settle(slot, _ends(partition))
             return
-        self._look_ups.append(partial(self._look_up, call, slot, partition, find))
+        self.look_ups.append(partial(self._look_up, call, slot, partition, find))
 
     def _look_up(
         self, call: Results, slot: int, partition: Partition, find: Callable[[], list[Any]]

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.replica.frames import Framed
 from aegis_cluster.broker.replica.timeline import Timeline
 from aegis_cluster.errors import CorruptLog, invariant
 from aegis_cluster.ids import LogIndex, RecordOffset
@@ -20,6 +19,8 @@ from aegis_cluster.limits import MIB
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.frame import (
+    DATA,
+    Framed,
     FrameKind,
     decode_header,
     frame_annotation,
@@ -91,7 +92,7 @@ class Applier:
         """Read the clock settings that other leaders have written to this log."""
         for framed in frames:
             header = framed.header
-            if header.kind is FrameKind.NOOP:
+            if header.kind is not DATA and header.kind is FrameKind.NOOP:
                 payload = bytes(frame_payload(framed.data, header))
                 self._time.read(header.index, header.time_ms, payload)
 
@@ -99,6 +100,8 @@ class Applier:
         """Return the next frame to apply, or None if it is a gap that is only committed in part.
         Raises `Corruption`."""
         unapplied = self._unapplied
+        if unapplied and unapplied[0].header.index == self.applied + 1 <= commit_index:
+            return unapplied.popleft()
         while unapplied and unapplied[0].header.index <= self.applied:
             unapplied.popleft()
         in_memory = LogIndex(commit_index + 1)
@@ -124,8 +127,9 @@ class Applier:
         """Apply the frame that `take_next` has returned. After any error, the state is unusable."""
         header, frame, state = framed.header, framed.data, self._state
         is_new = header.index > self.loaded
-        self.time_ms = max(self.time_ms, header.time_ms)
-        if header.kind is FrameKind.DATA:
+        if header.time_ms > self.time_ms:
+            self.time_ms = header.time_ms
+        if header.kind is DATA:
             payload = frame_payload(frame, header)
             batch = batch_header(payload)
             if is_new:

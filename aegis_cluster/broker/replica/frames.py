@@ -8,15 +8,18 @@ The rule it protects: each frame continues the chain of checksums of the frame b
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
+from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import CorruptRecord, InvariantBroken, invariant
 from aegis_cluster.ids import LogIndex, RecordOffset, Term
 from aegis_cluster.raft.codec import membership_from_fields, membership_to_fields
 from aegis_cluster.raft.messages import AppendRequest, Entry
 from aegis_cluster.wire.frame import (
-    FrameHeader,
+    DATA,
+    Framed,
     FrameKind,
     decode_header,
     encode_data_frame,
@@ -24,23 +27,15 @@ from aegis_cluster.wire.frame import (
     frame_payload,
 )
 from aegis_cluster.wire.gap import check_received
-from aegis_cluster.wire.protocol import decode_fields, encode_fields
+from aegis_cluster.wire.protocol import Part, decode_fields, encode_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.raft.voters import Membership
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
 
-@dataclass(slots=True)
-class Framed:
-    """A frame with its decoded header."""
-
-    header: FrameHeader
-    data: bytes
-
-
-@dataclass(slots=True)
-class Stamp:
+class Stamp(Value):
     """What an appended batch will have once its index is committed."""
 
     index: LogIndex
@@ -48,15 +43,13 @@ class Stamp:
     time_ms: int
 
 
-@dataclass(slots=True)
-class _Batch:
+class _Batch(Value):
     stamp: Stamp
     data: bytes
     annotation: bytes
 
 
-@dataclass(slots=True)
-class Annotated:
+class Annotated(Value):
     """The content of a frame without a batch."""
 
     payload: bytes
@@ -71,8 +64,9 @@ class Frames:
         self._time = time
         self.proposed: dict[tuple[LogIndex, Term], _Batch | Annotated | bytes] = {}
         """The content of our own entries: a batch, or another payload."""
-        self.received: dict[tuple[LogIndex, Term], Framed] = {}
-        self._chain = log.last_chain
+        self.received: dict[int, Framed] = {}
+        """The frames of the request that is being handled, by index."""
+        self.chain = log.last_chain
         self._chain_is_unproved = False
         self._next_offset = log.end_offset
 
@@ -83,7 +77,7 @@ class Frames:
 
     def follow_log(self, *, was_cut: bool) -> None:
         """Continue at the log's end, after it was truncated or replaced."""
-        self._chain, self._chain_is_unproved = self._log.last_chain, was_cut
+        self.chain, self._chain_is_unproved = self._log.last_chain, was_cut
         self._next_offset = self._log.end_offset
 
     def propose_batch(self, entry: Entry, batch: bytes, offsets: int, annotation: bytes) -> Stamp:
@@ -93,62 +87,55 @@ class Frames:
         self._next_offset = RecordOffset(stamp.base_offset + offsets)
         return stamp
 
-    def with_entries(self, message: AppendRequest, frames: memoryview) -> AppendRequest:
+    def with_entries(self, message: AppendRequest, frames: Part) -> AppendRequest:
         """Check and keep the frames of a request, and add their entries for the core. Raises
         `CorruptRecord`."""
         # The chain is only known if our log ends with the frame before these. If it has another
         # frame at that index, the core refuses the request, and the log is corrected.
-        ends = (self._log.last_index, self._log.last_term)
-        chain = self._chain if (message.prev_index, message.prev_term) == ends else None
-        entries = []
-        reached, position = message.prev_index, 0
-        while position < len(frames):
-            header = check_received(self._log.log_id, frames, position, reached + 1, chain)
-            frame = bytes(frames[position : position + header.size])
-            self.received[header.index, header.term] = Framed(header, frame)
-            entries.append(_entry_of(header, frame, header.index - reached - 1))
-            chain, reached, position = header.chain, header.index, position + header.size
-        term, before, its_term, commit_index, acknowledged, _, _ = message
-        return AppendRequest(
-            term, before, its_term, commit_index, acknowledged, reached, tuple(entries)
+        log, entries, reached, position = self._log, [], message.prev_index, 0
+        chain = (
+            self.chain if reached == log.end.index and message.prev_term == log.end.term else None
         )
+        while position < len(frames):
+            header = check_received(log.log_id, frames, position, reached + 1, chain)
+            index, end = header.index, position + header.size
+            framed = self.received[index] = Framed(header, bytes(frames[position:end]))
+            members = None if header.kind is DATA else _membership_in(framed)
+            entries.append(
+                Entry(index, header.term, header.kind, header.size, members, index - reached - 1)
+            )
+            chain, reached, position = header.chain, index, end
+        return replace(message, last_index=reached, entries=tuple(entries))
 
-    def take(self, entry: Entry, own_term: Term) -> Framed:
-        """Return the frame of the next entry: the received one, or a new one."""
-        framed = self.received.get((entry.index, entry.term))
-        if framed is None:
-            invariant(entry.term == own_term, "only frames of our own term are made")
-            frame = self._make(entry, self.proposed.pop((entry.index, entry.term), None))
-            framed = Framed(decode_header(frame), frame)
-        elif self._chain_is_unproved:
-            self._prove_chain(framed.data)
-        self._chain = framed.header.chain
-        return framed
-
-    def check_appended(self) -> None:
-        """Check that the log has got exactly the frames that were taken."""
-        invariant(self._log.last_chain == self._chain, "the log left its chain")
+    def take(self, entries: tuple[Entry, ...], own_term: Term) -> list[Framed]:
+        """Return the frames of the next entries: the received ones, or new ones."""
+        frames = []
+        for entry in entries:
+            framed = self.received.get(entry.index)
+            if framed is None or framed.header.term != entry.term:
+                invariant(entry.term == own_term, "only frames of our own term are made")
+                framed = self._make(entry, self.proposed.pop((entry.index, entry.term), None))
+            elif self._chain_is_unproved:
+                self._prove_chain(framed.data)
+            self.chain = framed.header.chain
+            frames.append(framed)
+        return frames
 
     def _prove_chain(self, frame: bytes) -> None:
         """Check that the first new frame after a truncation continues the log's chain."""
         self._chain_is_unproved = False
         try:
-            check_received(self._log.log_id, frame, 0, self._log.last_index + 1, self._chain)
+            check_received(self._log.log_id, frame, 0, self._log.last_index + 1, self.chain)
         except CorruptRecord as error:
             raise InvariantBroken("a leader's log left the chain of ours", why=str(error)) from None
 
-    def _make(self, entry: Entry, proposal: _Batch | Annotated | bytes | None) -> bytes:
+    def _make(self, entry: Entry, proposal: _Batch | Annotated | bytes | None) -> Framed:
         if isinstance(proposal, _Batch):
+            stamp = proposal.stamp
             return encode_data_frame(
-                log_id=self._log.log_id,
-                index=entry.index,
-                term=entry.term,
-                time_ms=proposal.stamp.time_ms,
-                previous_chain=self._chain,
-                batch=proposal.data,
-                base_offset=proposal.stamp.base_offset,
-                annotation=proposal.annotation,
-            )
+                self._log.log_id, entry.index, entry.term, stamp.time_ms, self.chain,
+                proposal.data, stamp.base_offset, proposal.annotation,
+            )  # fmt: skip
         kind = FrameKind(entry.kind)
         is_known = kind in (FrameKind.NOOP, FrameKind.MEMBERSHIP) or proposal is not None
         invariant(is_known, "a proposal was lost", kind=kind)
@@ -158,21 +145,20 @@ class Frames:
             time_ms, payload = self._time.set(entry.index)
         if entry.membership is not None:
             payload = encode_fields(membership_to_fields(entry.membership))
-        return encode_frame(
+        frame = encode_frame(
             log_id=self._log.log_id,
             index=entry.index,
             term=entry.term,
             kind=kind,
             time_ms=time_ms,
-            previous_chain=self._chain,
+            previous_chain=self.chain,
             payload=payload,
             annotation=content.annotation,
         )
+        return Framed(decode_header(frame), frame)
 
 
-def _entry_of(header: FrameHeader, frame: bytes, skipped: int) -> Entry:
-    """Return the core's description of a frame. skipped: see `Entry`."""
-    membership = None
-    if header.kind is FrameKind.MEMBERSHIP:
-        membership = membership_from_fields(decode_fields(frame_payload(frame, header)))
-    return Entry(header.index, header.term, header.kind, header.size, membership, skipped)
+def _membership_in(framed: Framed) -> Membership | None:
+    if framed.header.kind is not FrameKind.MEMBERSHIP:
+        return None
+    return membership_from_fields(decode_fields(frame_payload(framed.data, framed.header)))

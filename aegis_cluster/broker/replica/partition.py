@@ -24,7 +24,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from aegis_cluster.broker.replica.applier import Applier
-from aegis_cluster.broker.replica.frames import Annotated, Framed, Frames, Stamp
+from aegis_cluster.broker.replica.frames import Annotated, Frames, Stamp
 from aegis_cluster.broker.replica.last_snapshot import LastSnapshot
 from aegis_cluster.broker.replica.log_time import LogTime
 from aegis_cluster.broker.replica.snapshot_offers import Offers, Sender
@@ -57,7 +57,6 @@ from aegis_cluster.ids import (
 )
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX, RECOVERY_SKIP_MAX
 from aegis_cluster.raft.codec import membership_to_fields
-from aegis_cluster.raft.core import Role
 from aegis_cluster.raft.messages import (
     AppendRequest,
     Entry,
@@ -68,10 +67,10 @@ from aegis_cluster.raft.messages import (
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.storage.files.snapshot import decode_slice
-from aegis_cluster.storage.types import HardState, ReadResult
+from aegis_cluster.storage.types import ReadResult
 from aegis_cluster.wire.fingerprint import fits
-from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, FrameKind
-from aegis_cluster.wire.protocol import encode_fields
+from aegis_cluster.wire.frame import DATA, FRAME_HEADER_BYTES, Framed, FrameKind
+from aegis_cluster.wire.protocol import Part, encode_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
@@ -80,6 +79,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.snapshots import Body, Copied
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.effects import Effects, SnapshotInstall
+    from aegis_cluster.raft.leading import Leadership
     from aegis_cluster.raft.messages import Envelope
     from aegis_cluster.raft.messages import Message as RaftMessage
     from aegis_cluster.raft.replica import Replica
@@ -89,8 +89,10 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.batch import BatchHeader
 
 FOLLOWER_APPLIES_FRAMES: Final = 16
-_NEED_ROOM: Final = frozenset({FrameKind.DATA, FrameKind.POSITION})
+_NEED_ROOM: Final = frozenset({DATA, FrameKind.POSITION})
 """The frames of users' writes, which are not accepted while the disk is full."""
+_SCREENED: Final = frozenset({InstallSnapshot, TimeoutNow, PreVoteRequest})
+_GAP: Final = FrameKind.GAP
 JOINING: Final = "it joins a partition that was compacted without it"
 """The damage text of a replica that copies its log anew, although nothing is wrong with it."""
 
@@ -176,9 +178,10 @@ class Partition:
         self._send = send
         self._read_later = read_later
         self._on_advance = on_advance
-        self._unfinished: deque[tuple[Effects, int | None]] = deque()
-        """Effects in their order, each with the round that it waits for."""
-        self._led_term: Term | None = None
+        self._unfinished: deque[tuple[Effects, int]] = deque()
+        """Effects in their order, each with the round that it waits for, or 0."""
+        self._leadership: Leadership | None = None
+        """That of the core at the last step."""
         self._closed = False
         self._copied: tuple[Copied, SnapshotTicket] | None = None
 
@@ -196,7 +199,7 @@ class Partition:
 
     @property
     def leads(self) -> bool:
-        return self.replica.role is Role.LEADER
+        return self.replica.leadership is not None
 
     @property
     def serving(self) -> bool:
@@ -209,7 +212,7 @@ class Partition:
         replica = self.replica
         if replica.transferring:
             return True
-        is_led = self.serving or (not self.leads and replica.linked_leader is not None)
+        is_led = replica.serving or (not self.leads and replica.linked_leader is not None)
         return not is_led and self.stands and self.damage is None
 
     @property
@@ -352,37 +355,46 @@ class Partition:
         """Process this replica in the current turn."""
         self._manager.due(self)
 
-    def receive(self, sender: Member, message: RaftMessage, frames: memoryview | None) -> None:
+    def receive(self, sender: Member, message: RaftMessage, frames: Part | None) -> None:
         """Handle one Raft message. frames: the bytes that came with an `AppendRequest`.
 
         Raises `PeerViolation` if the frames are damaged or do not belong to the request.
         """
+        replica = self.replica
         if self._frames.proposed:
             self.step()  # first encode our own frames, in the term of their proposal
-        if self.replica.damaged:
-            frames = None  # the log is rebuilt in another way; see `repair`
-        elif isinstance(message, AppendRequest) and frames is not None:
-            try:
-                message = self._frames.with_entries(message, frames)
-            except CorruptRecord as error:
-                said = f"A leader sent damaged frames for {self.name}: {error}"
-                raise PeerViolation(said) from error
-            if self._lacks_room_for(message) or self._lacks_state_for(sender, message):
-                self._frames.received.clear()
+        if isinstance(message, AppendRequest):
+            if frames is not None and not replica.damaged:  # `repair` rebuilds a damaged log
+                self._receive_frames(sender, message, frames)
                 return
-            if self.replica.is_bygone and self.applier.loaded > self.replica.commit_index:
-                self.start_over()  # its state may come from frames that a recovery has given up
-        elif isinstance(message, InstallSnapshot) and self._manager.offered(self, sender, message):
+        elif type(message) in _SCREENED and not self._passes(sender, message):
             return
-        if isinstance(message, TimeoutNow) and self.lacks_room:
-            return  # as the leader, it would have to refuse every write
-        if isinstance(message, PreVoteRequest) and self.leads:
+        replica.receive(sender, message)
+        self.step()
+
+    def _receive_frames(self, leader: Member, request: AppendRequest, frames: Part) -> None:
+        try:
+            request = self._frames.with_entries(request, frames)
+        except CorruptRecord as error:
+            raise PeerViolation(f"A leader sent damaged frames for {self.name}: {error}") from error
+        if not (self._lacks_room_for(request) or self._lacks_state_for(leader, request)):
+            if self.applier.loaded > self.replica.commit_index and self.replica.is_bygone:
+                self.start_over()  # its state may come from frames that a recovery has given up
+            self.replica.receive(leader, request)
+            self.step()
+        self._frames.received.clear()
+
+    def _passes(self, sender: Member, message: RaftMessage) -> bool:
+        """Do the shard's part for a message, and return whether the core gets it."""
+        if isinstance(message, InstallSnapshot):
+            return self.replica.damaged or not self._manager.offered(self, sender, message)
+        if isinstance(message, TimeoutNow):
+            return not self.lacks_room  # as the leader, it would have to refuse every write
+        if self.leads:
             members = self.replica.membership_at(self.applied)
             if sender not in members.members:
                 self._offers.tell_removed(sender, members)
-        self.replica.receive(sender, message)
-        self.step()
-        self._frames.received.clear()
+        return True
 
     def ask_if_removed(self, placed: Sequence[Member]) -> None:
         """Ask for a pre-vote that nobody grants, which a leader answers with our removal. It may be
@@ -437,7 +449,7 @@ class Partition:
         so their state must be on its disk before. The leader sends the request again.
         """
         for entry in request.entries:
-            if entry.kind != FrameKind.GAP or entry.index <= self.snapshot.folded:
+            if entry.kind != _GAP or entry.index <= self.snapshot.folded:
                 continue
             has_it = entry.index <= self.replica.commit_index
             if has_it or self.replica.log.matches(entry.index, entry.term):
@@ -465,7 +477,7 @@ class Partition:
 
     def _forget_terms(self) -> None:
         """Cut Raft's log where all members have it. A new one is then offered a snapshot."""
-        held, replica = self.settled.held, self.replica
+        held, replica = self.state.settled.committed.held, self.replica
         if replica.log.first_index <= held <= min(self.applied, replica.commit_hint):
             replica.compact(held)
             self.log.forget_terms(held)
@@ -500,7 +512,7 @@ class Partition:
         if not (frees_room and self.serving and self._store.space.takes_deletions):
             self._check_room()
         size = FRAME_HEADER_BYTES + len(annotation) + len(batch)
-        entry = self._propose(FrameKind.DATA, size)
+        entry = self._propose(DATA, size)
         stamp = self._frames.propose_batch(entry, batch, header.last_offset_delta + 1, annotation)
         self.state.producers.appended(
             header, index=stamp.index, offset=stamp.base_offset, time_ms=stamp.time_ms
@@ -600,7 +612,7 @@ class Partition:
         leadership = replica.leadership
         assert leadership is not None
         for batch, offsets in batches:  # whatever is uncommitted, these must not be throttled
-            entry = leadership.append(FrameKind.DATA, FRAME_HEADER_BYTES + len(batch), None)
+            entry = leadership.append(DATA, FRAME_HEADER_BYTES + len(batch), None)
             self._frames.propose_batch(entry, batch, offsets, b"")
         self.step()
         self._manager.due(self)
@@ -651,13 +663,9 @@ class Partition:
 
     def round_done(self, number: int) -> None:
         """Finish the effects that waited for the rounds up to `number`, which are on disk now."""
-        self.rounds_done = number
-        while self._unfinished:
-            effects, needed = self._unfinished[0]
-            if needed is not None and needed > number:
-                return
-            self._unfinished.popleft()
-            self._finish(effects)
+        self.rounds_done, unfinished = number, self._unfinished
+        while unfinished and unfinished[0][1] <= number:
+            self._finish(unfinished.popleft()[0])
 
     def step_aside(self, to: Member | None = None) -> None:
         """Hand leadership to a voter, by default the most advanced one."""
@@ -675,52 +683,76 @@ class Partition:
 
     def step(self) -> None:
         """Stage the core's writes, and send the messages that need not wait for them."""
-        self._note_role()
-        while self.replica.has_effects:
-            self._stage(self.replica.take_effects())  # finishing them may cause new ones
+        replica = self.replica
+        if replica.leadership is not self._leadership:
+            self._note_role()
+        while replica.has_effects:
+            self._stage(replica.take_effects())  # finishing them may cause new ones
 
     def _stage(self, effects: Effects) -> None:
-        if effects.durable is not None:
-            state = HardState(effects.durable.term, effects.durable.vote)
-            self._store.set_hard_state(self.log_id, state)
-        if effects.install is not None:
-            self._install(effects.install)
-        if effects.truncate_from is not None and not self._truncate(effects.truncate_from):
-            effects = effects._replace(truncate_from=None, append=(), send=(), reply=())
-        if effects.append:
-            self._append(effects.append)
-        if effects.durable is None:  # otherwise they would show a term that a crash can undo
+        if effects.needs_disk:
+            self._write(effects)
+        if (
+            effects.send and effects.durable is None
+        ):  # or they would show a term that a crash can undo
             self._send_all(effects.send)
         if effects.needs_disk:
             self._unfinished.append((effects, self._manager.wait_for_round(self)))
         elif self._unfinished:  # its replies may promise what earlier effects are still writing
-            self._unfinished.append((effects, None))
+            self._unfinished.append((effects, 0))
         else:
             self._finish(effects)
         for need in effects.snapshots:
             log_.info("Offering the snapshot of %s to node %s.", self.name, need.to.node)
             self._offers.offer(need.to, self.applied)
-        self._advance(effects)
+        if effects.commit_index > self.applier.applied and self._should_apply(effects):
+            self._apply_to(effects.commit_index)
+        elif effects.install is not None:
+            self._on_advance(self)
+        if effects.read_ready or effects.read_failed:
+            self._answer_reads(effects)
+
+    def _write(self, effects: Effects) -> None:
+        if effects.durable is not None:
+            self._store.set_hard_state(self.log_id, effects.durable)
+        if effects.install is not None:
+            self._install(effects.install)
+        if effects.truncate_from is not None and not self._truncate(effects.truncate_from):
+            effects.truncate_from, effects.append, effects.send, effects.reply = None, (), (), ()
+            effects.needs_disk = effects.durable is not None or effects.install is not None
+        if effects.append:
+            frames = self._frames.take(effects.append, self.replica.term)
+            self._store.append_framed(self.log_id, frames)
+            invariant(self.log.end.chain == self._frames.chain, "the log left its chain")
+            self.applier.appended(frames, are_own=self.replica.leadership is not None)
 
     def _finish(self, effects: Effects) -> None:
         """Send the messages that waited for the disk, and tell the core what is durable."""
+        replica, log = self.replica, self.log
         if effects.durable is not None:
             self._send_all(effects.send)
-        self._send_all(effects.reply)
-        self.replica.effects_done(effects)
-        if self.log.commit_index < self.replica.commit_hint:
-            self._store.note_commit(self.log_id, self.replica.commit_hint)
-            if self.leads and not self.is_internal and self.applied >= self.log.commit_index:
+        if effects.reply:
+            self._send_all(effects.reply)
+        replica.effects_done(effects)
+        if log.commit_index < replica.commit_index and self._note_commit():
+            is_read = replica.leadership is not None and not self.is_internal
+            if is_read and self.applier.applied >= log.commit_index:
                 self._on_advance(self)  # a new start of the log shows only now
-        self._waiters.synced(self.replica.durable_index)
+        if self._waiters.syncs:
+            self._waiters.synced(replica.durable_index)
+
+    def _note_commit(self) -> bool:
+        """Store the commit index for the next start. Returns whether it has risen."""
+        hint = self.replica.commit_hint
+        if hint <= self.log.commit_index:
+            return False
+        self._store.note_commit(self.log_id, hint)
+        return True
 
     def _note_role(self) -> None:
         """Start or end a term of our own leadership."""
-        term = self.replica.term if self.replica.role is Role.LEADER else None
-        if term == self._led_term:
-            return
-        self._led_term = term
-        if term is not None:
+        self._leadership = self.replica.leadership
+        if self._leadership is not None:
             try:
                 self.applier.read_last_time()
             except Corruption as error:
@@ -788,17 +820,11 @@ class Partition:
         self._frames.follow_log(was_cut=True)
         return True
 
-    def _append(self, entries: tuple[Entry, ...]) -> None:
-        frames = [self._frames.take(entry, self.replica.term) for entry in entries]
-        headers = [framed.header for framed in frames]
-        self._store.append(self.log_id, [framed.data for framed in frames], headers)
-        self._frames.check_appended()
-        self.applier.appended(frames, are_own=self.leads)
-
     # ---- messages
 
     def _send_all(self, envelopes: tuple[Envelope, ...]) -> None:
-        for to, message in envelopes:
+        for envelope in envelopes:
+            to, message = envelope.to, envelope.message
             if not isinstance(message, AppendRequest) or message.last_index <= message.prev_index:
                 self._send(self.log_id, to, message, None)
             elif self.replica.membership.learners and self.is_paced(to, message.prev_index + 1):
@@ -834,14 +860,18 @@ class Partition:
     def _send_append(self, to: Member, message: AppendRequest) -> None:
         """Send an append request with its frames, from memory or, later, from disk."""
         first, last = LogIndex(message.prev_index + 1), message.last_index
-        if first < self.log.first_index:
+        if first <= self.log.begin.index:
             return  # just deleted after a snapshot; the core asks again
         cached = self.log.read_cached(first, last, RAFT_APPEND_BYTES_MAX)
         if cached is not None:
             if cached.last != last:
                 message = message._replace(last_index=cached.last)
             self._send(self.log_id, to, message, cached.data)
-            return
+        else:
+            self._send_from_disk(to, message)
+
+    def _send_from_disk(self, to: Member, message: AppendRequest) -> None:
+        first, last = LogIndex(message.prev_index + 1), message.last_index
 
         def done(result: ReadResult | None) -> None:
             # After a change of term, the log may have been cut while the thread was reading it.
@@ -870,11 +900,7 @@ class Partition:
 
     # ---- applying frames
 
-    def _advance(self, effects: Effects) -> None:
-        if self._should_apply(effects) and not self._manager.defers(self):
-            self._apply_to(effects.commit_index)
-        elif effects.install is not None:
-            self._on_advance(self)
+    def _answer_reads(self, effects: Effects) -> None:
         for context, index in effects.read_ready:  # a read must see what was committed before it
             waiter = self._waiters.take_read(context)
             if waiter is not None:
@@ -890,9 +916,10 @@ class Partition:
         A writer waits for a follower with new frames, and no client reads from that follower. So it
         applies them at the next heartbeat, or when there are many.
         """
-        may_wait = bool(effects.append) and not self.leads and not self.is_internal
-        least = FOLLOWER_APPLIES_FRAMES if may_wait else 1
-        return effects.commit_index - self.applier.applied >= least and not self.replica.damaged
+        may_wait = effects.append and self.replica.leadership is None and not self.is_internal
+        if may_wait and effects.commit_index - self.applier.applied < FOLLOWER_APPLIES_FRAMES:
+            return False
+        return not self.replica.damaged and not self._manager.defers(self)
 
     def apply_committed(self) -> None:
         """Apply the frames that were deferred."""
@@ -913,7 +940,8 @@ class Partition:
                 break
             self._waiters.applied(applier.applied)
         self.replica.applied(applier.applied)
-        self._store.note_commit(self.log_id, self.replica.commit_hint)
+        if self.log.commit_index < self.replica.commit_index:
+            self._note_commit()
         self._forget_terms()
         if self.snapshot.is_due(applier.applied):
             self._manager.want_snapshot(self)
@@ -921,7 +949,7 @@ class Partition:
 
     def _apply(self, framed: Framed) -> bool:
         """Apply a frame. If that fails, stop this partition and return False."""
-        header, settled = framed.header, self.settled
+        header, settled = framed.header, self.state.settled.committed
         try:
             self.applier.apply(framed)
         except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
@@ -930,6 +958,8 @@ class Partition:
             self.replica.mark_damaged()  # the frame may be partly applied
             return False
         self.snapshot.bytes_since += header.size
+        if header.kind is DATA:
+            return True
         if header.kind is FrameKind.POSITION:
             self._check_settled(settled)
         elif header.kind is FrameKind.MEMBERSHIP and self.leads:

@@ -25,6 +25,9 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec.structs import astuple
+
+from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import (
     InvalidBatch,
     NotReady,
@@ -60,13 +63,13 @@ PRODUCERS_MAX = PRODUCERS_PER_PARTITION_MAX
 NOT_OPEN: Final = -1
 
 
-class KnownBatch(NamedTuple):
+class KnownBatch(Value):
     """One batch, with sequence numbers first..last (inclusive) and offsets from `offset` on."""
 
     first: int
     last: int
     offset: RecordOffset
-    index: LogIndex  # type: ignore[assignment] # hides tuple.index
+    index: LogIndex
     time_ms: int
 
 
@@ -88,7 +91,7 @@ class ProducerState:
     """The index of its newest entry, which may be uncommitted."""
 
     def copy(self, captures: int = 0) -> ProducerState:
-        batches = deque(self.batches, PRODUCER_WINDOW_BATCHES)
+        batches = self.batches.copy()
         return ProducerState(self.epoch, batches, captures, self.open_since, self.serial)
 
 
@@ -226,7 +229,7 @@ class ProducerTable:
         if batch.attributes & CONTROL_BIT:
             _end(state, batch.producer_epoch, serial_of(batch))
         else:
-            _record(state, batch, index=index, offset=offset, time_ms=time_ms)
+            _record(state, batch, index, offset, time_ms)
 
     def apply(
         self, batch: BatchHeader, *, index: LogIndex, offset: RecordOffset, time_ms: int
@@ -237,7 +240,7 @@ class ProducerTable:
         producer = ProducerId(batch.producer_id)
         state = self._own_state(producer, batch.producer_epoch)
         invariant(batch.producer_epoch >= state.epoch, "an old epoch was committed", at=index)
-        _record(state, batch, index=index, offset=offset, time_ms=time_ms)
+        _record(state, batch, index, offset, time_ms)
         if state.open_since is not None and producer not in self._open:
             self._open[producer] = state.open_since
         self._applied(producer, index)
@@ -380,7 +383,7 @@ def _slices(items: list[tuple[ProducerId, ProducerState]]) -> Iterator[list[Any]
             [
                 producer,
                 state.epoch,
-                list(state.batches),
+                [*map(astuple, state.batches)],
                 NOT_OPEN if state.open_since is None else state.open_since,
                 *([state.serial] if state.serial else []),
             ]
@@ -409,16 +412,16 @@ def _judge(state: ProducerState | None, batch: BatchHeader) -> Decision:
         return APPEND if batch.base_sequence == 0 else Decision(error=_gap(0, batch))
     if transactional != (state.open_since is not None or state.serial > 0):
         return Decision(error=_mixed(batch))
-    last = _last_sequence(batch)
+    first = batch.base_sequence
     for known in state.batches:
-        if known.first == batch.base_sequence and known.last == last:
+        if known.first == first and known.last == _last_sequence(batch):
             return Decision(known=known, wait_for=known.index)
     wanted = (state.batches[-1].last + 1) % SEQUENCES
     return APPEND if batch.base_sequence == wanted else Decision(error=_gap(wanted, batch))
 
 
 def _record(
-    state: ProducerState, batch: BatchHeader, *, index: LogIndex, offset: RecordOffset, time_ms: int
+    state: ProducerState, batch: BatchHeader, index: LogIndex, offset: RecordOffset, time_ms: int
 ) -> None:
     if batch.producer_epoch > state.epoch:
         state.epoch = batch.producer_epoch

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.broker.replica.move_throttle import Pace
 from aegis_cluster.broker.replica.partition import Partition
-from aegis_cluster.broker.replica.slow_commits import SlowCommits
+from aegis_cluster.broker.replica.slow_commits import CROWD_MAX, SlowCommits
 from aegis_cluster.broker.replica.snapshot_maker import SnapshotMaker
 from aegis_cluster.broker.replica.snapshots import body_from_values, recovered_membership
 from aegis_cluster.errors import Corruption, invariant
@@ -96,7 +96,7 @@ class ReplicaManager:
         self._ticks = 0
         self._round_number = 1
         self._waiting: dict[LogId, Partition] = {}
-        self._round_members: dict[int, list[Partition]] = {}
+        self._round_members: dict[int, dict[LogId, Partition]] = {}
 
     # ---- opening and closing
 
@@ -220,6 +220,8 @@ class ReplicaManager:
     def tick(self) -> None:
         """Run one Raft tick for every replica that is not quiet."""
         self._ticks += 1
+        self.store.rounds.write_behind()
+        self.hurry.tick()
         if self._ticks % LOOK_AT_ALL_TICKS == 0:
             self._awake = {
                 partition.log_id: partition for partition in self._rotation.due(also=self._awake)
@@ -249,21 +251,23 @@ class ReplicaManager:
             deferred, self._deferred = self._deferred, {}
             for partition in deferred.values():
                 partition.apply_committed()
-        for partition in self.hurry.late(now_ms):
-            partition.replica.hurry()
-            self.due(partition)
+        if self.hurry.due_ms is not None and self.hurry.due_ms <= now_ms:
+            for partition in self.hurry.late(now_ms):
+                partition.replica.hurry()
+                self.due(partition)
         while self._due:
             due, self._due = self._due, {}
-            for partition in due.values():
+            for log_id, partition in due.items():
                 # A step of `__cluster/0` may have removed the replicas of a deleted topic.
-                if self.partitions.get(partition.log_id) is partition:
+                if self.partitions.get(log_id) is partition:
                     partition.step()
-                    if not partition.replica.quiet:
-                        self._awake[partition.log_id] = partition
-                    if partition.damage is not None or partition.replica.damaged:
-                        self.damaged.add(partition.log_id)
-                    if partition.replica.relies_on_few:
-                        self.hurry.watch(partition, now_ms)
+                    replica = partition.replica
+                    if not replica.quiet:
+                        self._awake[log_id] = partition
+                    if partition.damage is not None or replica.damaged:
+                        self.damaged.add(log_id)
+                    if replica.leadership is not None:
+                        self.hurry.follow(partition, now_ms)
 
     # ---- rounds of writes
 
@@ -286,9 +290,13 @@ class ReplicaManager:
         if written is None and left:
             return None
         number = self._round_number
-        waiting = self._waiting
-        self._waiting = {log_id: waiting.pop(log_id) for log_id in left if log_id in waiting}
-        self._round_members[number] = list(waiting.values())
+        members, self._waiting = self._waiting, {}
+        for log_id in left:
+            if log_id in members:
+                self._waiting[log_id] = members.pop(log_id)
+        self._round_members[number] = members
+        if len(members) > self.hurry.crowd:
+            self.hurry.crowd = min(len(members), CROWD_MAX)
         self._round_number += 1
         return number, written
 
@@ -305,7 +313,7 @@ class ReplicaManager:
         to be synced first. That is so if it contains a term, a vote, or data of the cluster's own
         logs, or if a snapshot is due, because a snapshot must not be ahead of the disk.
         """
-        members = self._round_members[number]
+        members = self._round_members[number].values()
         if not self.in_memory or written.hard_states:
             return False
         if any(member.is_internal or member.snapshot.is_due(member.applied) for member in members):
@@ -314,7 +322,7 @@ class ReplicaManager:
         return True
 
     def _promise(self, number: int) -> None:
-        for partition in self._round_members.pop(number):
-            if self.partitions.get(partition.log_id) is partition:
+        for log_id, partition in self._round_members.pop(number).items():
+            if self.partitions.get(log_id) is partition:
                 partition.round_done(number)
-                self.due(partition)
+                self._due[log_id] = partition

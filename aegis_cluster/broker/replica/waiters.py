@@ -7,16 +7,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from aegis_cluster.basics.values import Value
 
 if TYPE_CHECKING:
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import LogIndex
 
 
-@dataclass(slots=True)
-class Waiter:
+class Waiter(Value):
     """A waiting callback. own: it has appended the entry, whose outcome is unknown if leadership is
     lost."""
 
@@ -30,7 +30,7 @@ class Waiters:
 
     def __init__(self) -> None:
         self._commits: dict[LogIndex, list[Waiter]] = {}
-        self._syncs: deque[tuple[LogIndex, Waiter]] = deque()
+        self.syncs: deque[tuple[LogIndex, Waiter]] = deque()
         self._reads: dict[int, Waiter] = {}
         self._last_read = 0
 
@@ -44,11 +44,11 @@ class Waiters:
 
     def for_sync(self, index: LogIndex, waiter: Waiter) -> None:
         """The indexes must rise from call to call."""
-        self._syncs.append((index, waiter))
+        self.syncs.append((index, waiter))
 
     def synced(self, durable_index: LogIndex) -> None:
-        while self._syncs and self._syncs[0][0] <= durable_index:
-            self._syncs.popleft()[1].then()
+        while self.syncs and self.syncs[0][0] <= durable_index:
+            self.syncs.popleft()[1].then()
 
     def for_read(self, waiter: Waiter) -> int:
         """Return the number by which Raft will report the read."""
@@ -62,9 +62,9 @@ class Waiters:
 
     def take_all(self) -> list[Waiter]:
         """Return all waiters, in the order in which they would have been called."""
-        waiters = [waiter for _, waiter in self._syncs]
+        waiters = [waiter for _, waiter in self.syncs]
         for index in sorted(self._commits):
             waiters += self._commits[index]
         waiters += self._reads.values()
-        self._commits, self._syncs, self._reads = {}, deque(), {}
+        self._commits, self.syncs, self._reads = {}, deque(), {}
         return waiters

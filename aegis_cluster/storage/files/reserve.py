@@ -65,14 +65,14 @@ class Reserve:
     def with_room(self, operation: Callable[[], T]) -> T:
         """Run an operation, and repeat it while it lacks space, with more of the reserve each time.
         Raises any other error, and this one when nothing is left."""
-        step = max(self._size // STEPS, 1)
+        step = 0
         while True:
             try:
                 return operation()
             except OSError as error:
+                step = 2 * step or max(self._size // STEPS, 1)
                 if error.errno not in NO_ROOM or not self.release(step):
                     raise
-            step *= 2
 
     def release(self, size: int) -> bool:
         """Free up to `size` bytes. Returns False if there are none."""

@@ -21,6 +21,7 @@ import itertools
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Final, TypeVar
 from weakref import WeakValueDictionary
@@ -87,8 +88,8 @@ class ShardFile:
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> None:
         self.is_dirty = True
-        file = self._file()
-        self._disk.reserve.with_room(lambda: file.pwritev(buffers, position))
+        file = self.opened or self._file()
+        self._disk.reserve.with_room(partial(file.pwritev, buffers, position))
         self.is_dirty = True
 
     def pread(self, size: int, position: int) -> bytes:

@@ -33,10 +33,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import reduce
+from itertools import starmap
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.errors import CorruptLog, invariant
+from aegis_cluster.errors import CorruptLog, InvariantBroken, invariant
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.limits import JOURNAL_BYTES
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
@@ -76,6 +78,9 @@ class ItemType(IntEnum):
     """A new start of the log. number: index before it; bytes: msgpack [term, chain, offset]."""
 
 
+_FRAMES: Final = ItemType.FRAMES
+
+
 class Item(NamedTuple):
     """One decoded item."""
 
@@ -112,11 +117,11 @@ class RoundBuilder:
     size: int = 0
     """The size of the items so far."""
     items: int = 0
-    _parts: list[Buffer] = field(default_factory=list)
+    _parts: list[bytes] = field(default_factory=list)
 
     def add_frames(self, log_id: LogId, first: LogIndex, frames: Sequence[bytes]) -> None:
         """Add consecutive frames."""
-        self._add(ItemType.FRAMES, log_id, first, frames)
+        self._add(_FRAMES, log_id, first, frames)
 
     def add_truncate(self, log_id: LogId, from_index: LogIndex) -> None:
         """Add the removal of frames at or above `from_index`."""
@@ -140,10 +145,8 @@ class RoundBuilder:
 
     def encode(self, *, generation: int, number: int, synced_up_to: int) -> list[Buffer]:
         """Return all buffers to write, padded to whole sectors."""
-        claims = b"".join([_CLAIM.pack(*claim) for claim in self.claims])
-        crc = crc32c(claims)
-        for part in self._parts:
-            crc = crc32c_extend(crc, part)  # type: ignore[arg-type]  # parts are bytes
+        claims = b"".join(starmap(_CLAIM.pack, self.claims)) if self.claims else b""
+        crc = reduce(crc32c_extend, self._parts, crc32c(claims))
         body = len(claims) + self.size
         numbers = _NUMBERS.pack(
             generation, number, synced_up_to, body, crc, len(self.claims), self.items, 0
@@ -292,18 +295,12 @@ class Journal:
         self.used = 0
         """The bytes written in this generation."""
         self.generation = 0
+        self.file = files[0]
+        """The file of this generation."""
+        self.room = sizes[0]
+        """The bytes left in it."""
         self.last_round = 0
         """The number of the newest round."""
-
-    @property
-    def file(self) -> File:
-        """The file of this generation."""
-        return self._files[self.generation % 2]
-
-    @property
-    def room(self) -> int:
-        """The bytes left in this generation's file."""
-        return self._sizes[self.generation % 2] - self.used
 
     @property
     def is_half_full(self) -> bool:
@@ -335,6 +332,7 @@ class Journal:
             self._bytes_max = have
             return False
         self._sizes[self.generation % 2] += more
+        self.room += more
         return True
 
     def stay(self) -> None:
@@ -346,16 +344,20 @@ class Journal:
         invariant(generation > self.generation, "generations rise", have=self.generation)
         self.generation = generation
         self._may_take = max(self._bytes_max, self._sizes[generation % 2])
+        self.file, self.room = self._files[generation % 2], self._sizes[generation % 2]
         self.used = 0
 
     def write(self, builder: RoundBuilder, *, synced_up_to: int) -> int:
         """Write one round without a sync. Returns its number."""
-        size = round_bytes(builder.size, len(builder.claims))
         number = self.last_round + 1
-        invariant(size <= self.room, "a round fits the journal", have=size)
-        invariant(synced_up_to < number, "only earlier rounds are synced", have=synced_up_to)
-        parts = builder.encode(generation=self.generation, number=number, synced_up_to=synced_up_to)
-        self.file.pwritev(parts, self.used)
+        data = builder.encode(generation=self.generation, number=number, synced_up_to=synced_up_to)
+        size = sum(map(len, data))
+        if size > self.room or synced_up_to >= number:
+            raise InvariantBroken(
+                "a round fits, and follows the synced ones", have=(size, synced_up_to)
+            )
+        self.file.pwritev(data, self.used)
         self.used += size
+        self.room -= size
         self.last_round = number
         return number

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics.values import Value
+
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.storage.files.disk import File
@@ -19,21 +21,20 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.types import Snapshot
 
 
-@dataclass(slots=True, eq=False)
-class Round:
+class Round(Value):
     """The work that one `Rounds.begin` wrote and one `sync` makes durable."""
 
     number: int
+    files: dict[int, File]
+    ends: dict[LogId, LogIndex]
+    """The last index that becomes durable, for each log. A later truncation lowers it."""
+    directories: set[str]
+    hard_states: set[LogId]
+    """Logs whose term and vote become durable."""
+    direct: set[LogId]
+    """Logs whose segments are synced instead of the journal."""
     journal_round: int = 0
     """The number in the journal; 0 if this round was not written there."""
-    files: dict[int, File] = field(default_factory=dict)
-    directories: set[str] = field(default_factory=set)
-    ends: dict[LogId, LogIndex] = field(default_factory=dict)
-    """The last index that becomes durable, for each log. A later truncation lowers it."""
-    hard_states: set[LogId] = field(default_factory=set)
-    """Logs whose term and vote become durable."""
-    direct: set[LogId] = field(default_factory=set)
-    """Logs whose segments are synced instead of the journal."""
     covers: int = 0
     """The number of rounds right before this one that the same sync makes durable."""
     started: bool = False
@@ -48,11 +49,6 @@ class Round:
             self.covers = before.covers + 1
             self.files.update(before.files)
             self.directories |= before.directories
-
-    @property
-    def durable_from(self) -> int:
-        """The first round that this one's sync has made durable; the next one before that sync."""
-        return self.number - self.covers if self.synced else self.number + 1
 
 
 @dataclass(slots=True, eq=False)

@@ -16,14 +16,16 @@ ticket, and `read` of committed frames is safe in a worker thread too.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import (
     Corruption,
     CorruptLog,
     CorruptRecord,
+    InvariantBroken,
     Misuse,
     OffsetOutOfRange,
     invariant,
@@ -36,8 +38,10 @@ from aegis_cluster.storage.log.segment import HEADER_BYTES, Segment
 from aegis_cluster.storage.log.tail_cache import FrameMeta, Tail, TailCache, read_meta
 from aegis_cluster.storage.types import LOG_BEGIN, Damage, LogPoint, ReadResult, SegmentHeader
 from aegis_cluster.wire.frame import (
+    DATA,
     FRAME_HEADER_BYTES,
     GAP_BYTES,
+    Framed,
     FrameKind,
     check_frame,
     decode_header,
@@ -50,19 +54,21 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.frame import FrameHeader
 
 
-@dataclass(slots=True)
-class FramesOp:
+class FramesOp(Value):
     """Frames to add at the end of the log."""
 
-    frames: Sequence[bytes]
+    frames: list[bytes]
     metas: list[FrameMeta]
     size: int
     """The size of all frames."""
+    end: LogIndex
+    """The last index of the log after the operation."""
 
-    @property
-    def end(self) -> LogIndex:
-        """The last index of the log after the operation."""
-        return self.metas[-1].at
+    def extend(self, later: FramesOp) -> None:
+        self.frames += later.frames
+        self.metas += later.metas
+        self.size += later.size
+        self.end = later.end
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,7 +389,7 @@ class PartitionLog:
 
     def read_cached(self, first: LogIndex, last: LogIndex, bytes_max: int) -> ReadResult | None:
         """Return frames as `read` does, but only from memory; None if they are not there."""
-        if first < self.first_index or last > self.last_index or first > last:
+        if not self.begin.index < first <= last <= self.end.index:
             raise self.out_of_range(first, last)
         return self._tail.read(first, last, bytes_max)
 
@@ -530,35 +536,31 @@ class PartitionLog:
 
     # Staging: visible at once, on disk later
 
-    def stage_frames(
-        self, frames: Sequence[bytes], headers: Sequence[FrameHeader] | None = None
-    ) -> FramesOp:
-        """Append frames in memory. If any of them does not continue the log, none is staged.
-
-        headers: the headers of the frames, if they were already decoded.
-        """
-        invariant(self.damage is None, "a damaged log takes no frames", log_id=self.log_id)
-        metas: list[FrameMeta] = []
-        point, size = self.end, 0
-        staged = list(frames)
-        for number, frame in enumerate(frames):
-            header = headers[number] if headers else decode_header(frame)
-            if header.kind is FrameKind.GAP:
-                staged[number] = self._gap_after(point, frame, header)
-            meta = read_meta(staged[number], point.offset, 0, header)
-            after = meta.after
-            follows = meta.first == point.index + 1 and after.term >= point.term
-            is_whole = meta.size == len(frame)
-            invariant(follows and is_whole, "whole frames follow the end", have=meta, end=point)
+    def stage_frames(self, frames: Iterable[Framed]) -> FramesOp:
+        """Append frames in memory. If any of them does not continue the log, none is staged."""
+        if self.damage is not None:
+            raise InvariantBroken("a damaged log takes no frames", log_id=self.log_id)
+        staged, metas, point, size = [], [], self.end, 0
+        are_landmarks = not self._marks.terms or self._marks.terms[-1][1] != point.term
+        for framed in frames:
+            header, frame = framed.header, framed.data
+            if header.kind is not DATA or header.term != point.term:
+                are_landmarks = True
+                if header.kind is FrameKind.GAP:
+                    frame = self._gap_after(point, frame, header)
+            meta = read_meta(frame, point.offset, 0, header)
+            if meta.first != point.index + 1 or header.term < point.term or meta.size != len(frame):
+                raise InvariantBroken("whole frames follow the end", have=meta, end=point)
+            staged.append(frame)
             metas.append(meta)
-            size += meta.size
-            point = after
-        for number, meta in enumerate(metas):  # only now, when no frame can be refused any more
-            self._marks.note(meta, frames[number])
-            self._marks.note_term(meta.first, meta.after.term)
+            point, size = meta.after, size + meta.size
+        if are_landmarks:  # only now, when no frame can be refused any more
+            for meta, frame in zip(metas, staged, strict=True):
+                self._marks.note(meta, frame)
+                self._marks.note_term(meta.first, meta.after.term)
         self.end = point
         self._cache.extend(self._tail, staged, metas)
-        return FramesOp(staged, metas, size)
+        return FramesOp(staged, metas, size, point.index)
 
     def _gap_after(self, point: LogPoint, frame: bytes, header: FrameHeader) -> bytes:
         """Return a gap without the part of it that the log has already."""
@@ -631,7 +633,7 @@ class PartitionLog:
             if (
                 position + meta.size > bytes_max
                 or rolls
-                or (meta.kind is FrameKind.LOG_START and _starts_within(segment, frame))
+                or (meta.kind is not DATA and _starts_within(segment, meta, frame))
             ) and position > HEADER_BYTES:
                 rolls = False
                 self._write_run(segment, run, position)
@@ -802,8 +804,10 @@ class PartitionLog:
 
     def note_commit(self, index: LogIndex) -> None:
         """Note a commit index. Log starts at or below it take effect."""
-        self.commit_index = max(self.commit_index, index)
-        self._marks.committed(self.commit_index)
+        if index > self.commit_index:
+            self.commit_index = index
+        if self._marks.log_starts:
+            self._marks.committed(self.commit_index)
 
     # For the store: opening after a restart, checkpoints, the end
 
@@ -874,9 +878,9 @@ def _base_offset(segment: Segment) -> RecordOffset:
     return segment.header.before.offset
 
 
-def _starts_within(segment: Segment, frame: bytes) -> bool:
-    """Whether a LOG_START frame makes records in this segment obsolete.
+def _starts_within(segment: Segment, meta: FrameMeta, frame: bytes) -> bool:
+    """Whether this is a LOG_START frame that makes records in this segment obsolete.
 
     Only whole segments are dropped, so the segment then ends here.
     """
-    return read_log_start(frame) > segment.header.before.offset
+    return meta.kind is FrameKind.LOG_START and read_log_start(frame) > segment.header.before.offset

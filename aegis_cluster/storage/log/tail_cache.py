@@ -10,13 +10,13 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import NO_INDEX, LogIndex, RecordOffset
 from aegis_cluster.storage.types import LogPoint, ReadResult
-from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, FrameKind, decode_header, frame_index
+from aegis_cluster.wire.frame import DATA, FRAME_HEADER_BYTES, FrameKind, decode_header, frame_index
 from aegis_cluster.wire.gap import decode_gap, first_index
 from aegis_cluster.wire.layout import batch_header
 
@@ -27,10 +27,11 @@ if TYPE_CHECKING:
 FRAME_OVERHEAD_BYTES: Final = 400
 """The memory that Python needs for one cached frame in addition to its bytes."""
 _COMPACT_AT: Final = 1_024
+_GAP: Final = FrameKind.GAP
+_new_tuple: Final = tuple.__new__
 
 
-@dataclass(slots=True)
-class FrameMeta:
+class FrameMeta(Value):
     """A frame's size, time and kind, and the state of the log after it."""
 
     after: LogPoint
@@ -60,7 +61,7 @@ def read_meta(
     if header is None:
         header = decode_header(frame, position)
     time, first = None, header.index
-    if header.kind is FrameKind.DATA:
+    if header.kind is DATA:
         batch = batch_header(frame, position + FRAME_HEADER_BYTES + header.annotation_size)
         if batch.base_offset != offset or batch.last_offset_delta < 0:
             raise CorruptRecord(
@@ -68,12 +69,12 @@ def read_meta(
             )
         offset = RecordOffset(offset + batch.last_offset_delta + 1)
         time = batch.max_timestamp
-    elif header.kind is FrameKind.GAP:
+    elif header.kind is _GAP:
         gap = decode_gap(frame, header, position)
         if gap.offset != offset:
             raise CorruptRecord("gap offset", index=header.index, have=gap.offset, want=offset)
         offset, first = gap.end_offset, gap.first
-    after = LogPoint(header.index, header.term, header.chain, offset)
+    after = _new_tuple(LogPoint, (header.index, header.term, header.chain, offset))
     return FrameMeta(after, header.size, time, header.kind, header.time_ms, first)
 
 
@@ -84,7 +85,7 @@ class Tail:
     others.
     """
 
-    __slots__ = ("_first", "_frames", "_has_gaps", "_head", "_metas", "pinned_above")
+    __slots__ = ("_first", "_frames", "_has_gaps", "_head", "_metas", "_view", "pinned_above")
 
     def __init__(self) -> None:
         self._frames: list[bytes] = []
@@ -92,6 +93,8 @@ class Tail:
         self._head = 0
         self._first = NO_INDEX
         """The index of the frame in slot 0."""
+        self._view = self._frames, self._metas, self._first
+        """These three of one moment, for other threads."""
         self._has_gaps = False
         """Whether some slot may stand for several indexes, so that slots have to be searched."""
         self.pinned_above = NO_INDEX
@@ -114,8 +117,9 @@ class Tail:
         """Add frames that follow the last one."""
         if not self._frames:
             self._first = metas[0].first
+            self._view = self._frames, self._metas, self._first
         for meta in metas:
-            if meta.kind is FrameKind.GAP:
+            if meta.kind is _GAP:
                 self._has_gaps = True
         self._frames += frames
         self._metas += metas
@@ -140,6 +144,12 @@ class Tail:
         self._head = 0
         self._has_gaps = False
 
+    def evict(self) -> int | None:
+        """Like `drop_oldest`, but returns None for a frame that has to stay."""
+        if not self._metas:
+            return 0
+        return None if self._metas[self._head].first > self.pinned_above else self.drop_oldest()
+
     def drop_oldest(self) -> int:
         """Remove the oldest frame. Returns the bytes that this freed."""
         head = self._head
@@ -157,8 +167,9 @@ class Tail:
         self._frames = self._frames[head:]
         self._metas = self._metas[head:]
         self._first = self._metas[0].first
+        self._view = self._frames, self._metas, self._first
         self._head = 0
-        self._has_gaps = self._has_gaps and any(meta.kind is FrameKind.GAP for meta in self._metas)
+        self._has_gaps = self._has_gaps and any(meta.kind is _GAP for meta in self._metas)
 
     def meta(self, index: LogIndex) -> FrameMeta | None:
         """Return the description of the frame with this index, or None if it is not cached."""
@@ -184,8 +195,11 @@ class Tail:
         A worker thread may call this while the loop removes frames, so the result depends on the
         bytes that were found and not on the counters.
         """
-        has_gaps, start = self._has_gaps, self._slot(first)
-        frames = self._frames[start : self._slot(last) + 1] if start >= 0 else []
+        has_gaps, (frames, metas, base) = self._has_gaps, self._view
+        start, stop = first - base, last - base
+        if has_gaps:
+            start, stop = bisect_left(metas, first, key=_at), bisect_left(metas, last, key=_at)
+        frames = frames[start : stop + 1] if start >= 0 else []
         taken, size = 0, 0
         for frame in frames:
             size += len(frame)
@@ -235,7 +249,7 @@ class TailCache:
         """Add frames to one tail. `trim` applies the limit once they are written."""
         tail.extend(frames, metas)
         for frame in frames:
-            self._bytes += _cost(frame)
+            self._bytes += len(frame) + FRAME_OVERHEAD_BYTES
             self._by_age.append(tail)
 
     def cut(self, tail: Tail, from_index: LogIndex) -> None:
@@ -274,11 +288,10 @@ class TailCache:
         pinned: list[Tail] = []
         while self._bytes > self._bytes_max and self._by_age:
             tail = self._by_age.popleft()
-            if not len(tail):
-                continue
-            if tail.first > tail.pinned_above:
+            freed = tail.evict()
+            if freed is None:
                 pinned.append(tail)
             else:
-                self._bytes -= tail.drop_oldest()
+                self._bytes -= freed
         if pinned:
             self._by_age.extendleft(reversed(pinned))

@@ -32,7 +32,7 @@ from aegis_cluster.storage.log.segment import (
 from aegis_cluster.storage.log.tail_cache import FrameMeta, read_meta
 from aegis_cluster.storage.recovery.joined import replaced_segments
 from aegis_cluster.storage.types import LOG_BEGIN, NO_TIME, Damage, LogPoint, SegmentHeader
-from aegis_cluster.wire.frame import check_frame, frame_index
+from aegis_cluster.wire.frame import check_frame, frame_index, framed
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import File
@@ -494,7 +494,7 @@ class LogRecovery:
 
     def _append(self, log: PartitionLog) -> None:
         if self.appended:
-            log.write(log.stage_frames([bytes(frame) for frame in self.appended]))
+            log.write(log.stage_frames(map(framed, self.appended)))
 
 
 def _trusted_index(

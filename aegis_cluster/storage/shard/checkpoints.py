@@ -81,6 +81,7 @@ class Checkpoints:
         self._health.check()
         if self._current is not None or self._rounds.held:
             raise Misuse("a checkpoint begins when it is due")
+        self._rounds.write_behind()
         with self._health.guard("begin a checkpoint"):
             journal = self._rounds.journal
             journal.start_generation(journal.generation + 1)

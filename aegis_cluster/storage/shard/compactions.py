@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.shard.health import Health
     from aegis_cluster.storage.shard.logs import StoredLogs
+    from aegis_cluster.storage.shard.rounds import Rounds
 
 
 @dataclass(slots=True, eq=False)
@@ -27,10 +28,12 @@ class Compactions:
     """The disk for the new files, which must take nothing from the reserve."""
     _health: Health
     _logs: StoredLogs
+    _rounds: Rounds
 
     def roll(self, log_id: LogId) -> None:
         """End the last segment of a log, so that it can be compacted."""
         stored = self._logs.get(log_id)
+        self._rounds.write_behind()
         with self._health.guard(f"end a segment of log {log_id}"):
             stored.log.roll()
         self._logs.note_changed(stored)

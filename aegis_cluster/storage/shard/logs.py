@@ -54,6 +54,9 @@ class StoredLogs:
         self.all: dict[LogId, StoredLog] = {}
         self.staged: dict[LogId, StoredLog] = {}
         """The logs with work that no round has taken yet."""
+        self.staged_bytes = 0
+        """At least the size of their frames."""
+        self.has_only_frames = True
         self.changed: dict[LogId, StoredLog] = {}
         """The logs that have changed since the last checkpoint began."""
         self.packed: dict[LogId, bytes] = {}
@@ -65,15 +68,21 @@ class StoredLogs:
 
     def get(self, log_id: LogId) -> StoredLog:
         """Return a log. Raises `Misuse` for an unknown log, and `StorageFailed`."""
-        self._health.check()
         stored = self.all.get(log_id)
-        if stored is None:
+        if stored is None or self._health.failure is not None:
+            self._health.check()
             raise Misuse(f"log {log_id} is not in this shard", group=log_id)
         return stored
 
-    def note_staged(self, stored: StoredLog) -> None:
-        self.staged[stored.entry.log_id] = stored
-        self.note_changed(stored)
+    def note_staged(self, stored: StoredLog, frame_bytes: int = 0) -> None:
+        """Note one more operation. frame_bytes: the size of its frames, if it adds some."""
+        if not self.staged:
+            self.staged_bytes, self.has_only_frames = 0, True
+        self.staged_bytes += frame_bytes
+        if not frame_bytes:
+            self.has_only_frames = False
+        log_id = stored.log.log_id
+        self.staged[log_id] = self.changed[log_id] = stored
 
     def note_changed(self, stored: StoredLog) -> None:
         self.changed[stored.entry.log_id] = stored

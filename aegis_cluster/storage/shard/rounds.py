@@ -1,17 +1,20 @@
 """Makes the staged work of many logs durable with few syncs.
 
 The idea: `begin` writes all of it to the journal and to the segments, or only to the segments if
-that is cheaper (`sync_plan`). `sync` makes a round durable, and `end` returns what is durable now.
+that is cheaper (`sync_plan`). A small round costs one write for all its logs: their frames go to
+the segments later, with those of the next rounds (`write_behind`). `sync` makes a round durable,
+and `end` returns what is durable now.
 
 The rules it protects: an index is durable only after the sync of its round has returned. A
-truncation is applied to a segment only after it is durable in the journal.
+truncation is applied to a segment only after it is durable in the journal. Frames are in their
+segments before a checkpoint frees their place in the journal.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.errors import Misuse, invariant
+from aegis_cluster.errors import InvariantBroken, Misuse
 from aegis_cluster.storage.journal.journal import Claim, RoundBuilder, item_bytes, round_bytes
 from aegis_cluster.storage.journal.sync_plan import LogWork, sync_plan
 from aegis_cluster.storage.journal.tickets import Round
@@ -68,6 +71,9 @@ class Rounds:
         self.syncs = 0
         """The number of synced rounds since the start, for measurements."""
         self._begun = 0
+        self._behind: dict[LogId, FramesOp] = {}
+        """Frames that are in the journal and in memory, but not yet in their segments."""
+        self._behind_bytes = 0
 
     @property
     def journal(self) -> Journal:
@@ -94,6 +100,7 @@ class Rounds:
     def removed(self, log_id: LogId) -> None:
         self.replaced(log_id)
         self.held.pop(log_id, None)
+        self._behind.pop(log_id, None)
         for written in self.open:
             written.hard_states.discard(log_id)
 
@@ -105,16 +112,75 @@ class Rounds:
         In the second case the work stays staged, and a checkpoint is due.
         """
         self._health.check()
-        if not self._logs.staged:
+        logs = self._logs
+        if not logs.staged:
             return None
-        with self._health.guard("write a round"):
-            return self._write()
+        is_small = (
+            logs.has_only_frames
+            and not self.held
+            and logs.staged_bytes < self._limits.direct_log_bytes
+            # An item's header is smaller than any frame.
+            and round_bytes(2 * logs.staged_bytes + _ITEM_ROOM, len(self.claims))
+            <= self.journal.room
+        )
+        current = Round(self._begun + 1, {}, {}, set(), set(), set())
+        builder = RoundBuilder([*map(Claim._make, self.claims.items())] if self.claims else [])
+        try:
+            if is_small:
+                self._write_small(builder, current)
+            elif not self._write(builder, current):
+                return None
+        except OSError as error:
+            raise self._health.fail("write a round", error) from error
+        current.cover(self.open)
+        self._begun = current.number
+        self.open.append(current)
+        self._cache.trim()
+        return current
 
-    def _write(self) -> Round | None:
+    def _write_small(self, builder: RoundBuilder, current: Round) -> None:
+        logs, behind, limits = self._logs, self._behind, self._limits
+        for log_id, stored in logs.staged.items():
+            for op in stored.staged:
+                assert isinstance(op, FramesOp)
+                builder.add_frames(log_id, op.metas[0].first, op.frames)
+                current.ends[log_id] = op.end
+                if log_id in behind:
+                    behind[log_id].extend(op)
+                else:
+                    behind[log_id] = op
+            stored.staged = []
+        logs.changed.update(logs.staged)
+        logs.staged.clear()
+        self._write_journal(builder, current)
+        self._space.free_bytes -= logs.staged_bytes
+        self._behind_bytes += logs.staged_bytes
+        # They are about to be acknowledged, so they must find room even if the disk fills up.
+        bytes_max = min(limits.behind_bytes, self._disk.reserve.left // 2)
+        if self._behind_bytes > bytes_max or len(behind) > limits.behind_logs:
+            self.write_behind()
+
+    def write_behind(self) -> None:
+        """Write the frames of small rounds to their segments. Call this regularly, and before
+        anything else changes or describes the segments."""
+        if self._behind:
+            behind, self._behind, self._behind_bytes = self._behind, {}, 0
+            with self._health.guard("write a round"):
+                for log_id, op in behind.items():
+                    self._logs.all[log_id].log.write(op)
+            self._cache.trim()
+
+    def _write_journal(self, builder: RoundBuilder, current: Round) -> None:
+        journal = self.journal
+        current.journal_round = journal.write(builder, synced_up_to=self.synced_round)
+        current.files[id(journal.file)] = journal.file
+        self.claims.clear()
+
+    def _write(self, builder: RoundBuilder, current: Round) -> bool:
+        """Write as much as fits, and return whether anything did."""
+        self.write_behind()
         plan = [_work_of(stored) for stored in self._logs.staged.values()]
         direct = sync_plan(plan, self._limits)
-        current = Round(self._begun + 1)
-        builder = RoundBuilder([Claim(log_id, index) for log_id, index in self.claims.items()])
         taken = []
         for work in plan:
             stored = self._logs.staged[work.log_id]
@@ -122,12 +188,9 @@ class Rounds:
             if ops is not None:
                 taken.append((stored, ops))
         if not taken:
-            return None
+            return False
         if builder.items:  # before the segments, whose truncations need the round's number
-            journal = self.journal
-            current.journal_round = journal.write(builder, synced_up_to=self.synced_round)
-            current.files[id(journal.file)] = journal.file
-            self.claims.clear()
+            self._write_journal(builder, current)
         overlaps = self.syncs_at_once and len(current.direct) > 1
         for stored, ops in taken:
             self._write_segments(stored, ops, current)
@@ -135,11 +198,7 @@ class Rounds:
                 stored.log.segments[-1].file.start_sync()  # the disk works while the next is copied
         for work in plan:
             self._space.free_bytes -= work.size
-        current.cover(self.open)
-        self._begun = current.number
-        self.open.append(current)
-        self._cache.trim()
-        return current
+        return True
 
     def _take(
         self,
@@ -215,24 +274,31 @@ class Rounds:
 
     def sync(self, ticket: Round) -> None:
         """Make a round durable, and the earlier rounds that it covers. Blocks."""
-        with self._health.guard("sync a round"):
-            ticket.started = True
+        self._health.check()
+        ticket.started = True
+        try:
             for file in ticket.files.values():
                 file.fdatasync()
             if ticket.directories:
                 self._disk.sync_dirs(ticket.directories)
+        except OSError as error:
+            raise self._health.fail("sync a round", error) from error
         ticket.synced = True
         self.syncs += 1
 
     def end(self, ticket: Round) -> dict[LogId, LogIndex]:
         """End a synced round and all earlier ones. Returns their logs' durable indexes."""
         self._health.check()
-        ended = [written for written in self.open if written.number <= ticket.number]
-        proved = ticket.number + 1
-        for written in reversed(ended):  # a round may be synced by a later one that covers it
-            proved = min(proved, written.durable_from)
-            invariant(written.number >= proved, "a round ends after its sync", at=written.number)
-        self.open = self.open[len(ended) :]
+        if not self.open or ticket.number < self.open[0].number:
+            return {}  # it has ended with a later one
+        count = ticket.number - self.open[0].number + 1
+        ended, proved = self.open[:count], ticket.number + 1
+        for written in ended[::-1]:  # a round may be synced by a later one that covers it
+            if written.synced:
+                proved = min(proved, written.number - written.covers)
+            elif written.number < proved:
+                raise InvariantBroken("a round ends after its sync", at=written.number)
+        del self.open[:count]
         durable: dict[LogId, LogIndex] = {}
         for written in ended:
             self._note_durable(written, durable)
@@ -246,7 +312,9 @@ class Rounds:
         self.synced_round = max(self.synced_round, ended.journal_round)
         for log_id, index in ended.ends.items():
             log = self._logs.all[log_id].log
-            durable[log_id] = log.durable_index = max(log.durable_index, index)
+            if index > log.durable_index:
+                log.durable_index = index
+            durable[log_id] = log.durable_index
             if log_id in ended.direct:
                 self.claims[log_id] = log.durable_index
         for log_id in ended.hard_states:

@@ -125,6 +125,7 @@ class Snapshots:
         if begin.index < committed and not rebuild:
             raise Misuse("a snapshot never takes a log back", have=begin.index, group=log_id)
         invariant(stored.installs == ticket.installs, "one replacement after the other", at=log_id)
+        self._rounds.write_behind()
         with self._health.guard(f"install log {log_id}"):
             put_in_place(self._disk, ticket.directory, ticket.aside)
             self._disk.sync_dir(ticket.directory)
