@@ -265,9 +265,12 @@ class AppendQueue:
             else:
                 self._offer(call)
         group.task = None
-        # Not with new appends, whose conflicts could reject these again and again.
-        self._start([call for call in group.calls if call in self._ready[call.needs_transaction]])
-        self._wake()
+        if any(self._ready):
+            # Not with new appends, whose conflicts could reject these again and again.
+            self._start(
+                [call for call in group.calls if call in self._ready[call.needs_transaction]]
+            )
+            self._wake()
 
 
 def _fail(call: Call, error: BaseException) -> None:

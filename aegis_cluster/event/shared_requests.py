@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from aegis_cluster.basics.values import Value
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.errors import AegisError, OutcomeUnknown, PeerViolation
 from aegis_cluster.limits import MIB, REQUEST_PARTS_MAX
@@ -29,7 +30,7 @@ DEADLINE_S: Final = 0.1
 """The deadlines within one request differ by less than this."""
 
 
-class Item(NamedTuple):
+class Item(Value):
     """One part of a shared request. fields_bytes: the most that `fields` take, if they have
     names."""
 

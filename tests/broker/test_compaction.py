@@ -61,6 +61,7 @@ class Feed:
 
 def stored(host: Host, log_id: int) -> dict[int, tuple[bytes | None, bytes | None]]:
     """Returns key and value by offset from the files of one replica."""
+    host.alive.store.rounds.write_behind()
     log = host.partition(log_id).log
     found: dict[int, tuple[bytes | None, bytes | None]] = {}
     index = log.first_index

@@ -33,7 +33,7 @@ TICKS = 1_300
 """65 s: all timeouts of these exchanges have passed."""
 LOGS = frozenset(
     {
-        *("Tail._metas", "Tail._frames", "TailCache._by_age"),
+        *("Tail._metas", "Tail._frames", "Tail._view[]", "TailCache._by_age"),
         *("RaftLog._ends", "RaftLog._run_starts", "RaftLog._run_terms", "Landmarks.terms"),
         "ProducerTable._aborted",
     }

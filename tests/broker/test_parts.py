@@ -26,13 +26,15 @@ def test_a_handler_gets_its_request_decoded_unless_it_names_only_the_api():
     parts, got = Parts(0), []
     parts.register(peer_handlers={Api.STATUS: got.append})
     parts.register(peer_handlers={DiskState: lambda _, request: got.append(request)})
-    exchange = SimpleNamespace(fields=[True, 7])
+    exchange = SimpleNamespace(request=SimpleNamespace(fields=[True, 7]))
     parts.peer_handlers[Api.STATUS](exchange)
     parts.peer_handlers[DiskState.api](exchange)
     assert got == [exchange, DiskState(True, 7)]
     assert DiskState.api not in parts.handlers, "clients cannot send what is for peers"
     with pytest.raises(PeerViolation):
-        parts.peer_handlers[DiskState.api](SimpleNamespace(fields=["full"]))
+        parts.peer_handlers[DiskState.api](
+            SimpleNamespace(request=SimpleNamespace(fields=["full"]))
+        )
 
 
 def test_two_parts_cannot_handle_one_request():

@@ -145,7 +145,8 @@ class World:
             core = host.replica
             assert not any([core._append, core._send, core._reply, core._hard_state_due])
             assert not any([core.read_ready, core.read_failed, core.snapshots, core._install])
-            assert not (core._truncate_from or (core.leadership and core.leadership._replicate_due))
+            assert core._truncate_from is None
+            assert core.leadership is None or not core.leadership._replicate_due
         self.check(host)
 
     def _post(self, letters: list[Letter]) -> None:

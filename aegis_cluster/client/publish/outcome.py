@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.values import Value
 
 if TYPE_CHECKING:
     import asyncio
@@ -18,12 +20,12 @@ NO_OFFSET: Final = -1
 """The offset of messages sent with `acks="none"`, which does not wait for it."""
 
 
-class Stored(NamedTuple):
+class Stored(Value):
     """Where a batch is stored. time_ms: the time at which the leader stored it, since 1970."""
 
     partition: int
     base_offset: int
-    count: int  # type: ignore[assignment]  # hides tuple.count
+    count: int
     time_ms: int
 
     def offset_at(self, index: int) -> int:

@@ -259,6 +259,12 @@ class PartitionQueue:
     def expire(self, now: float, absent: Callable[[], str] = str) -> None:
         """End batches whose deadline has passed. Those that may have been appended end as
         unknown. absent: see `ClusterClient.absent`."""
+        for batch in (*self.in_flight, *self.waiting):
+            if batch.deadline <= now:
+                self._expire(now, absent)
+                return
+
+    def _expire(self, now: float, absent: Callable[[], str]) -> None:
         for batch in [b for b in self.in_flight if b.deadline <= now]:
             self.in_flight.remove(batch)
             self._new_epoch()

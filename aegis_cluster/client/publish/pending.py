@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import TYPE_CHECKING, Any
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.message import Receipt, from_ms
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.outcome import BatchOutcome
+
+_new_tuple: Final = tuple.__new__
+_time_of: Final = lru_cache(maxsize=16)(from_ms)
+"""The messages of a batch have the same time."""
 
 
 class Pending:
@@ -38,4 +43,6 @@ class Pending:
         deadline."""
         stored = await self._batch.waiter()
         offset = stored.offset_at(self._index)
-        return Receipt(self._topic, stored.partition, offset, from_ms(stored.time_ms))
+        return _new_tuple(
+            Receipt, (self._topic, stored.partition, offset, _time_of(stored.time_ms))
+        )

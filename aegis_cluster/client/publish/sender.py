@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -284,8 +285,11 @@ class Sender:
             return self._start_link(link, targets, now)
         pause = EXPIRY_STEP_S
         under_way = self._in_flight[address.endpoint]
-        for number in [number for number, (until, _) in under_way.items() if until <= now]:
-            link.forget(under_way.pop(number)[1])  # or the link would keep its batches
+        for number, (until, on_link) in list(under_way.items()):
+            if until <= now:
+                del under_way[number]
+                link.forget(on_link)  # or the link would keep its batches
+        has_batches = False
         for target in targets:
             opened = target.open
             # If its shard has enough requests, the batch may grow until an answer comes.
@@ -295,9 +299,11 @@ class Sender:
                     target.close_batch()
                 else:
                     pause = min(pause, ripe_in)
-            if target.queue.waiting and target.queue.retry_at > now:
-                pause = min(pause, target.queue.retry_at - now)
-        while len(under_way) < REQUESTS_IN_FLIGHT:
+            if target.queue.waiting:
+                has_batches = True
+                if target.queue.retry_at > now:
+                    pause = min(pause, target.queue.retry_at - now)
+        while has_batches and len(under_way) < REQUESTS_IN_FLIGHT:
             batches = self._take(targets, now)
             if not batches:
                 break
@@ -307,32 +313,29 @@ class Sender:
     def _take(self, targets: list[PartitionBuffer], now: float) -> list[Taken]:
         """Take batches for one request, one from each partition after the other."""
         taken: list[Taken] = []
-        size = 0
-        moved = True
-        while moved and size < REQUEST_BYTES and len(taken) < REQUEST_PARTS_MAX:
-            moved = False
-            for target in targets:
-                if size >= REQUEST_BYTES or len(taken) >= REQUEST_PARTS_MAX:
-                    break
-                if not target.queue.can_send(now):
-                    continue
-                moved = True
-                batch = target.queue.take()
-                if batch is not None:
+        size, turns = 0, list(targets)
+        for target in turns:
+            queue = target.queue
+            if queue.waiting and queue.can_send(now):
+                if (batch := queue.take()) is not None:
                     taken.append((target, batch))
                     size += len(batch.data)
+                    if size >= REQUEST_BYTES or len(taken) >= REQUEST_PARTS_MAX:
+                        break
+                turns.append(target)
         return taken
 
     def _send(self, link: Link, address: ShardAddress, batches: list[Taken]) -> None:
-        request = Produce(
-            [Batch(target.log_id, target.info.name, target.partition) for target, _ in batches]
-        )
+        named, parts, deadline = [], [], -math.inf
+        for target, batch in batches:
+            named.append(Batch(target.log_id, target.info.name, target.partition))
+            parts.append(batch.data)
+            deadline = max(deadline, batch.deadline)
+        request = Produce(named)
         if self._within is not None:
             request.acks, request.transactional_id = Acks.QUORUM, self._within.transactional_id
         elif self.options.acks is not Acks.QUORUM:
             request.acks = self.options.acks
-        parts = [batch.data for _, batch in batches]
-        deadline = max([batch.deadline for _, batch in batches])
         self._requests += 1
         answered = partial(self._answered, address.endpoint, self._requests, batches)
         try:

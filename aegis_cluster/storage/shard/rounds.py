@@ -15,7 +15,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import InvariantBroken, Misuse
-from aegis_cluster.storage.journal.journal import Claim, RoundBuilder, item_bytes, round_bytes
+from aegis_cluster.storage.journal.journal import (
+    SECTOR_BYTES,
+    Claim,
+    RoundBuilder,
+    item_bytes,
+    round_bytes,
+)
 from aegis_cluster.storage.journal.sync_plan import LogWork, sync_plan
 from aegis_cluster.storage.journal.tickets import Round
 from aegis_cluster.storage.log.partition_log import FramesOp, ResetOp, TruncateOp
@@ -115,13 +121,13 @@ class Rounds:
         logs = self._logs
         if not logs.staged:
             return None
+        # An item's header is smaller than any frame. The journal's end is left to `_write`.
+        most = round_bytes(2 * logs.staged_bytes + 2 * SECTOR_BYTES, len(self.claims))
         is_small = (
             logs.has_only_frames
             and not self.held
             and logs.staged_bytes < self._limits.direct_log_bytes
-            # An item's header is smaller than any frame.
-            and round_bytes(2 * logs.staged_bytes + _ITEM_ROOM, len(self.claims))
-            <= self.journal.room
+            and most <= self.journal.room
         )
         current = Round(self._begun + 1, {}, {}, set(), set(), set())
         builder = RoundBuilder([*map(Claim._make, self.claims.items())] if self.claims else [])
