@@ -91,8 +91,10 @@ class EmbeddedNode:
             if self._gateway is not None and self.kafka is not None:
                 self.kafka = self._gateway.start(Gateway("kafka", KAFKA_MODULE, self.kafka))
             self._node.start()
+            if self._gateway is not None:
+                self._gateway.wait()
         except BaseException:
-            self._end_gateway()
+            self._end()
             raise
         _OPEN[self.path] = self
 

@@ -312,18 +312,11 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             why = cluster.refusal or f"No node answers yet at {', '.join(self._bootstrap)}."
             log.warning("%s The engine tries for %g seconds.", why, self.request_timeout)
 
-        def look() -> None:
-            from aegis_cluster.client.connection.wrong_port import refuse_wrong_ports
-
-            cluster._tasks.start(refuse_wrong_ports(cluster._links.values()))
-
         notice = asyncio.get_running_loop().call_later(PATIENCE_S, tell)
-        looking = asyncio.get_running_loop().call_later(GLANCE_S, look)
         try:
             await self.session.open(cluster, self._client)
         finally:
             notice.cancel()
-            looking.cancel()
 
     def _client(self) -> ClusterClient:
         """New links to the cluster, for the event loop that calls this."""

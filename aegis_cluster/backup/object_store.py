@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import logging
 import re
+import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from threading import Event
 from typing import Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.backup.archive import MAKE_ROOM, Entry, no_check
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.extras import install
 from aegis_cluster.errors import ConfigError, StorageFailed
 
 T = TypeVar("T")
@@ -50,13 +51,13 @@ class ObjectStore:
             from obstore import exceptions, store
         except ImportError:
             raise ConfigError(
-                "Backups in an object store need obstore: pip install 'aegis-cluster[backup]'."
+                f"Backups in an object store need obstore: {install('backup')}."
             ) from None
         self._url = url.rstrip("/")
         self._errors = (exceptions.BaseError, OSError, ValueError)
         self._has_connected = self._sends_checksums = False
         self._warn_at_s = 0.0
-        self._stopped = Event()
+        self._stopped = threading.Event()
         # Options of its client would replace the environment's.
         self._open: Callable[..., Any] = partial(
             store.from_url, self._url, retry_config={"max_retries": 0}

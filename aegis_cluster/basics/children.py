@@ -7,10 +7,12 @@ parent, also after `kill -9`, and needs no code for that.
 from __future__ import annotations
 
 import os
+import site
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from aegis_cluster import limits
@@ -21,6 +23,9 @@ if TYPE_CHECKING:
     from concurrent.futures import ProcessPoolExecutor
 
 Process: TypeAlias = "subprocess.Popen[Any]"
+_INSTALLED: Final = ".dist-info"
+_ROOT: Final = os.path.dirname(os.path.dirname(limits.__file__))
+_STANDARD: Final = os.path.dirname(subprocess.__file__)
 LARGE_BUFFERS: Final = {
     "MALLOC_MMAP_THRESHOLD_": str(32 * limits.MIB),
     "MALLOC_TRIM_THRESHOLD_": str(64 * limits.MIB),
@@ -39,12 +44,52 @@ def python_command(module: str, *arguments: str, outlives_parent: bool = False) 
     """
     here = {"", os.getcwd()}.intersection(sys.path)
     tie = () if outlives_parent else (orphans.__name__, str(os.getpid()))
-    return [sys.executable, *(() if here else ("-P",)), "-m", *tie, module, *arguments]
+    return [_python(), *(() if here else ("-P",)), "-m", *tie, module, *arguments]
+
+
+def _python() -> str:
+    """The interpreter. Within a server such as uWSGI, `sys.executable` is that server."""
+    own = os.path.join(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
+    is_python = "python" in os.path.basename(sys.executable or "").lower()
+    return own if not is_python and os.path.exists(own) else sys.executable
+
+
+def environment(given: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Return a child's environment, with which it also finds libraries that are only on `sys.path`,
+    as under Bazel, pex and shiv. given: None: that of this process."""
+    variables = dict(os.environ if given is None else given)
+    named = [path for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
+    known = {*named, *site.getsitepackages(), site.USER_SITE, _STANDARD}
+    known.add(os.path.join(_STANDARD, "lib-dynload"))
+    names = {path: _names_in(path) for path in map(os.path.abspath, sys.path) if path not in known}
+    if any({"aegis_cluster", "msgspec", _INSTALLED} & found for found in names.values()):
+        if _ROOT not in known:  # an editable installation is on no path
+            names[_ROOT] = _names_in(_ROOT)
+        # These come before the standard library, which a user's `queue.py` must not replace.
+        added = [
+            path
+            for path, found in names.items()
+            if found and (_INSTALLED in found or found.isdisjoint(sys.stdlib_module_names))
+        ]
+        variables["PYTHONPATH"] = os.pathsep.join(named + added)
+    return variables
+
+
+@cache
+def _names_in(path: str) -> set[str]:
+    """The modules in a directory or archive, and `_INSTALLED` if an installer has filled it."""
+    import pkgutil
+
+    names = {module.name for module in pkgutil.iter_modules([path])}
+    with suppress(OSError):
+        names.update(_INSTALLED for name in os.listdir(path) if name.endswith(_INSTALLED))
+    return names
 
 
 def start(command: Sequence[str | os.PathLike[str]], **options: Any) -> Process:
     """Start a child, with pipes for its input and output unless `options` of `Popen` differ."""
     options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, **options}
+    options["env"] = environment(options.get("env"))
     return subprocess.Popen(command, **options)
 
 
@@ -52,7 +97,7 @@ async def start_async(command: Sequence[str], **options: Any) -> asyncio.subproc
     """Start a child whose pipes belong to the running event loop."""
     import asyncio
 
-    pipe = subprocess.PIPE
+    pipe, options["env"] = subprocess.PIPE, environment(options.get("env"))
     return await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, **options)
 
 

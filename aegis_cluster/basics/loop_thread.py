@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import greenlets, system
 
 T = TypeVar("T")
 
@@ -92,6 +92,7 @@ class LoopThread:
         self, last: Callable[[], Coroutine[Any, Any, None]] = end_tasks, *, name: str = "aegis-loop"
     ) -> None:
         """last: runs on the event loop before it is closed."""
+        greenlets.prepare()
         self.loop = _Loop()
         self._last = last
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -122,7 +123,7 @@ class LoopThread:
         await in_thread(self.stop)
 
     def _run(self) -> None:
-        asyncio.set_event_loop(self.loop)
+        greenlets.adopt()
         try:
             self.loop.run_forever()
             self.loop.run_until_complete(self._last())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from aegis_cluster.basics.extras import install
 from aegis_cluster.errors import SourceError
 
 PATIENCE: Final = {
@@ -22,9 +23,7 @@ def library() -> Any:
         import psycopg2.extensions
         import psycopg2.extras
     except ImportError as error:
-        raise SourceError(
-            "PostgreSQL needs psycopg2: pip install 'aegis-cluster[postgres]'."
-        ) from error
+        raise SourceError(f"PostgreSQL needs psycopg2: {install('postgres')}.") from error
     return psycopg2
 
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import greenlets, system
 
 _SIGNALS: Final = system.signals("SIGTERM", "SIGHUP")
 _AFTER_ALL_OTHERS: Final = -1_000
@@ -112,6 +112,10 @@ def _signalled(number: int, _frame: object) -> None:
             stop()
         return
     _ENDS.is_signalled = True
+    greenlets.from_signal(lambda: _end_by(number))
+
+
+def _end_by(number: int) -> None:
     try:
         for step in _ENDS.at_signal:
             step()

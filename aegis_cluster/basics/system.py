@@ -420,7 +420,12 @@ def after_fork(in_child: Callable[[], object]) -> None:
         os.register_at_fork(after_in_child=in_child)
 
 
-def start_detached(command: Sequence[str], output: BinaryIO, heeds: Sequence[int]) -> int:
+def start_detached(
+    command: Sequence[str],
+    output: BinaryIO,
+    heeds: Sequence[int],
+    env: dict[str, str] | None = None,
+) -> int:
     """Start a program in a session of its own, so that it survives this terminal. Returns its id.
 
     heeds: signals that it must not ignore, even if this process does, as under `nohup`.
@@ -438,6 +443,7 @@ def start_detached(command: Sequence[str], output: BinaryIO, heeds: Sequence[int
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
+        env=env,
         start_new_session=True,
         preexec_fn=heed if ignored else None,
     )

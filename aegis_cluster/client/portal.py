@@ -30,7 +30,7 @@ from typing import (
     TypeVar,
 )
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import greenlets, system
 from aegis_cluster.client.portal_loop import PortalLoop
 from aegis_cluster.client.session import CALLER, IS_FAILING
 from aegis_cluster.errors import Misuse
@@ -63,8 +63,13 @@ class Portal:
         self._owns_loop = parent is None
 
     def __del__(self) -> None:
+        self.drop()
+
+    def drop(self) -> None:
+        """Close the object without waiting, as if nothing referred to it."""
         if self._close is not None:
             self._loop.close_dropped(self._close)
+            self._close = None
         elif self._owns_loop:
             self._loop.end_soon()
 
@@ -197,7 +202,7 @@ class Portal:
 class Blocking(Generic[Inner]):
     """The blocking form of an object that belongs to the event loop."""
 
-    _renewing: ClassVar = threading.RLock()
+    _renewing: ClassVar = greenlets.ProcessLock()
     _inherited: ClassVar[list[object]] = []
     """Objects of the parent process. Their end could disturb the sockets that it still uses."""
 
@@ -492,7 +497,6 @@ NO_PORTAL: Final = _NoPortal()
 
 def _forked() -> None:
     """Replace the locks that other threads may have held."""
-    Blocking._renewing = threading.RLock()
     for reader in OneReader.everywhere:
         reader._lock = threading.Lock()
 

@@ -72,7 +72,8 @@ class PortalLoop:
 
     def end_soon(self) -> None:
         """Close the engine and end the thread, without waiting."""
-        self._soon(self._start_ending, threading.current_thread())
+        if not sys.is_finalizing():  # gevent can name no thread then
+            self._soon(self._start_ending, threading.current_thread())
 
     async def after_dropped(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes the engine, when dropped readers have left their groups."""

@@ -14,6 +14,7 @@ import sqlite3
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.extras import install
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.errors import SubjectErased as SubjectErased
 
@@ -55,9 +56,7 @@ class SubjectKeys:
         try:
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
         except ImportError:
-            raise Misuse(
-                "Keys of subjects need cryptography: pip install 'aegis-cluster[crypto]'."
-            ) from None
+            raise Misuse(f"Keys of subjects need cryptography: {install('crypto')}.") from None
         self._cipher = AESGCM
         self._lock = threading.Lock()
         descriptor = os.open(path, os.O_CREAT | os.O_RDWR, 0o600)

@@ -8,15 +8,14 @@ all acknowledged data is on disk.
 from __future__ import annotations
 
 import os
-import threading
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import greenlets
 from aegis_cluster.client.portal import Portal
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.event import EventStore
 
 _engines: dict[tuple[str, str], SharedEngine] = {}
-_lock = threading.Lock()
+_lock = greenlets.ProcessLock()
 
 
 class SharedEngine:
@@ -77,15 +76,6 @@ class SharedEngine:
         if self._portal.is_open:
             self.run(self._engine.close())
             self._portal.close()
-
-
-def _forked() -> None:
-    """Replace the lock, which another thread may have held."""
-    global _lock
-    _lock = threading.Lock()
-
-
-system.after_fork(_forked)
 
 
 def shared_engine(bootstrap: str | None, directory: str) -> SharedEngine:

@@ -12,7 +12,7 @@ import contextlib
 import logging
 import subprocess
 import sys
-from threading import Lock
+import threading
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -45,7 +45,7 @@ class ChildCompactor:
     """Runs compactions in child processes, one at a time. `stop` kills a running one."""
 
     def __init__(self) -> None:
-        self._lock = Lock()
+        self._lock = threading.Lock()
         """Held while a child is started or killed, and for nothing else."""
         self._child: children.Process | None = None
         self._stopped = False

@@ -11,6 +11,7 @@ import shutil
 import tempfile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster.errors import Unavailable
 from aegis_cluster.ids import NodeId
 from aegis_cluster.network.gateway_arguments import GatewayArguments
 from aegis_cluster.node.gateways import GatewayProcess, end_all
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from aegis_cluster.node.gateways import Gateway
 
 ONLY_NODE: Final = NodeId(1)
+START_S: Final = 60.0
+_LOOK_S: Final = 0.5
 _TEMPORARY_PATH_MAX: Final = 103 - len("/aegis-12345678/control")
 """The path of a socket has at most 103 bytes on some systems."""
 
@@ -61,6 +64,19 @@ class EmbeddedGateways:
         self._processes.append(process)
         process.start(log.error)
         return process.reached_at
+
+    def wait(self) -> None:
+        """Return when all serve. Raises `Unavailable` as soon as one has ended instead."""
+        from aegis_cluster.node.local_cluster.kafka_probe import is_served
+
+        for process in self._processes:
+            for _ in range(round(START_S / _LOOK_S)):  # counted, since tests freeze clocks
+                if failure := next((one.failure for one in self._processes if one.failure), None):
+                    raise Unavailable(f"A listener's process could not start. {failure}")
+                if is_served(process.reached_at, _LOOK_S):
+                    break
+            else:
+                raise Unavailable(f"Nothing serves {process.reached_at} after {START_S:g} s.")
 
     def close(self) -> None:
         end_all(self._processes)

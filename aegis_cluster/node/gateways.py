@@ -153,6 +153,9 @@ class GatewayProcess:
         """
         self._gateway = gateway
         self._tell = tell
+        self.failure: str | None = None
+        """How it has last ended by itself, with its last words."""
+        self._last_line = ""
         self._give_up: Callable[[str], None] = tell
         with ExitStack() as opened:
             first = opened.enter_context(_listen(gateway.name, gateway.listens_at))
@@ -218,6 +221,7 @@ class GatewayProcess:
             if self._is_ending.is_set():
                 return
             why = f"{self._gateway.name} {exit_reason(code)}"
+            self.failure = f"{why}: {self._last_line}" if self._last_line else why
             if code == EXIT_CONFIG and not restarts.failures:
                 self._give_up(why)
                 return
@@ -233,9 +237,13 @@ class GatewayProcess:
             try:
                 self._process = children.start_server(self._command, self._descriptors)
             except OSError as error:  # out of memory, for example
-                self._tell(f"{self._gateway.name} cannot be started: {error}")
+                self._hear(f"{self._gateway.name} cannot be started: {error}")
                 return 1
-        return children.follow(self._process, self._tell)
+        return children.follow(self._process, self._hear)
+
+    def _hear(self, line: str) -> None:
+        self._last_line = line.strip() or self._last_line
+        self._tell(line)
 
 
 def end_all(gateways: Sequence[GatewayProcess]) -> None:

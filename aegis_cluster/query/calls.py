@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.extras import install
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.search import start_of
@@ -103,4 +104,4 @@ def _check_types(types: object) -> None:
 def require(*modules: str) -> None:
     for name in ("numpy", "pyarrow", *modules):
         if find_spec(name) is None:
-            raise ConfigError(f"Tables and SQL need {name}: pip install 'aegis-cluster[sql]'.")
+            raise ConfigError(f"Tables and SQL need {name}: {install('sql')}.")

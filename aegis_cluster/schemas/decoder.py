@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from aegis_cluster.basics.extras import install
 from aegis_cluster.errors import Misuse
 from aegis_cluster.schemas.avro.codec import AvroCodec
 from aegis_cluster.schemas.json.codec import JsonCodec
@@ -170,7 +171,7 @@ def _prefix(schema_id: int) -> bytes:
 
 def _why(error: Exception) -> str:
     if isinstance(error, ImportError):
-        return "it needs `pip install 'aegis-cluster[http]'`"
+        return f"it needs `{install('http')}`"
     return f"{error!s:.500}".rstrip(".") or type(error).__name__
 
 

@@ -16,6 +16,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
+from aegis_cluster.basics.extras import install
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.errors import (
@@ -65,7 +66,7 @@ async def register(
 async def _in_topic(session: Session, subject: str, text: str, deadline: float) -> int:
     if not all(map(importlib.util.find_spec, ("jsonschema", "grpc_tools"))):
         raise ConfigError(
-            "Comparing schemas needs pip install 'aegis-cluster[http]', or registry= with the"
+            f"Comparing schemas needs {install('http')}, or registry= with the"
             " address of a node that has it."
         )
     store, posted = SchemaStore(session), decisions.Posted(Schema(text, JSON))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.portal import (
@@ -30,6 +31,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 OnPartitions = Callable[[list["TopicPartition"]], object]
 """A callback that gets a list of partitions."""
+
+_READING: Final[weakref.WeakKeyDictionary[Portal, Any]] = weakref.WeakKeyDictionary()
+"""By the portal of each subscriber that reads in a group: that group, and a weak reference to it
+and to its inner subscriber."""
 
 
 def _in_thread(callback: OnPartitions | None) -> OnPartitions | None:
@@ -59,6 +64,18 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
         twin._inner.on_assigned = _in_thread(self._on_assigned)
         twin._inner.on_revoked = _in_thread(self._on_revoked)
         super()._become(twin)
+
+    def _succeed_dropped(self) -> None:
+        """Close the members of its group that only a message refers to, as after a notebook's cell
+        has failed in its loop. With manual acknowledgements, that message may still be in use."""
+        group = self._inner._config.group_id
+        if group is None or self._present in _READING:
+            return
+        for portal in filter(None, (reference() for reference in _READING.keyrefs())):
+            its_group, outer, inner = _READING[portal]
+            if its_group == group and outer() is None and getattr(inner(), "_acks_by_asking", 0):
+                portal.drop()
+        _READING[self._present] = group, weakref.ref(self), weakref.ref(self._inner)
 
     lag = blocking(subscriber.Subscriber.lag)
     seek = blocking(subscriber.Subscriber.seek)
@@ -106,6 +123,7 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
             self._unseen = await take()
             return self._unseen
 
+        self._succeed_dropped()
         with self._one_reader:
             taken = self._portal.run(self._after_giving_back(work))
             messages = [ReceivedMessage(self._portal, message) for message in taken]
@@ -114,6 +132,7 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
 
     def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """See `aegis_cluster.Subscriber.poll_batch`."""
+        self._succeed_dropped()
         with self._one_reader:
             return self._portal.run(self._inner.poll_batch(timeout))
 
@@ -143,7 +162,8 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
 
     def batches(self) -> Iterator[MessageBatch[ModelT]]:
         """See `aegis_cluster.Subscriber.batches`."""
-        return self._one_reader.stepped(self._portal, self._inner.batches())
+        self._succeed_dropped()
+        yield from self._one_reader.stepped(self._portal, self._inner.batches())
 
     def __iter__(self) -> Self:
         return self

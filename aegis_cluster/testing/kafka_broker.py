@@ -21,7 +21,7 @@ from aegis_cluster.errors import Misuse
 from aegis_cluster.network.gateway_arguments import require_http_libraries
 from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.gateways import HTTP_MODULE, Gateway
-from aegis_cluster.node.local_cluster.kafka_probe import brokers_at, is_served
+from aegis_cluster.node.local_cluster.kafka_probe import brokers_at
 from aegis_cluster.testing.kafka_options import KafkaOptions
 from aegis_cluster.testing.served_directory import served
 
@@ -91,7 +91,7 @@ def kafka_broker(*, directory: Path | None = None, **keywords: Any) -> Iterator[
         if options.http:
             require_http_libraries()
             http = gateways.start(Gateway("http", HTTP_MODULE, HostPort("127.0.0.1", 0)))
-            is_served(http, START_S)
+        gateways.wait()
         brokers_at(address, START_S)
         control = gateways.endpoints.control
         only = _OnlyEngine(OneNodeRoutes(*gateways.endpoints), control, address)

@@ -32,7 +32,7 @@ from aegis_cluster.wire.exact_json import READ_STORED, Declared, Number, keeps_d
 from aegis_cluster.wire.json_batches import read_all
 from aegis_cluster.wire.models.kinds import is_model
 from aegis_cluster.wire.models.writing import encode_model
-from aegis_cluster.wire.types import restored, text_of, type_name, type_of, types_of
+from aegis_cluster.wire.types import DICTS, restored, text_of, type_name, type_of, types_of
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.types import Key, Types
@@ -67,11 +67,11 @@ _BASE_VALUES: Final[dict[type[Any], Callable[[Any], Any]]] = {
     float: float.__float__,
     bytes: bytes.__bytes__,
     list: list,
-    dict: lambda value: dict(value.items()),
+    **dict.fromkeys(DICTS, lambda value: dict(value.items())),
 }
 
 _BASES: Final = tuple(_BASE_VALUES)
-_JSON_BASES: Final = (str, int, float, list, dict)
+_JSON_BASES: Final[tuple[type[Any], ...]] = (str, int, float, list, *DICTS)
 
 IS_TEXT: Final = PAYLOAD_HEADER, _TEXT
 IS_JSON: Final = PAYLOAD_HEADER, _JSON
@@ -144,7 +144,7 @@ def base_value(value: Any) -> Any:
     """Convert a value of a subclass to an equal `str`, `int`, `float`, `bytes`, `list` or `dict`.
     Any other value is returned itself, and so are the items of lists and dicts."""
     kind = type(value)
-    if kind not in _FLAT_TYPES and kind not in _BASE_VALUES:
+    if kind not in _JSON_TYPES and kind is not bytes:
         for base, convert in _BASE_VALUES.items():
             if isinstance(value, base):
                 converted = convert(value)
@@ -502,7 +502,7 @@ def _fault_in(container: Any, nested: list[Any], derived: set[type[Any]]) -> tup
     Nested lists and dicts are added to `nested`, and subclasses to `derived`.
     """
     items = container
-    if isinstance(container, dict):
+    if isinstance(container, DICTS):
         for key in container:
             if type(key) is not str:
                 if type(base_value(key)) is not str:
@@ -543,7 +543,7 @@ def _path_to(item: Any, levels: list[list[Any]], name: str) -> str:
     keys: list[str] = []
     for level in reversed(levels[1:]):
         for container in level:
-            pairs = container.items() if isinstance(container, dict) else enumerate(container)
+            pairs = container.items() if isinstance(container, DICTS) else enumerate(container)
             item_key = next((key for key, inner in pairs if inner is item), None)
             if item_key is not None:
                 keys.append(f"[{item_key!r:.60}]")

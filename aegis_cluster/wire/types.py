@@ -9,6 +9,7 @@ The rule it protects: text becomes another type only where that is declared, nev
 from __future__ import annotations
 
 import base64
+import builtins
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -19,6 +20,10 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 import msgspec
+
+DICTS: Final[tuple[type[dict[Any, Any]], ...]] = (dict, getattr(builtins, "frozendict", dict))
+"""The `frozendict` of Python 3.15 equals a dict, but is no subclass."""
+_NESTED: Final[tuple[type[Any], ...]] = (list, *DICTS)
 
 Types: TypeAlias = "str | list[Types] | dict[str, Types] | None"
 """Where a JSON value has values of the table: the name of a type; a list with the types of all
@@ -159,7 +164,7 @@ def type_name(value: Any) -> Types:
 
 def types_of(value: Any, of_item: Callable[[Any], Types] = type_name) -> Types:
     """Where a value has values of the table. of_item: says it for all but lists and dicts."""
-    if not isinstance(value, list | dict):
+    if not isinstance(value, _NESTED):
         return of_item(value)
     if isinstance(value, list):
         with suppress(_Mixed):
@@ -176,20 +181,20 @@ def _shared(values: Iterable[Any], of_item: Callable[[Any], Types]) -> Types:
     if all(isinstance(value, list) for value in present):
         items = _shared(chain.from_iterable(present), of_item)
         return [items] if items else None
-    if all(isinstance(value, dict) for value in present):
+    if all(isinstance(value, DICTS) for value in present):
         columns: dict[str, list[Any]] = {}
         for name, item in chain.from_iterable(value.items() for value in present):
             columns.setdefault(name, []).append(item)
         return {name: own for name in columns if (own := _shared(columns[name], of_item))} or None
     first = of_item(present[0])
-    if any(isinstance(value, list | dict) or of_item(value) != first for value in present):
+    if any(isinstance(value, _NESTED) or of_item(value) != first for value in present):
         raise _Mixed
     return first
 
 
 def _places(value: list[Any] | dict[str, Any]) -> list[tuple[str, Any]]:
     """The name in `Types`, and the key or index, of each item."""
-    if isinstance(value, dict):
+    if not isinstance(value, list):
         return [(key, key) for key in value]
     return [(str(index), index) for index in range(len(value))]
 

@@ -75,6 +75,22 @@ def test_a_dropped_subscriber_leaves_its_group_and_its_last_message_to_others(tm
             assert next(subscriber).payload == 1
 
 
+@pytest.mark.parametrize("ack_mode", ["auto", "manual"])
+def test_a_cell_that_runs_again_gets_messages_or_a_warning(tmp_path, caplog, monkeypatch, ack_mode):
+    monkeypatch.setattr("aegis_cluster.client.read.forgotten.PATIENCE_S", 0.05)
+    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+        engine.create_topic("t")
+        engine.publish_many("t", range(3))
+        message = next(engine.subscribe("t", group="g", start="earliest", ack_mode=ack_mode))
+        again = engine.subscribe("t", group="g")
+        if ack_mode == "auto":
+            assert again.poll(timeout=PATIENCE_S)[0].payload == 0
+        else:
+            wait_until(lambda: again.poll(timeout=0.1) or caplog.text, "it warns")
+            assert "Group g: an earlier subscriber in this process" in caplog.text
+            message.ack()
+
+
 def test_a_processor_works_without_a_reference_until_its_directory_is_wanted(tmp_path):
     engine, seen = started(tmp_path / "log"), []
     processor = sync.StreamProcessor(engine, "copy", state_dir=tmp_path / "state")

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from aegis_cluster.basics.extras import install
 from aegis_cluster.cdc.mysql.binlog import (
     FORMAT,
     HEARTBEAT,
@@ -118,7 +119,7 @@ def library() -> Any:
         import pymysql
         import pymysql.cursors
     except ImportError as error:
-        raise SourceError("MySQL needs PyMySQL: pip install 'aegis-cluster[mysql]'.") from error
+        raise SourceError(f"MySQL needs PyMySQL: {install('mysql')}.") from error
     return pymysql
 
 
@@ -131,7 +132,7 @@ def connect(address: Address) -> Any:
             read_timeout=SILENT_S, write_timeout=SILENT_S, **options,
         )  # fmt: skip
     except RuntimeError as error:  # MySQL 8's authentication needs one more library
-        raise SourceError(f"{error}: pip install 'aegis-cluster[mysql]'.") from error
+        raise SourceError(f"{error}: {install('mysql')}.") from error
     connection.encoding = LENIENT
     ask(connection, SESSION)
     if known := variables(connection, *_SESSION_OF_SOME):

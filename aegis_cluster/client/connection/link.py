@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from aegis_cluster.basics.loop_thread import started_in_thread
 from aegis_cluster.basics.tasks import Alarm
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.delays import Delays
@@ -31,8 +32,9 @@ from aegis_cluster.errors import (
     WrongCluster,
 )
 from aegis_cluster.network.dialer import CONNECTED, LOST, Dialer
+from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.network.plain_link import is_plain
-from aegis_cluster.security.handshakes import needs_keys
+from aegis_cluster.security.handshakes import UNREACHABLE, needs_keys
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.hello import Hello, agree, naming
 from aegis_cluster.wire.messages.base import read
@@ -124,6 +126,8 @@ class Link:
         """The time at which the last connection has broken; None: it has not."""
         self._news = asyncio.Event()
         """Set when `ready` has a result: a connection, a refusal, or a failed handshake."""
+        self._probe: asyncio.Future[str | None] | None = None
+        """Names the protocol of the other end, after a failed handshake."""
         self._closed = False
         self._dialer: Dialer[ClientSocket | PlainSocket] = Dialer(
             endpoint, keys, self._open, who="this client", on_resolved=self._name_resolved
@@ -175,6 +179,12 @@ class Link:
                 raise Unavailable(unknown or f"Nothing answers at {self.endpoint}.")
         if self.refusal is not None:
             raise self.refusal
+        if self._probe is not None and self._probe.done() and (protocol := self._probe.result()):
+            raise WrongPort(
+                f"{self.endpoint} is a listener for {protocol}. Give the native address (usually"
+                " port 7101), or `kafka.bootstrap` in a test.",
+                endpoint=self.endpoint,
+            )
         trouble = self._dialer.handshakes.trouble
         if not self._is_greeted and trouble is not None:
             raise NotAccepted(trouble, endpoint=self.endpoint)
@@ -343,9 +353,25 @@ class Link:
             self._lost()
         else:  # a handshake has failed; the next key is tried after a pause
             self._dialer.refused(event, self._loop.time())
-            if self._dialer.handshakes.trouble is not None:
-                self._news.set()
+            self._diagnose(event)
             self._follow()
+
+    def _diagnose(self, event: int) -> None:
+        """Before keys are blamed, find out whether the other end is a node at all."""
+        address = self._dialer.name.endpoint or ""
+        has_tried_all = self._keys is None or self._dialer.handshakes.trouble is not None
+        is_unknown = self.hello is None and self._probe is None and address.startswith("tcp://")
+        if event != UNREACHABLE and has_tried_all and is_unknown:
+            self._probe = started_in_thread(partial(other_protocol, address))
+            self._probe.add_done_callback(self._tell_trouble)
+        self._tell_trouble()
+
+    def _tell_trouble(self, _: object = None) -> None:
+        probe = self._probe
+        if probe is not None and not probe.done():
+            return
+        if self._dialer.handshakes.trouble is not None or (probe is not None and probe.result()):
+            self._news.set()
 
     def _dial(self) -> None:
         if not self._closed:
@@ -366,6 +392,7 @@ class Link:
 
     def _connected(self) -> None:
         self._dialer.connected()
+        self._probe = None
         if not self._is_greeted:
             self._news.clear()
         if self._dialer.socket is not None:

@@ -51,6 +51,8 @@ class ReadBuffer:
         self.coming: frozenset[TopicPartition] = frozenset()
         """New partitions while `on_assigned` runs for them. Reading them begins when it returns."""
         self.paused: set[TopicPartition] = set()
+        self.waits = 0
+        """How often the application has waited for records."""
         self.is_waiting = False
         self.asked_by: object = None
         """The task, or `CALLER`, that asked for messages last."""
@@ -309,6 +311,7 @@ class ReadBuffer:
             return await self._has_schemas(deadline)
         self._pass_what_is_no_message()
         until = [*self._delayed.values(), *([] if deadline is None else [deadline])]
+        self.waits += 1
         self.is_waiting = True
         try:
             fetched = await self.reader().next_batches(min(until, default=None))

@@ -38,6 +38,7 @@ from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.message import Offset
+from aegis_cluster.client.read import forgotten
 from aegis_cluster.client.read.buffer import ReadBuffer
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
@@ -109,6 +110,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         self._session = engine
         self._topics = TopicWatch(engine, topics, config, timeout)
         self._config = config
+        self._member: forgotten.Member | None = None
         self._timeout = timeout
         self._max_poll_records = config.max_poll_records or max_poll_records
         self._filter = event_filter
@@ -158,6 +160,9 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         self._closed = True
         self._buffer.end_run()
         self._session.users.discard(self)
+        if self._member is not None:
+            self._member.close()
+            self._member = None
         try:
             await self._topics.close()
             if self._membership is not None:
@@ -633,6 +638,8 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         if self._config.group_id is not None:
             logs = (info.partitions[-1].log_id for info in infos.values())
             await self._join(self._config.group_id, max(logs, default=-1) + 1, deadline)
+            cluster_id = self._session.cluster.metadata.cluster_id
+            self._member = forgotten.Member(cluster_id, self._config.group_id, self._progress)
             if not self._closed:
                 self._topics.watch(None)
             return
@@ -642,6 +649,12 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
             return
         self._topics.watch(fetcher)
         self._has_runs = self._filter is None
+
+    def _progress(self) -> forgotten.Progress:
+        """See `forgotten.Member`."""
+        if self._closed or self._buffer.is_waiting or not self.assignment:
+            return None
+        return self._buffer.waits, dict(self._buffer.positions())
 
     async def _join(self, group: str, next_log: int, deadline: float) -> None:
         """Become a member of the group, which assigns the partitions."""

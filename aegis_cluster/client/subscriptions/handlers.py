@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import queue
 import sys
 import threading
 import traceback
@@ -16,10 +17,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import greenlets, system
 from aegis_cluster.errors import Misuse
 
 T = TypeVar("T")
@@ -57,6 +57,7 @@ class ThreadCall:
         self._context = copy_context()
         self._lock = threading.Lock()
         self.thread: int | None = None
+        self._greenlet: Any = None
         self._is_interrupted = False
 
     def run(self) -> tuple[object, BaseException | None]:
@@ -66,7 +67,7 @@ class ThreadCall:
                 with self._lock:
                     if self._is_interrupted:
                         return None, Interrupted()
-                    self.thread = threading.get_ident()
+                    self.thread, self._greenlet = threading.get_ident(), greenlets.current()
                 return self._context.run(self._call), None
             finally:
                 with self._lock:
@@ -78,12 +79,17 @@ class ThreadCall:
         """Raise `Interrupted` in the handler, as soon as that runs Python code again."""
         with self._lock:
             if self.thread is not None and not self._is_interrupted:
-                system.raise_in_thread(self.thread, Interrupted)
+                if self._greenlet is None:
+                    system.raise_in_thread(self.thread, Interrupted)
+                else:
+                    greenlets.raise_in(self._greenlet, Interrupted, lambda: self.thread is not None)
             self._is_interrupted = True
 
     def stack(self) -> str:
         """Where the handler is now, in the lines of a traceback."""
-        frame = sys._current_frames().get(self.thread or 0)
+        frame = getattr(self._greenlet, "gr_frame", None) or sys._current_frames().get(
+            self.thread or 0
+        )
         return "".join(traceback.format_stack(frame)) if frame else ""
 
 
@@ -96,8 +102,8 @@ class Threads:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._work: SimpleQueue[tuple[asyncio.Future[Any], Callable[[], object]] | None] = (
-            SimpleQueue()
+        self._work: queue.SimpleQueue[tuple[asyncio.Future[Any], Callable[[], object]] | None] = (
+            queue.SimpleQueue()
         )
         self._results: deque[tuple[asyncio.Future[Any], object]] = deque()
         self._is_waking = False

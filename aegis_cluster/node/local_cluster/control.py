@@ -373,7 +373,9 @@ class LocalCluster:
         """Start a supervisor in its own session, so that it survives this terminal."""
         self._tell(f"starting {node.name}")
         log_end = size_of_log(node.config.data)
-        pid = system.start_detached(self._command(node.file), output, heeds=STOP_SIGNALS)
+        pid = system.start_detached(
+            self._command(node.file), output, STOP_SIGNALS, children.environment()
+        )
         with contextlib.suppress(OSError):  # the node itself reports what is wrong, or frees space
             write_run_file(node.config.data, processes.mark_of(pid, str(node.file)), boot_id="")
         return _Started(node, pid, output, log_end)

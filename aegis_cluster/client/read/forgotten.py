@@ -1,0 +1,59 @@
+"""Warns of a subscriber that keeps its partitions from a newer one in the same process.
+
+That happens when a notebook's cell runs again. The group cannot know it: heartbeats go on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+Progress = tuple[int, Mapping[Any, int]] | None
+PATIENCE_S: Final = 5.0
+
+_MEMBERS: Final[weakref.WeakKeyDictionary[Member, None]] = weakref.WeakKeyDictionary()
+
+log = logging.getLogger(__name__)
+
+
+class Member:
+    """A subscriber in a group. Making one has the earlier ones watched for a moment."""
+
+    def __init__(self, cluster_id: str, group: str, progress: Callable[[], Progress]) -> None:
+        """progress: returns how often the application has waited for messages, and its positions;
+        None while it waits, or has no partitions."""
+        self._key = os.getpid(), cluster_id, group
+        self._progress = progress
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        for reference in _MEMBERS.keyrefs():
+            if (earlier := reference()) and earlier._key == self._key:
+                with suppress(RuntimeError):  # its loop is closed
+                    earlier._loop.call_soon_threadsafe(earlier._watch)
+        _MEMBERS[self] = None
+
+    def close(self) -> None:
+        _MEMBERS.pop(self, None)
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _watch(self) -> None:
+        if self in _MEMBERS and self._timer is None and (before := self._progress()) is not None:
+            self._timer = self._loop.call_later(PATIENCE_S, self._judge, before)
+
+    def _judge(self, before: tuple[int, Mapping[Any, int]]) -> None:
+        self._timer = None
+        now = self._progress()  # it may have fewer partitions by now
+        if now is not None and now[0] == before[0] and now[1].items() <= before[1].items():
+            log.warning(
+                "Group %s: an earlier subscriber in this process has not asked for messages in %g"
+                " s, and keeps its partitions from the new one. Close it or its engine if it is no"
+                " longer used; a `with` block does that.",
+                self._key[-1],
+                PATIENCE_S,
+            )
