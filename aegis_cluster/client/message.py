@@ -62,7 +62,10 @@ def _warns_without_payload(message: type[M]) -> type[M]:
     The signature tells `Message("hello")` from `Message(key="hello")` without `*args`, which would
     slow down every message.
     """
-    assign = object.__setattr__
+    # The slots' own setters pass the frozen `__setattr__`, in half the time of `object`'s.
+    set_key, set_payload, set_headers, set_timestamp = (
+        vars(message)[name].__set__ for name in ("key", "payload", "headers", "timestamp")
+    )
 
     @functools.wraps(message.__init__)
     def __init__(
@@ -86,10 +89,10 @@ def _warns_without_payload(message: type[M]) -> type[M]:
                     f" this is meant, write Message(key={key!r}).",
                     stacklevel=2,
                 )
-        assign(self, "key", key)
-        assign(self, "payload", None if payload is _LEFT_OUT else payload)
-        assign(self, "headers", {} if headers is _LEFT_OUT else headers)
-        assign(self, "timestamp", timestamp)
+        set_key(self, key)
+        set_payload(self, None if payload is _LEFT_OUT else payload)
+        set_headers(self, {} if headers is _LEFT_OUT else headers)
+        set_timestamp(self, timestamp)
 
     message.__init__ = __init__  # type: ignore[method-assign, assignment]
     return message
@@ -432,8 +435,11 @@ def to_row(
         timestamp = message.timestamp if timestamp is None else timestamp
         message = message.payload
     tracer = tracing.tracer
-    if type(message) is bytes and key is None and timestamp is None and not (headers or tracer):
-        return now_ms, None, message, ()  # a tuple of bytes and numbers costs no collection
+    if type(message) is bytes and timestamp is None and not (headers or tracer):
+        if key is None:
+            return now_ms, None, message, ()  # a tuple of bytes and numbers costs no collection
+        if type(key) is str and key.isascii():
+            return now_ms, key.encode(), message, ()
     value, rows = encode_payload(message)
     encoded = None
     if key is not None:

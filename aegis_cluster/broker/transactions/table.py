@@ -110,7 +110,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
         if identity == self.identity and self.phase is Phase.OPEN:
             return None
         for outcome in reversed(self.outcomes):
-            if outcome.identity == identity:
+            if outcome.epoch == identity.epoch and outcome.producer == identity.producer:
                 return outcome
         return None
 

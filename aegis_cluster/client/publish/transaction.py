@@ -16,6 +16,7 @@ import socket
 import uuid
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 from aegis_cluster.acl.model import Operation
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.columns import Columns
     from aegis_cluster.client.publish.many import Outcomes
     from aegis_cluster.client.publish.pending import Pending
+    from aegis_cluster.client.publish.posts import Queue
     from aegis_cluster.client.read.transactional import TransactionalPositions
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition
@@ -58,6 +60,8 @@ if TYPE_CHECKING:
 
 ABORT_S: Final = 5.0
 """The time limit of an abort request. Without an answer, the transaction ends by its timeout."""
+SHARED_S: Final = 0.001
+"""Messages within this time share a deadline, since making one takes a system call."""
 IDLE_S: Final = TRANSACTIONAL_ID_EXPIRY_MS / 2_000
 """A producer asks for its id again after this time, because the coordinator may forget it."""
 
@@ -205,6 +209,8 @@ class Transaction(LoopPosting, LegacyMethods):
         self._positions: list[tuple[TransactionalPositions, dict[TopicPartition, int]]] = []
         self._left_out: dict[Subscriber, BaseException] = {}
         """Subscribers whose positions could not be added, with the error."""
+        self._shared = 0, 0.0, 0.0
+        """A thread, until when its messages share a deadline, and that deadline."""
         self._over = False
         self._is_committing = False
         """Whether the commit has begun, so that no more messages can belong to it."""
@@ -265,7 +271,13 @@ class Transaction(LoopPosting, LegacyMethods):
         buffer stays full, and `ProducerFenced` or `TransactionAborted` if the transaction has
         failed already.
         """
-        accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
+        accumulator = self._accumulator_now()
+        now, (thread, until, deadline) = accumulator.sender.loop.time(), self._shared
+        if timeout is not None:
+            deadline = self._deadline(timeout)
+        elif now >= until or thread != get_ident():
+            deadline = self._deadline(None)
+            self._shared = get_ident(), now + SHARED_S, deadline
         is_first = not self._has_messages
         if is_first:
             self._join_ahead()
@@ -373,6 +385,12 @@ class Transaction(LoopPosting, LegacyMethods):
 
     def _deadline(self, timeout: Timeout) -> float:
         return self._owner.session.deadline(timeout, self._owner.request_timeout)
+
+    def _queue_for(self, topic: str, size: int, *, has_key: bool, pause: float = 0.0) -> Queue:
+        queue = super()._queue_for(topic, size, has_key=has_key, pause=pause)
+        if not self._has_messages:
+            self._join_ahead()
+        return queue
 
     def _join_ahead(self) -> None:
         """Register the usual partitions while the program adds its first messages."""
