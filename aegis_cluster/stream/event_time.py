@@ -9,6 +9,7 @@ from typing import Any, Final
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.message import EPOCH, from_ms, to_ms
 from aegis_cluster.errors import Misuse
+from aegis_cluster.wire.json_batches import Fields
 from aegis_cluster.wire.models.kinds import is_model
 
 
@@ -49,7 +50,7 @@ def _field_reader(name: str) -> Callable[[Any], int]:
     what = f"field {name!r}"
 
     def read(value: Any) -> int:
-        if isinstance(value, dict) and name in value:
+        if (isinstance(value, dict) and name in value) or isinstance(value, Fields):
             return milliseconds(value[name], what)
         if is_model(type(value)) and hasattr(value, name):
             return milliseconds(getattr(value, name), what)

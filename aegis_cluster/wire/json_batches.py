@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, TypedDict
+from operator import attrgetter
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -22,33 +24,40 @@ _ONE_BRACKET: Final = bytes.maketrans(b"{", b"[")
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b"[{" + _BETWEEN))
 
 
+class Fields(msgspec.Struct, gc=False):
+    """Some fields of an object. It is made in two thirds of the time of a dict."""
+
+    getters: ClassVar[dict[str, Callable[[Any], Any]]]
+
+    def __getitem__(self, name: str) -> Any:
+        return self.getters[name](self)
+
+
 def read_all(texts: Sequence[bytes], fields: frozenset[str] | None = None) -> list[Any] | None:
-    """Return the values, or None. fields: objects that have all of these may lack their others."""
-    joined = _BETWEEN.join(texts)
+    """Return the values, or None. fields: if all values have these, they may be `Fields`."""
+    joined, values = _BETWEEN.join(texts), None
     # What msgspec skips, it checks neither for UTF-8 nor for numbers that Python would refuse.
-    if fields is None or keeps_digits() or max(map(len, texts)) > sys.get_int_max_str_digits():
-        read = READ_STORED.get()
-    else:
-        read = _reader_of(fields)
-    try:
-        if fields is not None and not joined.isascii():
-            joined.decode()
-        values = list(map(read, texts))
-    except (ValueError, RecursionError):
-        return None
-    return values if _are_shallow(joined, values) else None
+    is_short = fields is not None and max(map(len, texts)) <= sys.get_int_max_str_digits()
+    with suppress(ValueError, RecursionError):
+        if is_short and not keeps_digits() and (joined.isascii() or joined.decode()):
+            values = list(map(_reader_of(fields), texts))
+    with suppress(ValueError, RecursionError):
+        values = values or list(map(READ_STORED.get(), texts))
+    return values if values and _are_shallow(joined, values) else None
 
 
 @lru_cache(256)
 def _reader_of(fields: frozenset[str]) -> Callable[[bytes], Any]:
-    make: Any = TypedDict
-    return msgspec.json.Decoder(make("Fields", dict.fromkeys(sorted(fields), Any))).decode
+    names = {f"field_{number}": name for number, name in enumerate(sorted(fields))}
+    own = {"getters": {name: attrgetter(attribute) for attribute, name in names.items()}}
+    kind = msgspec.defstruct("Some", list(names), bases=(Fields,), rename=names, namespace=own)
+    return msgspec.json.Decoder(kind).decode
 
 
 def _are_shallow(joined: bytes, values: list[Any]) -> bool:
     """Whether no text has enough brackets to be nested too deep."""
     most = limits.PAYLOAD_DEPTH_MAX
-    if b"[" not in joined and set(map(type, values)) == {dict}:
+    if b"[" not in joined and (isinstance(values[0], Fields) or set(map(type, values)) == {dict}):
         braces = len(joined) - len(joined.replace(b"{", b""))  # four times as fast as `count`
         if braces - len(values) < most:
             return True

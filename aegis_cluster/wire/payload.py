@@ -336,7 +336,7 @@ def decode_payloads(
     values: Sequence[Any], headers: Sequence[Any], fields: frozenset[str] | None = None
 ) -> list[Any]:
     """Decode many payloads, in one pass if all are plain JSON. fields: the only ones that the
-    caller reads, so objects may lack their others."""
+    caller reads, so objects may come as `Fields`."""
     if values and all(values) and all(map(_is_plain_json, distinct_headers(headers))):
         decoded = read_all(values, fields)
         if decoded is not None:

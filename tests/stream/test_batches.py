@@ -15,6 +15,7 @@ from aegis_cluster.stream import Avg, Count, Hopping, Max, Min, StreamProcessor,
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators import join_steps, source_step, window_steps
+from aegis_cluster.stream.runtime.columns import own_copy
 from aegis_cluster.stream.runtime.needed_fields import needed_fields
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore
@@ -187,5 +188,5 @@ def test_a_sum_decodes_its_fields_and_takes_up_each_state_once(keys, absorbed):
     fields = needed_fields(app.topology)["in"]
     batch = message_batch.Block(task.source, columns).take_rest(None, fields)
     asyncio.run(task.process(batch))
-    assert batch.values[0] == {"at": 1, "n": 0.5}
+    assert own_copy(batch.values[0]) == {"at": 1, "n": 0.5}
     assert task.absorbed(100) == absorbed

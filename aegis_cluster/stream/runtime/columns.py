@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.wire.json_batches import Fields
 from aegis_cluster.wire.models.kinds import fields_of, is_model
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ def column_of(values: list[Any], name: str) -> list[Any]:
     """Return a field of each value. It is `UNKNOWN` where reading it might fail, or run a function
     of the application."""
     kind = type(values[0]) if values else dict
+    if issubclass(kind, Fields):  # then all are
+        return list(map(kind.getters[name], values))
     if is_model(kind) and not hasattr(kind, "__getitem__") and name in fields_of(values[0]):
         return [getattr(v, name, UNKNOWN) if type(v) is kind else UNKNOWN for v in values]
     return [value.get(name, UNKNOWN) if type(value) is dict else UNKNOWN for value in values]
@@ -47,6 +50,8 @@ def own_copy(value: Any) -> Any:
         return {key: own_copy(item) for key, item in value.items()}
     if kind is list:
         return [own_copy(item) for item in value]
+    if isinstance(value, Fields):
+        return {name: own_copy(value[name]) for name in value.getters}
     with suppress(Exception):  # a socket, for example
         return deepcopy(value)
     return value

@@ -165,13 +165,15 @@ class Cycle:
         has_metadata = sent.node.number in self._layout.topology.with_metadata
         # A table's keys that a sink topic would confuse have to meet in one task.
         is_table = isinstance(self._layout.topology.nodes[sent.node.inputs[-1].node].spec, Route)
+        limit = self._layout.message_bytes[topic]
         encoded = key_in_topic if is_table else pack_key
         for index, (key, value, time, origin) in enumerate(rows):
-            metadata = batch.metadata(index) if has_metadata else ()
+            metadata = batch.metadata(index) if has_metadata else (None, None)
             try:
-                packed = packed_record(sent.output, key, value, time, *metadata)
+                packed = packed_record(sent.output, key, value, time, metadata[0], metadata[1])
                 name = _text_key(encoded, key) if type(key) is str else record_key(encoded(key))
-                self._check_size(len(name) + len(packed) + more, topic)
+                if (size := len(name) + len(packed) + more) > limit:
+                    self._check_size(size, topic)
             except AegisError as error:
                 task.context.failed(sent.node, origin, error)
                 continue

@@ -28,12 +28,12 @@ def packed_mark(writer: str, mark: int) -> bytes:
     return pack([MARK, writer, mark])
 
 
-def packed_record(output: int, key: Any, value: Any, time: int, *metadata: Any) -> bytes:
-    """Encode a record for a repartition topic. metadata: see `Columns.metadata`. Raises
-    `UnsupportedPayload`."""
-    if not any(metadata):
+def packed_record(
+    output: int, key: Any, value: Any, time: int, window: Any = None, headers: Any = None
+) -> bytes:
+    """Encode a record for a repartition topic. Raises `UnsupportedPayload`."""
+    if not (window or headers):
         return pack_record([output, key, value, time])
-    window, headers = metadata
     return pack_record([output, key, value, time, window, to_row(b"", 0, None, headers)[3]])
 
 
