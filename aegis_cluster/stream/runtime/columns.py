@@ -32,7 +32,7 @@ _UNCHANGEABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 def column_of(values: list[Any], name: str) -> list[Any]:
     """Return a field of each value. It is `UNKNOWN` where reading it might fail, or run a function
     of the application."""
-    kind = type(values[0]) if values else dict
+    kind: Any = type(values[0]) if values else dict
     if issubclass(kind, Fields):  # then all are
         return list(map(kind.getters[name], values))
     if is_model(kind) and not hasattr(kind, "__getitem__") and name in fields_of(values[0]):
