@@ -1,6 +1,6 @@
-"""Compares a cluster with Apache Kafka and NATS JetStream: `./tools/bench --peers`.
+"""Compares this project with other systems: `./tools/bench --peers`.
 
-Three nodes of one system run at a time, and one Python client measures the same `rows` with each.
-`system` says what a system must offer; `kafka`, `nats` and `ours` are the three. `ratios` runs
-two of them at once.
+The idea: a machine's speed swings by more than many figures differ. So all `sides` of one of the
+`rows` run at once, each with its client in a `player` process, and `compare` gives them short
+turns. A ratio is taken within each round. `page` shows its median and its range.
 """

@@ -1,43 +1,65 @@
-"""`./tools/bench --peers`: compare this project with Apache Kafka and NATS JetStream."""
+"""`./tools/bench --peers`: compare this project with other systems."""
 
 from __future__ import annotations
 
-import json
 import signal
+import subprocess
 import tempfile
-from functools import partial
+import time
+from contextlib import closing
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from aegis_cluster.bench.figures import FSYNC
-from aegis_cluster.bench.machine import one_write
-from aegis_cluster.bench.report import python_of
 from aegis_cluster.bench.run import DURABILITIES, describe_machine
 from aegis_cluster.cli.bench import run_until_sigterm
-from peers import page
-from peers.compare import GATEWAY, NATS, OURS, SYSTEMS, available, compare, lines_of, side_by_side
-from peers.picture import plot
-from peers.report import table, to_json
-from peers.rows import LOADED_S
-from peers.turn import Turn
+from aegis_cluster.errors import AegisError
+from chaos.rolling.programs import ROOT
+from peers import page, scaling
+from peers.compare import Comparison, How, available
+from peers.rows import MAIN, ROWS
+from peers.sides import SIDES
+
+NAMES: Final = (*ROWS, *scaling.NAMES, "scenarios")
+GROUPS: Final = {"main": [*MAIN], "peers": [*ROWS], "growth": scaling.NAMES, "plain_jobs": ["jobs"]}
+
+
+def tell(text: str) -> None:
+    click.echo(f"{time.strftime('%H:%M:%S')} {text}", err=True)
+
+
+def measured_commit() -> str:
+    """The last commit of the code. Writing a page between two runs does not change it."""
+
+    def git(*words: str) -> str:
+        command = ["git", "-C", str(ROOT), *words, "--", "aegis_cluster", "peers", "pyproject.toml"]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+
+    return (git("log", "-1", "--format=%h") or "unknown") + "-dirty" * bool(git("status", "-s"))
 
 
 @click.command()
-@click.option("--seconds", type=click.FloatRange(0.5, 600), default=4.0, help="Time for a row.")
+@click.argument("rows", nargs=-1, type=click.Choice([*NAMES, *GROUPS]))
 @click.option(
-    "--repeats", type=click.IntRange(1, 100), default=3, help="Rounds; the result is their median."
+    "--seconds",
+    type=click.FloatRange(0.1, 600),
+    default=1.0,
+    help="Time for a turn; a fixed input grows with it.",
 )
+@click.option("--repeats", type=click.IntRange(1, 100), help="Rounds; by default 3 or 5.")
 @click.option(
-    "--only", multiple=True, type=click.Choice([*SYSTEMS]), help="Run this system; may be repeated."
+    "--only", multiple=True, type=click.Choice([*SIDES]), help="Run this system; may be repeated."
 )
 @click.option(
     "--durability",
     type=click.Choice([*DURABILITIES, "both"]),
-    default="both",
-    help="Acknowledge after a sync, or as the peers come.",
+    default=FSYNC,
+    help="With `memory`, no system syncs.",
 )
+@click.option("--quick", is_flag=True, help="Warm nothing up; only shows whether all works.")
 @click.option(
     "--output",
     type=click.Path(path_type=Path, file_okay=False),
@@ -46,88 +68,73 @@ from peers.turn import Turn
 )
 @click.option(
     "--directory",
-    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True),
     default=Path(),
     help="A directory on the disk to measure; the nodes keep their data in it during the run.",
 )
-@click.option(
-    "--page",
-    "writes_page",
-    is_flag=True,
-    help="Also measure scenarios of `aegis bench`, and write the benchmark pages from this run.",
-)
-@click.option("--install", is_flag=True, help="Only install the servers of the peers.")
+@click.option("--page", "writes_page", is_flag=True, help="Write each row into the manual's pages.")
+@click.option("--install", is_flag=True, help="Only install the peers.")
+@click.option("--ratios", is_flag=True, help="Without ROWS, also measure `growth`.")
 @click.option("--peers", is_flag=True, expose_value=False, hidden=True)  # chose this command
 def main(
+    rows: tuple[str, ...],
     seconds: float,
-    repeats: int,
+    repeats: int | None,
     only: tuple[str, ...],
     durability: str,
+    quick: bool,
     output: Path,
     directory: Path,
     writes_page: bool,
     install: bool,
+    ratios: bool,
 ) -> None:
-    """Compare three nodes of this project with three of Apache Kafka and NATS JetStream.
+    """Measure these rows. Their systems run at once and take turns; each row is saved at its end.
 
-    The systems run one after the other. Each is loaded until its rate has stopped rising, which
-    takes Kafka some minutes, and is then measured.
+    `peers`, the default, means all rows with other systems, and `main` those of the README.
+    `growth` compares the cluster with itself, and `scenarios` runs those of `aegis bench`.
     """
-    tell = partial(click.echo, err=True)
+    machine = describe_machine() | {"commit": measured_commit()}
+    if writes_page and quick:
+        raise click.UsageError("The page needs a warm Kafka; leave out --quick.")
+    if writes_page and machine["commit"].endswith("-dirty"):
+        raise click.UsageError("The page names the commit that it has measured; commit first.")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    versions, systems = available(only or tuple(SYSTEMS), tell)
+    rows = rows or (("peers", "growth") if ratios else ("peers",))
+    names = [name for name in NAMES if any(name in GROUPS.get(one, [one]) for one in rows)]
+    once = cache(tell)
+    sides = {name: available(ROWS[name], only or SIDES, once) for name in names if name in ROWS}
     if install:
         return
-    durabilities = DURABILITIES if durability == "both" else (durability,)
-    machine = describe_machine()
-    with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory.absolute()) as place:
-        turns = [Turn(place, one, seconds, repeats) for one in durabilities]
-        figures = run_until_sigterm(compare([*systems], turns, tell))
-        lines = lines_of(figures)
-        p50_ms = {}
-        if systems.keys() >= {OURS, NATS}:  # Kafka's single writes take several times as long
-            pair = {name: systems[name] for name in (OURS, NATS)}
-            for one in durabilities:
-                both = side_by_side(pair, Path(place), one, seconds)
-                p50_ms[one] = run_until_sigterm(both)
-        one_write_ms = one_write(Path(place), seconds)
-        own_us = {}
-        if GATEWAY in systems:
-            own_us = run_until_sigterm(systems[GATEWAY].own_time(Path(place), seconds))
-    title = (
-        f"{', '.join(versions)}; {machine['processor']}, {machine['cores']} cores, Python"
-        f" {python_of(machine)}, commit {machine['commit']}, {machine['at']} UTC;"
-        f" {repeats} rounds, {seconds:g} s a row"
-    )
-    own = [
-        f"Processor time of the gateways: {us:.3f} µs a record {how}." for how, us in own_us.items()
-    ]
-    close = [
-        f"One at a time, side by side, {one}: p50 {ms[OURS]:.2f} ms, NATS {ms[NATS]:.2f} ms,"
-        f" ratio {ms[OURS] / ms[NATS]:.2f}."
-        for one, ms in p50_ms.items()
-    ]
-    floor = f"Bare processes need {one_write_ms:.2f} ms for one synced write (p50)."
-    text = "\n".join([title, "", *table(lines, list(systems)), *close, floor, *own])
-    found: dict[str, Any] = {"machine": machine, "versions": versions, "seconds": seconds}
-    found |= {"repeats": repeats, "lines": [to_json(line) for line in lines]}
-    found |= {"gateway_us": own_us, "one_write_ms": one_write_ms, "side_by_side_ms": p50_ms}
-    found["loaded_s"] = {
-        durability: {name: one[LOADED_S][0] for name, one in by_name.items()}
-        for durability, by_name in figures.items()
-    }
-    output.mkdir(parents=True, exist_ok=True)
-    (output / "peers.json").write_text(json.dumps(found, indent=2) + "\n", encoding="utf-8")
-    (output / "peers.md").write_text(text, encoding="utf-8")
-    click.echo(text)
-    plot(found, output / "peers.png")
-    tell(f"Written to {output}/: peers.json, peers.md, peers.png")
-    if writes_page:
-        if missing := [name for name in SYSTEMS if name not in figures.get(FSYNC, {})]:
-            raise click.ClickException(f"The page was not written: it needs {', '.join(missing)}.")
-        with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory.absolute()) as place:
-            page.write(found | {"scenarios": page.measure_scenarios(Path(place), seconds, tell)})
-        tell("docs/reference/benchmarks.md and the README have the figures of this run.")
+    how = How(directory, seconds, repeats, tell, quick)
+    results: dict[str, dict[str, Any]] = {}
+    failures = []
+
+    def save(durability: str, name: str, result: dict[str, Any]) -> None:
+        result["machine"] = machine
+        results.setdefault(durability, {})[name] = result
+        page.write_report(results, output)
+        if writes_page and durability == FSYNC:
+            page.write(page.kept() | {name: result})
+        tell("\n" + page.report({durability: {name: result}}))
+
+    for one in DURABILITIES if durability == "both" else (durability,):
+        comparison = Comparison(how._replace(synced=one == FSYNC))
+        with closing(comparison.run(sides)) as measured:
+            for name, turns in measured:
+                versions = [version for side in turns for version in sides[name][side]]
+                if turns:
+                    save(one, name, {"seconds": seconds, "versions": versions, "turns": turns})
+        failures += comparison.failures
+    for name in (name for name in names if name not in ROWS):
+        with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory) as place:
+            try:
+                save(FSYNC, name, run_until_sigterm(scaling.measure(name, Path(place), how)))
+            except (AegisError, TimeoutError) as error:
+                failures.append(f"{name} failed: {type(error).__name__}: {error}")
+    click.echo(page.report(results))
+    if failures or not results:
+        raise click.ClickException("\n".join(failures) or "No system of these rows could run.")
 
 
 if __name__ == "__main__":

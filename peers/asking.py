@@ -10,9 +10,9 @@ import importlib
 import json
 import math
 import os
-import statistics
 import time
 from collections import defaultdict
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -20,11 +20,16 @@ import psutil
 
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.bench.figures import WrongCount
+from peers.later import Figure
+from peers.ours import nodes_in
+from peers.system import RATE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from aegis_cluster import StreamingEngine
+    from peers.ours import Ours
+    from peers.system import Figures, Work
 
 Totals: TypeAlias = dict[str, tuple[int, float]]
 """The number of flights and the sum of their delays, by carrier."""
@@ -80,11 +85,12 @@ class Flights:
             raise WrongCount(f"The result of {way.__name__} is not that of pandas.")
         return seconds
 
-    async def rates(self, rounds: int) -> list[float]:
-        """Flights a second of SQL and of the loop, in turns, after one to load the libraries."""
-        turns = [[await self.seconds(way) for way in (by_sql, by_loop)] for _ in range(rounds + 1)]
+    async def turn(self) -> Figures:
         count = self._copies * len(self._frame)
-        return [count / statistics.median(seconds) for seconds in zip(*turns[1:], strict=True)]
+        return {
+            RATE: count / await self.seconds(by_sql),
+            "loop": count / await self.seconds(by_loop),
+        }
 
     async def peak_mb(self) -> float:
         """The most memory of this process during the query."""
@@ -98,3 +104,22 @@ class Flights:
         async with meanwhile(watch()):
             await self.seconds(by_sql)
         return max(sizes) / 2**20
+
+
+@asynccontextmanager
+async def sql(system: Ours, _seconds: float) -> Work:
+    await system.create(TOPIC, 3)
+    flights = Flights(system.stage.engine)
+    await flights.grow_to(1)
+    yield flights.turn
+
+
+async def memory(directory: Path) -> list[Figure]:
+    async with nodes_in(directory) as stage:
+        await stage.make_topic(TOPIC)
+        flights, peaks = Flights(stage.engine), {}
+        for name, times in (("once", 1), ("ten times", 10)):
+            await flights.grow_to(times)
+            peaks[name] = await flights.peak_mb()
+    title = "an aggregate over ten times the flights ÷ over once, memory of the client"
+    return [Figure(title, peaks["ten times"] / peaks["once"], 1.1, True, peaks)]

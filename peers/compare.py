@@ -1,211 +1,179 @@
-"""Runs the systems in turns, and compares our figures with the better peer of equal durability."""
+"""Lets the sides of each row take turns. A system runs from its first row to its last."""
 
 from __future__ import annotations
 
-import asyncio
-import json
 import os
-import statistics
-import sys
-import tempfile
+import time
 from collections import defaultdict
-from contextlib import AsyncExitStack
-from importlib import import_module
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.bench.figures import FSYNC
-from aegis_cluster.errors import ConfigError, Unavailable
-from peers.rows import ROWS, Row, p50_side_by_side
-from peers.turn import TURN_S, Turn
+import psutil
+
+from aegis_cluster.errors import AegisError, ConfigError, NotReady
+from peers.player import named
+from peers.remote import Remote, program_of
+from peers.rows import ROWS
+from peers.sides import KAFKA, SIDES, host_of
+from peers.system import RATE, RECORDS
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+    from pathlib import Path
 
-    Figures = dict[str, list[float]]
+    from peers.rows import Row
+    from peers.system import Figures
 
-ROOT: Final = Path(__file__).resolve().parents[1]
-COMPILED: Final = ROOT / "build" / "compiled"
+    Turns = dict[str, list[Figures]]
+    """The figures of each round, by side."""
 
-
-class Entry(NamedTuple):
-    """A system as it is measured. module: the one that runs it. client: its client's package."""
-
-    title: str
-    module: str
-    client: str = ""
-    is_encrypted: bool = False
-    is_compiled: bool = False
-
-
-OURS: Final = "ours"
-GATEWAY: Final = "gateway"
-"""Our cluster with Kafka's client."""
-KAFKA: Final = "kafka"
-NATS: Final = "nats"
-SYSTEMS: Final = {
-    OURS: Entry("Aegis Cluster", OURS),
-    KAFKA: Entry("Apache Kafka", KAFKA, "confluent-kafka"),
-    "compiled": Entry("Aegis Cluster, compiled", OURS, is_compiled=True),
-    GATEWAY: Entry("Aegis Cluster with confluent-kafka", GATEWAY, "confluent-kafka"),
-    NATS: Entry("NATS JetStream", NATS, "nats-py"),
-    "keys": Entry("Aegis Cluster with keys", OURS, is_encrypted=True),
-    "kafka-tls": Entry("Apache Kafka with TLS", KAFKA, "confluent-kafka", is_encrypted=True),
-    "compiled-keys": Entry(
-        "Aegis Cluster with keys, compiled", OURS, is_encrypted=True, is_compiled=True
-    ),
-}
+LOADED_S: Final = 150.0
+"""The least load of a new Kafka. While Java compiles, its rate rises in steps."""
+WARM_S_MAX: Final = 420.0
+RISE: Final = 1.05
+"""A rate that has grown by less than this factor has stopped rising."""
+REQUEST_S: Final = 240.0
+"""The longest time for a player's answer, with turns of a second."""
+QUIET_PERCENT: Final = 30
 
 
-def available(
-    names: Sequence[str], tell: Callable[[str], None]
-) -> tuple[list[str], dict[str, Any]]:
-    """Install what the systems need; return the versions, and the modules by name.
+class How(NamedTuple):
+    """seconds: of a turn. rounds: None for those of each row. is_quick: without warming up."""
 
-    Tells which systems are left out, and what they miss.
-    """
-    versions, found = [], {}
-    for name in names:
-        entry = SYSTEMS[name]
+    directory: Path
+    seconds: float
+    rounds: int | None
+    tell: Callable[[str], None]
+    is_quick: bool = False
+    synced: bool = True
+
+
+def available(row: Row, only: Collection[str], tell: Callable[[str], None]) -> dict[str, list[str]]:
+    """Install what these sides of a row need; return their versions. Tells what is left out."""
+    versions = {}
+    for name in (name for name in row.sides if name in only):
+        side = SIDES[name]
+        needs = [f"{side.module}.prepare", *([row.needs] if row.needs and not side.build else [])]
         try:
-            if entry.is_compiled and not os.environ.get("AEGIS_HAS_COMPILED"):
-                raise ConfigError("./tools/bench compiles it, with a C compiler and without --pure")
-            module = import_module(f"peers.{entry.module}")
-            versions.append(module.prepare())
-        except ModuleNotFoundError:
-            tell(f"{name} is left out: its client is missing (pip install {entry.client}).")
+            program_of(side.build)
+            versions[name] = [named(one)() for one in needs]
+        except ModuleNotFoundError as error:
+            tell(f"{name} is left out: Python's module {error.name} is not installed.")
         except ConfigError as error:
             tell(f"{name} is left out: {error}.")
-        else:
-            found[name] = module
-    return [*dict.fromkeys(versions)], found
+    return versions
 
 
-class Line(NamedTuple):
-    """A row with one durability. values: one for each round, by system."""
-
-    row: Row
-    durability: str
-    values: Mapping[str, list[float]]
-
-    @property
-    def medians(self) -> dict[str, float]:
-        return {name: statistics.median(values) for name, values in self.values.items()}
-
-    @property
-    def better_peer(self) -> str | None:
-        """The name of the unencrypted peer with the better median, if one was measured."""
-        peers = {name: value for name, value in self.medians.items() if name in (KAFKA, NATS)}
-        choose = min if self.row.less_is_better else max
-        return choose(peers, key=peers.__getitem__) if peers else None
-
-    @property
-    def ratio(self) -> float | None:
-        """Our median divided by the better peer's."""
-        if self.better_peer is None or OURS not in self.values:
-            return None
-        return self.medians[OURS] / self.medians[self.better_peer]
-
-    @property
-    def gateway_ratio(self) -> float | None:
-        """With Kafka's client, the median of our cluster divided by that of Kafka's."""
-        medians = self.medians
-        return medians[GATEWAY] / medians[KAFKA] if medians.keys() >= {GATEWAY, KAFKA} else None
-
-    @property
-    def goal(self) -> float | None:
-        """The goal for the ratio, or for our figure."""
-        if self.row.ratios is None:
-            return self.row.figure
-        return self.row.ratios[self.durability != FSYNC]
-
-    @property
-    def reached(self) -> bool | None:
-        """Whether the goal is reached; None without a goal or a figure."""
-        have = self.ratio if self.row.figure is None else self.medians.get(OURS)
-        if self.goal is None or have is None:
-            return None
-        return have <= self.goal if self.row.less_is_better else have >= self.goal
+def is_rising(speeds: Sequence[float]) -> bool:
+    """Whether the last third of the turns was faster than the third before it. Thirds grow with
+    the time, so a slow rise is not taken for noise."""
+    third = len(speeds) // 3
+    return not third or sum(speeds[-third:]) > RISE * sum(speeds[-2 * third : -third])
 
 
-async def in_own_process(name: str, turn: Turn) -> Figures:
-    """Measure a system in a new process, which has the package as that entry needs it."""
-    entry = SYSTEMS[name]
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "peers.turn", entry.module, json.dumps(turn._asdict())),
-        env=os.environ | {"PYTHONPATH": str(COMPILED if entry.is_compiled else ROOT)},
-        stdout=asyncio.subprocess.PIPE,
-        start_new_session=True,  # Ctrl-C reaches it once, from here, so that it can clean up
-    )
-    try:
-        said, _ = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.terminate()
-            await process.wait()
-    if process.returncode:
-        raise Unavailable(f"Its measurement has ended with {process.returncode}.")
-    figures, was_compiled = json.loads(said)
-    if was_compiled != entry.is_compiled:
-        raise Unavailable(f"It ran {'with' if was_compiled else 'without'} compiled modules.")
-    return dict(figures)
+def warm_up(turn: Callable[[], Figures], least_s: float) -> None:
+    """Repeat a turn until its rate has stopped rising."""
+    speeds: list[float] = []
+    begun = time.perf_counter()
+    while (loaded := time.perf_counter() - begun) < least_s or is_rising(speeds):
+        if loaded > WARM_S_MAX and is_rising(speeds):
+            raise NotReady(f"Its rate still rises after {loaded:.0f} s of load.")
+        speeds.append(turn()[RATE])
 
 
-async def compare(
-    names: Sequence[str],
-    turns: Sequence[Turn],
-    tell: Callable[[str], None],
-    take: Callable[[str, Turn], Awaitable[Figures]] = in_own_process,
-) -> dict[str, dict[str, Figures]]:
-    """Let the systems take each turn, one after the other; return their figures by durability.
+def settle() -> None:
+    """Let the last turn's writes reach the disk and its followers catch up, off the next clock."""
+    os.sync()
+    for _ in range(10):
+        if psutil.cpu_percent(0.05) <= QUIET_PERCENT:
+            return
 
-    A system that fails is left out of that turn, and its error is told.
-    """
-    found: dict[str, dict[str, Figures]] = defaultdict(dict)
-    for turn in turns:
-        for number, name in enumerate(names, 1):
-            tell(f"{turn.durability}, system {number} of {len(names)}: {name}")
+
+class Comparison:
+    """failures: a sentence for each side that has dropped out of a row."""
+
+    def __init__(self, how: How) -> None:
+        self._how = how
+        self._players: dict[str, Remote] = {}
+        self._broken: set[str] = set()
+        self.failures: list[str] = []
+
+    def run(self, sides: Mapping[str, Collection[str]]) -> Generator[tuple[str, Turns], None, None]:
+        """Measure rows with these sides, and yield each one as soon as it is known."""
+        left = dict(sides)
+        try:
+            for name in sides:
+                yield name, self._measure(name, [*left.pop(name)])
+                self._keep_only({host_of(side) for later in left.values() for side in later})
+        finally:
+            self._keep_only(())
+
+    def _keep_only(self, hosts: Collection[str]) -> None:
+        for host in self._players.keys() - hosts:
+            self._players.pop(host).close()
+
+    def _measure(self, name: str, sides: list[str]) -> Turns:
+        row, hosts = ROWS[name], dict.fromkeys(map(host_of, sides))
+        turns: Turns = defaultdict(list)
+
+        @contextmanager
+        def or_drop(host: str) -> Iterator[None]:
             try:
-                figures = await take(name, turn._replace(is_encrypted=SYSTEMS[name].is_encrypted))
-            except Exception as error:  # noqa: BLE001 - one system must not end the others
-                tell(f"{name} failed: {type(error).__name__}: {error}")
-            else:
-                found[turn.durability][name] = figures
-                medians = {row: statistics.median(values) for row, values in figures.items()}
-                tell(", ".join(f"{row} {value:,.5g}" for row, value in medians.items()))
-    return found
+                yield
+            except AegisError as error:
+                del hosts[host]
+                self.failures.append(f"{name}: {host} failed: {error}")
+                self._how.tell(self.failures[-1])
 
+        for host in [*hosts]:
+            with or_drop(host):
+                self._begin(name, host)
+        for number in range(self._how.rounds or row.rounds):
+            for side in sides[:: -1 if number % 2 else 1]:  # a drift then favours no side
+                if host_of(side) in hosts:
+                    with or_drop(host_of(side)):
+                        settle()
+                        turns[side].append(self._turn(f"{name}, round {number + 1}", side))
+        for host in [*hosts]:
+            with or_drop(host):
+                self._players[host].ask("end")
+        return {side: turns[side] for side in sides if host_of(side) in hosts}
 
-def lines_of(found: Mapping[str, Mapping[str, Figures]]) -> list[Line]:
-    """Arrange what `compare` has found by rows."""
-    return [
-        Line(row, durability, _values(row, by_name))
-        for durability, by_name in found.items()
-        for row in ROWS
-    ]
+    def _begin(self, name: str, host: str) -> None:
+        """Bring a system to the point at which its turns count."""
+        how, row, side = self._how, ROWS[name], SIDES[host]
+        turn = partial(self._turn, f"{name}, warming up", host)
+        if host in self._broken:
+            raise NotReady("It did not start.")
+        if host not in self._players:
+            self._broken.add(host)
+            player = Remote(host, how.directory, REQUEST_S * max(1, how.seconds))
+            self._players[host] = player
+            player.start(synced=how.synced)
+            if side.module == KAFKA and not how.is_quick:
+                player.ask("begin", "load.mixed", 1.0)
+                warm_up(turn, LOADED_S)
+                player.ask("end")
+            self._broken.remove(host)
+        work = row.work if side.build else row.peer_work or row.work
+        self._players[host].ask("begin", work, how.seconds)
+        if how.is_quick or row.warm_s is None:
+            return
+        if side.module == KAFKA:
+            warm_up(turn, row.warm_s)
+        else:
+            turn()
 
-
-async def side_by_side(
-    systems: Mapping[str, Any], place: Path, durability: str, seconds: float
-) -> dict[str, float]:
-    """Run all these systems at once, and return the median milliseconds of one write in each.
-
-    The speed of a shared machine can change more between two turns than these figures differ.
-    """
-    async with asyncio.timeout(TURN_S + 10 * seconds), AsyncExitStack() as stack:
-        running = []
-        for module in systems.values():
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place)))
-            nodes = module.running(directory, synced=durability == FSYNC)
-            running.append(await stack.enter_async_context(nodes))
-        return dict(zip(systems, await p50_side_by_side(running, seconds), strict=True))
-
-
-def _values(row: Row, by_name: Mapping[str, Figures]) -> dict[str, list[float]]:
-    """The values of a row, of the systems that have them."""
-    found = {}
-    for name, figures in by_name.items():
-        wanted = row.peers if row.peers and SYSTEMS[name].module != OURS else row.name
-        if wanted in figures:
-            found[name] = figures[wanted]
-    return found
+    def _turn(self, what: str, side: str) -> Figures:
+        player = self._players[host_of(side)]
+        if SIDES[side].module == KAFKA:
+            player.ask("sync", self._how.synced and not SIDES[side].unsynced_of)
+        before = player.cpu_s()
+        figures: Figures = player.ask("turn")
+        if records := figures.pop(RECORDS, 0):
+            spent = zip(("client_cpu_us", "others_cpu_us"), before, player.cpu_s(), strict=True)
+            figures |= {name: (end - begin) / records * 1e6 for name, begin, end in spent}
+        shown = ", ".join(f"{name} {value:,.1f}" for name, value in figures.items())
+        self._how.tell(f"{what}: {side}: {shown}")
+        return figures

@@ -1,8 +1,7 @@
 """The event store beside a table in PostgreSQL, on three nodes of each that sync.
 
-Both run at once, and take turns. A call has one small event, and a stream gets ten. PostgreSQL has
-two standbys, of which one must have synced; each writer has its own connection of asyncpg. A ratio
-is the median over the turns.
+A call has one small event, and a stream gets ten. PostgreSQL has two standbys, of which one must
+have synced; each writer has its own connection of asyncpg.
 """
 
 from __future__ import annotations
@@ -12,29 +11,31 @@ import itertools
 import json
 import statistics
 import time
-from contextlib import AsyncExitStack
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.bench.figures import FSYNC, WrongCount
-from aegis_cluster.bench.stage import Clock, running_stage
-from aegis_cluster.cli.connection import cluster_status
+from aegis_cluster.bench.figures import WrongCount
+from aegis_cluster.bench.stage import Clock
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.event import Event, EventStore, Outgoing
-from aegis_cluster.testing.database_server import running
+from aegis_cluster.testing import database_server, postgres_server
 from aegis_cluster.testing.postgres_server import PostgresServer, postgres
 from peers.later import Figure
+from peers.ours import nodes_in
+from peers.system import RATE, check, new_name
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
     from pathlib import Path
 
     from aegis_cluster.bench.stage import Stage
+    from peers.ours import OurNodes
+    from peers.system import Figures, Work
 
     Command = Callable[[int, str, int], Awaitable[None]]
     """Gets the number of its writer, a stream, and the version to append."""
 
-NAME: Final = "events"
 WRITERS, PER_STREAM = 64, 10
 STREAMS: Final = 3_000
 CATCH_UPS: Final = 15
@@ -44,7 +45,6 @@ TABLE: Final = (
     "CREATE TABLE events (position bigserial PRIMARY KEY, stream text NOT NULL, version int NOT"
     " NULL, type text NOT NULL, data jsonb NOT NULL, UNIQUE (stream, version))"
 )
-INSTALLED: Final = {"fsync": "on", "wal_level": "replica"}
 _streams = itertools.count()
 
 
@@ -87,7 +87,7 @@ async def load_and_append(system: Ours | Table, writer: int, stream: str, versio
     await system.append(writer, stream, version)
 
 
-async def commands_for(command: Command, seconds: float) -> int:
+async def commands_for(command: Command, seconds: float, writers: int = WRITERS) -> int:
     """Run the writers, and return how many commands they have completed."""
     until = time.perf_counter() + seconds
 
@@ -100,12 +100,39 @@ async def commands_for(command: Command, seconds: float) -> int:
             done += 1
         return done
 
-    return sum(await asyncio.gather(*map(write, range(WRITERS))))
+    return sum(await asyncio.gather(*map(write, range(writers))))
 
 
-async def _rate(command: Command, seconds: float) -> float:
-    begun = time.perf_counter()
-    return await commands_for(command, seconds) / (time.perf_counter() - begun)
+@asynccontextmanager
+async def _work(writers: int, system: OurNodes | Table, seconds: float) -> Work:
+    stores: dict[str, Ours | Table] = {}
+    if isinstance(system, Table):
+        stores[""] = system
+    else:
+        stores[""] = Ours(EventStore(system.stage.engine, new_name()))
+        if writers > 1:
+            stores["single_"] = Ours(EventStore(system.stage.engine, new_name(), partitions=1))
+
+    async def rate(command: Command) -> float:
+        begun = time.perf_counter()
+        return await commands_for(command, seconds, writers) / (time.perf_counter() - begun)
+
+    async def turn() -> Figures:
+        figures = {}
+        for prefix, store in stores.items():
+            figures[prefix + RATE] = await rate(store.append)
+            if writers > 1:
+                figures[f"{prefix}load"] = await rate(partial(load_and_append, store))
+        return figures
+
+    for store in stores.values():
+        await commands_for(store.append, 0.1)  # creates the store
+    yield turn
+    for store in stores.values():
+        check("stored events", await store.stored(), store.appended)
+
+
+one_writer, many_writers = partial(_work, 1), partial(_work, WRITERS)
 
 
 async def _cpu_us(stage: Stage, command: Command, seconds: float) -> float:
@@ -115,9 +142,9 @@ async def _cpu_us(stage: Stage, command: Command, seconds: float) -> float:
 
 
 class _Standby(PostgresServer):
-    def __init__(self, primary: PostgresServer, directory: Path) -> None:
+    def __init__(self, primary: PostgresServer, settings: dict[str, str], directory: Path) -> None:
         self._primary = primary
-        super().__init__(directory, settings=INSTALLED)
+        super().__init__(directory, settings=settings)
 
     def _run(self, name: str, *arguments: str) -> None:
         """Copy the primary in place of `initdb`."""
@@ -126,19 +153,29 @@ class _Standby(PostgresServer):
             lock.unlink()
 
 
-async def _table(stack: AsyncExitStack, directory: Path) -> Table:
+def prepare() -> str:
+    """Return the version. Raises `ConfigError`."""
+    if not postgres_server.is_there():
+        raise ConfigError("./tools/install postgres installs it")
+    return f"PostgreSQL {postgres_server.version()}"
+
+
+@asynccontextmanager
+async def running(place: Path, *, synced: bool) -> AsyncIterator[Table]:
     import asyncpg
 
-    primary = stack.enter_context(postgres(**INSTALLED, synchronous_standby_names="ANY 1 (*)"))
-    if not _on_one_disk(primary.directory, directory):
-        raise ConfigError(f"PostgreSQL is not on the disk of {directory}; set TMPDIR to one there.")
-    for _ in range(2):
-        stack.enter_context(running(partial(_Standby, primary)))
-    connections = [await asyncpg.connect(primary.dsn) for _ in range(WRITERS)]
-    for connection in connections:
-        stack.callback(connection.terminate)
-    await connections[0].execute(TABLE)
-    return Table(connections)
+    settings = {"fsync": "on" if synced else "off", "wal_level": "replica"}
+    with ExitStack() as stack:
+        primary = stack.enter_context(postgres(**settings, synchronous_standby_names="ANY 1 (*)"))
+        if not _on_one_disk(primary.directory, place):
+            raise ConfigError(f"PostgreSQL is not on the disk of {place}; set TMPDIR to one there.")
+        for _ in range(2):
+            stack.enter_context(database_server.running(partial(_Standby, primary, settings)))
+        connections = [await asyncpg.connect(primary.dsn) for _ in range(WRITERS)]
+        for connection in connections:
+            stack.callback(connection.terminate)
+        await connections[0].execute(TABLE)
+        yield Table(connections)
 
 
 def _on_one_disk(one: Path, other: Path) -> bool:
@@ -164,45 +201,24 @@ async def _catch_up_us(stage: Stage, store: EventStore, times: int = CATCH_UPS) 
     return (clock.client_cpu_s + clock.nodes_cpu_s) / times * 1e6
 
 
-async def figures(directory: Path, seconds: float, rounds: int) -> list[Figure]:
+async def costs(directory: Path, seconds: float, rounds: int) -> list[Figure]:
     """Raises `WrongCount`."""
-    found: list[Figure] = []
 
-    def add(title: str, goal: float | None, is_cost: bool, turns: list[list[float]]) -> None:
+    def figure(title: str, goal: float, turns: list[list[float]]) -> Figure:
         first, second = map(statistics.median, zip(*turns, strict=True))
         ratio = statistics.median(above / below for above, below in turns)
-        found.append(Figure(title, ratio, goal, is_cost, {"first": first, "second": second}))
+        return Figure(f"CPU time of {title}", ratio, goal, True, {"first": first, "second": second})
 
-    async with AsyncExitStack() as stack:
-        table = await _table(stack, directory)
-        nodes = running_stage(directory, FSYNC, 3, probe=cluster_status)
-        stage = await stack.enter_async_context(nodes)
+    async with nodes_in(directory) as stage:
         await stage.make_topic(MAILS)
         ours = Ours(EventStore(stage.engine))
-        single = Ours(EventStore(stage.engine, "single", partitions=1))
-        systems: list[Ours | Table] = [ours, table, single]
-        appends: list[Command] = [system.append for system in systems]
-        usual: list[Command] = [partial(load_and_append, system) for system in systems]
-        publish: Command = partial(ours.append, publishes=True)
-        for command in (*usual, publish):
-            await commands_for(command, seconds / 2)
-        for what, goal, commands in (
-            ("appends with an expected version", 3, appends),
-            ("load and append", 2, usual),
-        ):
-            rates = [[await _rate(command, seconds) for command in commands] for _ in range(rounds)]
-            title = f"{what}, {WRITERS} writers ÷ PostgreSQL"
-            add(title, goal, False, [[own, peer] for own, peer, _ in rates])
-            add(f"{title}, `partitions=1`", None, False, [[own, peer] for _, peer, own in rates])
-        both = (publish, appends[0])
-        costs = [
-            [await _cpu_us(stage, command, seconds) for command in both] for _ in range(rounds)
-        ]
-        add("CPU time of an append with `publish=` ÷ without", 3, True, costs)
-        for system in systems:
-            if (stored := await system.stored()) != system.appended:
-                raise WrongCount(f"{system.appended} events acknowledged, {stored} stored.")
+        both: list[Command] = [partial(ours.append, publishes=True), ours.append]
+        await commands_for(both[0], seconds / 2)
+        appends = [[await _cpu_us(stage, one, seconds) for one in both] for _ in range(rounds)]
+        check("stored events", await ours.stored(), ours.appended)
         stores = [await _filled(stage, 10 * STREAMS), await _filled(stage, STREAMS)]
-        costs = [[await _catch_up_us(stage, store) for store in stores] for _ in range(rounds)]
-        add("CPU time of catching up on a prefix, ten times the streams ÷ once", 2, True, costs)
-    return found
+        reads = [[await _catch_up_us(stage, store) for store in stores] for _ in range(rounds)]
+    return [
+        figure("an append with `publish=` ÷ without", 3, appends),
+        figure("catching up on a prefix, ten times the streams ÷ once", 2, reads),
+    ]

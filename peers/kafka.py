@@ -10,28 +10,34 @@ import base64
 import contextlib
 import signal
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import confluent_kafka
-from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
+import msgspec
+from confluent_kafka.admin import (  # type: ignore[attr-defined]
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    NewTopic,
+    OffsetSpec,
+)
 
 from aegis_cluster.errors import Unavailable
-from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from peers import install, servers
 from peers.certificates import certify
-from peers.system import NODES, SINGLE, TOPICS
+from peers.system import NODES
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
     from pathlib import Path
 
     from peers.servers import Commands, Servers
     from peers.system import Writer
 
 VERSION: Final = "4.4.0"
-START_S: Final = 90.0
-LOADED_S: Final = 240.0
-"""The least time of load before a measurement. While Java compiles, its rate rises in steps."""
+START_S: Final = 180.0
 _QUEUED: Final = 200_000
 """The client's queue in records. More would only wait longer."""
 _POLL_S: Final = 0.05
@@ -39,6 +45,11 @@ _JAVA: Final = (
     "java", "-Xms1G", "-Xmx1G", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20",
     "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent",
 )  # fmt: skip
+JAVA_CLIENT: Final = ("java", "-Xms1G", "-Xmx2G", "-XX:+UseParallelGC")
+"""For Kafka Streams and Connect: the collector with the highest throughput."""
+_SYNC_AFTER: Final = "log.flush.interval.messages"
+_NEVER: Final = 2**63 - 1
+"""Kafka's default for it."""
 
 PRODUCER: Final = {
     "enable.idempotence": True,  # implies acks=all
@@ -71,6 +82,8 @@ def libraries() -> Path:
 async def running(place: Path, *, synced: bool, encrypted: bool = False) -> AsyncIterator[Kafka]:
     """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
     encrypted: all links use TLS."""
+    from aegis_cluster.node.local_cluster.free_ports import free_base_port  # not in release 0.3
+
     protocol = "SSL" if encrypted else "PLAINTEXT"
     of_servers, of_clients = _tls(place) if encrypted else ({}, {})
     base = free_base_port(NODES)
@@ -92,27 +105,38 @@ async def running(place: Path, *, synced: bool, encrypted: bool = False) -> Asyn
             "offsets.topic.num.partitions": 1,  # 50 would be made during the measurement
             "transaction.state.log.num.partitions": 1,
             "group.initial.rebalance.delay.ms": 0,
-            **({"log.flush.interval.messages": 1} if synced else {}),
+            "log.segment.delete.delay.ms": 1_000,  # not a minute later, in another row's turn
+            _SYNC_AFTER: 1 if synced else _NEVER,
             **of_servers,
         }
-        files[node] = place / f"kafka-{node}.properties"
-        lines = "".join(f"{name}={value}\n" for name, value in settings.items())
-        files[node].write_text(lines, encoding="utf-8")
+        files[node] = properties(place / f"kafka-{node}", settings)
     java = [*_JAVA, "-cp", f"{libraries()}/*"]
     voters = ",".join(f"{node}@{controllers[node]}:{_id(node)}" for node in nodes)
-    tool = [*java, "kafka.tools.StorageTool", "format", "--cluster-id", _id(0)]
+    tool = [
+        *java,
+        "-XX:TieredStopAtLevel=1",
+        "kafka.tools.StorageTool",
+        "format",
+        "--cluster-id",
+        _id(0),
+    ]
     for file in files.values():
         await asyncio.to_thread(
             install.run, *tool, "--initial-controllers", voters, "--config", file
         )
     commands: Commands = {f"kafka-{node}": [*java, "kafka.Kafka", files[node]] for node in nodes}
     bootstrap = ",".join(brokers.values())
-    with (
-        servers.running(place, commands) as found,
-        contextlib.closing(Kafka(found, bootstrap, of_clients)) as system,
-    ):
-        await system.make_topics()
+    with servers.running(place, commands) as found:
+        system = Kafka(found, bootstrap, of_clients, synced)
+        await system.started()
         yield system
+
+
+def properties(name: Path, settings: Mapping[str, object]) -> Path:
+    """Write settings for a Java program, and return their file."""
+    file = name.with_suffix(".properties")
+    file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()), "utf-8")
+    return file
 
 
 def _tls(place: Path) -> tuple[dict[str, str], dict[str, str]]:
@@ -138,45 +162,49 @@ class KafkaClient:
     """The client of any cluster that speaks Kafka's protocol."""
 
     stop_signal = signal.SIGTERM
+    records_to_read = 2_000_000
 
     def __init__(self, bootstrap: str, **settings: str) -> None:
         # Lost connections are expected, so they are not logged.
         self.at: dict[str, Any] = {"bootstrap.servers": bootstrap, "log_level": 2, **settings}
+        self.at["allow.auto.create.topics"] = False  # a deleted topic stays deleted
         self._producer = confluent_kafka.Producer({**self.at, **PRODUCER})
         self._single = confluent_kafka.Producer({**self.at, **SINGLE_PRODUCER})
         self.writers: Mapping[str, Writer] = {
             "batches": self._write_batch,
             "calls": self._write_each,
         }
-        self._queued_max = _QUEUED
-
-    def close(self) -> None:
-        """End the clients, which would otherwise connect to the next cluster at these ports."""
-        vars(self).clear()
 
     # Writing
 
     async def _write_batch(self, topic: str, values: Sequence[bytes]) -> None:
-        await self._wait_until_queued(self._queued_max)
+        await self._wait_for_room()
         self._producer.produce_batch(topic, [{"value": value} for value in values])
 
     async def _write_each(self, topic: str, values: Sequence[bytes]) -> None:
-        await self._wait_until_queued(_QUEUED)
+        await self._wait_for_room()
         produce = self._producer.produce
         for value in values:
             produce(topic, value)
 
-    async def _wait_until_queued(self, most: int) -> None:
-        while len(self._producer) > most:
+    async def _wait_for_room(self) -> None:
+        while len(self._producer) > _QUEUED:
             self._producer.poll(_POLL_S)
             await asyncio.sleep(0)
 
     async def flush(self) -> None:
-        await self._wait_until_queued(0)
+        while self._producer.flush(_POLL_S):  # noqa: ASYNC110 - it waits in C
+            await asyncio.sleep(0)
 
-    async def write_one(self, value: bytes) -> None:
+    async def write_keyed(self, topic: str, keys: Sequence[str], values: Sequence[Any]) -> None:
+        for key, value in zip(keys, values, strict=True):
+            encoded = value if isinstance(value, bytes) else msgspec.json.encode(value)
+            self._producer.produce(topic, encoded, key)
+        await self.flush()
+
+    async def write_one(self, topic: str, value: bytes) -> None:
         told: list[object] = []
-        self._single.produce(SINGLE, value, on_delivery=lambda error, _: told.append(error))
+        self._single.produce(topic, value, on_delivery=lambda error, _: told.append(error))
         while not told:
             if not self._single.poll(_POLL_S):
                 await asyncio.sleep(0)
@@ -187,7 +215,7 @@ class KafkaClient:
 
     async def read(self, topic: str, count: int) -> AsyncGenerator[int, None]:
         consumer = confluent_kafka.Consumer({**self.at, **CONSUMER})
-        consumer.assign(list(self._partitions(topic)))
+        consumer.assign(self._partitions(topic))
         try:
             while count > 0:
                 messages = consumer.consume(10_000, 1.0)
@@ -200,38 +228,68 @@ class KafkaClient:
         finally:
             consumer.close()
 
-    def _partitions(self, topic: str) -> Iterator[Any]:
-        for number in range(TOPICS[topic]):
-            yield confluent_kafka.TopicPartition(topic, number, confluent_kafka.OFFSET_BEGINNING)
+    async def committed(self, topic: str) -> AsyncIterator[tuple[str, Any, Any]]:
+        """Yield the key, value and headers of each record."""
+        with contextlib.closing(confluent_kafka.Consumer({**self.at, **CONSUMER})) as consumer:
+            consumer.assign(self._partitions(topic))
+            messages = consumer.consume(1, 30)
+            while messages:
+                for message in messages:
+                    yield (message.key() or b"").decode(), message.value(), message.headers()
+                messages = consumer.consume(10_000, 0) or consumer.consume(1, 1)
 
-    async def stored(self, topic: str) -> int:
-        consumer = confluent_kafka.Consumer({**self.at, **CONSUMER})
-        try:
-            ends = [consumer.get_watermark_offsets(one) for one in self._partitions(topic)]
-        finally:
-            consumer.close()
-        return sum(high - low for low, high in ends)
+    def _partitions(self, topic: str) -> list[Any]:
+        numbers = self._producer.list_topics(topic, START_S).topics[topic].partitions
+        first = confluent_kafka.OFFSET_BEGINNING
+        return [confluent_kafka.TopicPartition(topic, number, first) for number in numbers]
 
 
 class Kafka(KafkaClient):
     """A cluster of Apache Kafka, and its client."""
 
-    def __init__(self, found: Servers, bootstrap: str, settings: dict[str, str]) -> None:
+    def __init__(
+        self, found: Servers, bootstrap: str, settings: dict[str, str], synced: bool
+    ) -> None:
         super().__init__(bootstrap, **settings)
         self._servers = found
         self._admin = AdminClient(self.at)
+        self._synced = synced
+        self._topics: dict[str, list[Any]] = {}
 
-    async def make_topics(self) -> None:
-        """Create the topics when all nodes are there."""
+    async def started(self) -> None:
         await self._until(lambda: len(self._admin.list_topics(timeout=1).brokers) == NODES)
-        await self.create(TOPICS)
-        await self.leader()
 
-    async def create(self, partitions: Mapping[str, int]) -> None:
-        """Create topics with these numbers of partitions."""
-        wanted = [NewTopic(name, count, NODES) for name, count in partitions.items()]
-        for made in self._admin.create_topics(wanted).values():
-            await asyncio.wrap_future(made)
+    async def sync(self, synced: bool) -> None:
+        """Switch the syncs of all logs on or off, also those of offsets and transactions."""
+        value = str(1 if synced else _NEVER)
+        entry = ConfigEntry(_SYNC_AFTER, value, incremental_operation=AlterConfigOpType.SET)
+
+        def has_it(broker: Any) -> bool:
+            settings = self._admin.describe_configs([broker])[broker].result()
+            return bool(settings[_SYNC_AFTER].value == value)
+
+        for node in range(1, NODES + 1) if synced != self._synced else ():
+            broker = ConfigResource("broker", str(node), incremental_configs=[entry])
+            self._admin.incremental_alter_configs([broker])[broker].result()
+            await self._until(partial(has_it, broker))
+        self._synced = synced
+
+    async def create(self, topic: str, partitions: int) -> None:
+        self._admin.create_topics([NewTopic(topic, partitions, NODES)])[topic].result()
+        self._topics[topic] = [confluent_kafka.TopicPartition(topic, n) for n in range(partitions)]
+        await self.leader(topic)
+        await self._until(lambda: self._end(topic) == 0)
+
+    async def delete(self, topic: str) -> None:
+        self._admin.delete_topics([topic])[topic].result()
+
+    async def stored(self, topic: str) -> int:
+        return self._end(topic)
+
+    def _end(self, topic: str) -> int:
+        latest: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
+        ends = self._admin.list_offsets(dict.fromkeys(self._topics[topic], latest))
+        return sum(end.result().offset for end in ends.values())
 
     async def _until(self, condition: Any) -> None:
         """Wait until the cluster answers, and the condition is true."""
@@ -245,16 +303,16 @@ class Kafka(KafkaClient):
                 raise Unavailable(f"Kafka is not ready after {START_S:g} s.")
             await asyncio.sleep(0.1)
 
-    async def leader(self) -> int:
+    async def leader(self, topic: str) -> int:
         leader = 0
 
         def is_whole() -> bool:
             nonlocal leader
             topics = self._admin.list_topics(timeout=1).topics
-            if not topics.keys() >= TOPICS.keys():
-                return False  # this broker does not know all of them yet
-            leader = topics[SINGLE].partitions[0].leader
-            partitions = [one for name in TOPICS for one in topics[name].partitions.values()]
+            if topic not in topics:
+                return False  # this broker does not know it yet
+            leader = topics[topic].partitions[0].leader
+            partitions = [one for each in topics.values() for one in each.partitions.values()]
             return all(len(one.isrs) == NODES and one.leader > 0 for one in partitions)
 
         await self._until(is_whole)

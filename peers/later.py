@@ -12,9 +12,8 @@ import time
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.bench.figures import FSYNC, WrongCount
-from aegis_cluster.bench.stage import family, running_stage
-from aegis_cluster.cli.connection import cluster_status
+from aegis_cluster.bench.figures import WrongCount
+from peers.ours import OurNodes, nodes_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
 
     from aegis_cluster.bench.stage import Stage
 
-NAME: Final = "later"
 TOPIC: Final = "reminders"
 FEW, MANY = 100_000, 1_000_000
 ORDINARY, DUE = 500_000, 20_000
@@ -34,7 +32,7 @@ NOTED_S: Final = 2.0
 
 
 class Figure(NamedTuple):
-    """The fields of a `Ratio` after its name."""
+    """A figure without a peer. parts: what it was computed from."""
 
     title: str
     value: float
@@ -52,12 +50,11 @@ async def figures(
         stages, memory = {}, []
         for count in (few, many):
             (place := directory / str(count)).mkdir()
-            running = running_stage(place, FSYNC, 3, probe=cluster_status)
-            stage = stages[count] = await stack.enter_async_context(running)
+            stage = stages[count] = await stack.enter_async_context(nodes_in(place))
             await stage.make_topic(TOPIC)
             await _send(stage, count, lambda number: DAY_S + number * 7_919 % DAY_S)
             await _check_waiting(stage, count)
-            memory.append(_memory_mb(stage))
+            memory.append(OurNodes(stage).memory_mb())
             tell(f"{count:,} messages wait, and the nodes have {memory[-1]:.0f} MB")
         of_ordinary, of_due = [], []
         for _ in range(rounds):
@@ -109,8 +106,3 @@ async def _rate(stage: Stage, count: int, *, is_later: bool = False) -> float:
         if got != count:
             raise WrongCount(f"{count} messages were sent, and {got} came.")
         return count / (time.perf_counter() - begun)
-
-
-def _memory_mb(stage: Stage) -> float:
-    processes = (process for node in stage.nodes for process in family(node))
-    return float(sum(process.memory_info().rss for process in processes) / 1e6)

@@ -19,10 +19,10 @@ from nats.js.api import AckPolicy, ConsumerConfig
 
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from peers import install, servers
-from peers.system import NODES, SINGLE, TOPICS
+from peers.system import NODES
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
     from pathlib import Path
 
     from peers.servers import Commands, Servers
@@ -83,9 +83,7 @@ async def running(place: Path, *, synced: bool) -> AsyncIterator[Nats]:
     with servers.running(place, commands) as found:
         client = await _connected([f"nats://{one}" for one in clients.values()], found)
         try:
-            system = Nats(found, client)
-            await system.make_topics()
-            yield system
+            yield Nats(found, client)
         finally:
             await client.close()
 
@@ -111,29 +109,32 @@ class Nats:
     """A cluster and its client."""
 
     stop_signal = signal.SIGUSR2  # lame duck mode, in which a server hands over
+    records_to_read = 80_000
 
     def __init__(self, found: Servers, client: Any) -> None:
         self._servers = found
         self._client = client
         self._stream = client.jetstream()
-        self._streams = {
-            topic: [f"{topic}-{number}" for number in range(count)]
-            for topic, count in TOPICS.items()
-        }
-        self._next = {topic: itertools.cycle(names) for topic, names in self._streams.items()}
+        self._streams: dict[str, list[str]] = {}
+        self._next: dict[str, Iterator[str]] = {}
         self._batches: set[asyncio.Task[Any]] = set()
         self._numbers = itertools.count()
         self.writers = {"batches": self._write_batch, "calls": self._write_each}
 
-    async def make_topics(self) -> None:
-        """Create the streams when enough servers are there."""
-        for name in itertools.chain(*self._streams.values()):
+    async def create(self, topic: str, partitions: int) -> None:
+        self._streams[topic] = [f"{topic}-{number}" for number in range(partitions)]
+        self._next[topic] = itertools.cycle(self._streams[topic])
+        for name in self._streams[topic]:
             await self._until(
                 lambda name=name: self._stream.add_stream(
                     name=name, subjects=[name], num_replicas=NODES, allow_atomic=True
                 )
             )
-        await self.leader()
+        await self.leader(topic)
+
+    async def delete(self, topic: str) -> None:
+        for name in self._streams.pop(topic):
+            await self._stream.delete_stream(name)
 
     async def _until(self, ask: Any) -> Any:
         """Ask until the answer is true, and return it."""
@@ -185,11 +186,12 @@ class Nats:
             await self._some_batch()
         await self._stream.publish_async_completed()
 
-    async def write_one(self, value: bytes) -> None:
-        (name,) = self._streams[SINGLE]
+    async def write_one(self, topic: str, value: bytes) -> None:
+        (name,) = self._streams[topic]
+        once = {"Nats-Msg-Id": str(next(self._numbers))}  # a repeat is not stored
         while True:
             with contextlib.suppress(Error):
-                await self._stream.publish(name, value, timeout=ANSWER_S)
+                await self._stream.publish(name, value, ANSWER_S, headers=once)
                 return
             await asyncio.sleep(0.01)
 
@@ -226,7 +228,7 @@ class Nats:
 
     # Nodes
 
-    async def leader(self) -> int:
+    async def leader(self, topic: str) -> int:
         async def whole() -> str | None:
             found = {
                 name: (await self._stream.stream_info(name)).cluster
@@ -237,7 +239,7 @@ class Nats:
             leaders = all(cluster.leader for cluster in found.values())
             missing = len(replicas) < (NODES - 1) * len(found)
             return (
-                found[self._streams[SINGLE][0]].leader
+                found[self._streams[topic][0]].leader
                 if current and leaders and not missing
                 else None
             )

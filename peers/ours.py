@@ -1,4 +1,4 @@
-"""This project's cluster, with its client."""
+"""This project's cluster, with its client. Release 0.3 runs this module, too."""
 
 from __future__ import annotations
 
@@ -11,12 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.bench.data_path import CALLS, EARLIEST
 from aegis_cluster.bench.failover import leaders_when_in_sync, process_group
 from aegis_cluster.bench.figures import FSYNC, MEMORY
-from aegis_cluster.bench.stage import running_stage
+from aegis_cluster.bench.stage import family, running_stage
 from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.errors import OutcomeUnknown, Refused
-from aegis_cluster.node.local_cluster.node_files import Wanted
 from aegis_cluster.versions import PROGRAM
-from peers.system import SINGLE, TOPICS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
@@ -38,16 +36,18 @@ def prepare() -> str:
 @contextlib.asynccontextmanager
 async def running(place: Path, *, synced: bool, encrypted: bool = False) -> AsyncIterator[Ours]:
     """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
-    encrypted: all links have keys."""
-    durability = FSYNC if synced else MEMORY
-    nodes = running_stage(place, durability, TOPICS[SINGLE], probe=cluster_status, secure=encrypted)
-    # The client finds its keys in the aegis.toml that is written with the nodes' files.
-    with contextlib.chdir(place):
-        async with nodes as stage:
-            for name, partitions in TOPICS.items():
-                await stage.make_topic(name, partitions)
-            async with stage.engine.producer() as producer:
-                yield Ours(stage, producer)
+    encrypted: all links have keys, which the client finds if that is the current directory."""
+    async with (
+        nodes_in(place, synced=synced, secure=encrypted) as stage,
+        stage.engine.producer() as producer,
+    ):
+        yield Ours(stage, producer)
+
+
+def nodes_in(
+    place: Path, *, synced: bool = True, **options: bool
+) -> contextlib.AbstractAsyncContextManager[Stage]:
+    return running_stage(place, FSYNC if synced else MEMORY, 3, probe=cluster_status, **options)
 
 
 class OurNodes:
@@ -56,11 +56,28 @@ class OurNodes:
     def __init__(self, stage: Stage) -> None:
         self.stage = stage
 
-    async def leader(self) -> int:
-        leaders = await leaders_when_in_sync(self.stage, SINGLE)
+    async def create(self, topic: str, partitions: int) -> None:
+        await self.stage.make_topic(topic, partitions)
+
+    async def delete(self, topic: str) -> None:
+        await self.stage.engine.delete_topic(topic)
+
+    async def stored(self, topic: str) -> int:
+        offsets = await self.stage.engine.offsets(topic)
+        return sum(one.high_watermark for one in offsets.values())
+
+    def memory_mb(self) -> float:
+        """The resident size of all processes."""
+        processes = (process for node in self.stage.nodes for process in family(node))
+        return float(sum(process.memory_info().rss for process in processes) / 1e6)
+
+    async def leader(self, topic: str) -> int:
+        leaders = await leaders_when_in_sync(self.stage, topic)
         return process_group(self.stage, leaders[0])
 
     async def restart(self) -> None:
+        from aegis_cluster.node.local_cluster.node_files import Wanted  # not in release 0.3
+
         await asyncio.to_thread(self.stage.cluster.up, Wanted())
 
 
@@ -68,6 +85,7 @@ class Ours(OurNodes):
     """A cluster and its client."""
 
     stop_signal = signal.SIGTERM
+    records_to_read = 2_000_000
 
     def __init__(self, stage: Stage, producer: Producer) -> None:
         super().__init__(stage)
@@ -102,10 +120,13 @@ class Ours(OurNodes):
             await self._calls.popleft()
         await self._producer.flush()
 
-    async def write_one(self, value: bytes) -> None:
+    async def write_keyed(self, topic: str, keys: Sequence[str], values: Sequence[Any]) -> None:
+        await self._engine.publish_many(topic, values, keys=keys)
+
+    async def write_one(self, topic: str, value: bytes) -> None:
         while True:
             with contextlib.suppress(Refused, OutcomeUnknown):
-                await self._engine.publish(SINGLE, value)
+                await self._engine.publish(topic, value)
                 return
 
     # Reading
@@ -122,6 +143,11 @@ class Ours(OurNodes):
                     if count == 0:
                         return
 
-    async def stored(self, topic: str) -> int:
-        offsets = await self._engine.offsets(topic)
-        return sum(one.high_watermark for one in offsets.values())
+    async def committed(self, topic: str) -> AsyncIterator[tuple[str, Any, Any]]:
+        """Yield the key, value and headers of each record."""
+        async with self._engine.subscribe(topic, EARLIEST) as subscriber:
+            messages = await subscriber.poll(timeout=30)
+            while messages:
+                for message in messages:
+                    yield str(message.key), message.payload, message.headers
+                messages = await subscriber.poll(timeout=1)

@@ -1,6 +1,6 @@
-"""Writes the figures of one run into docs/reference/benchmarks.md and the README.
+"""Writes the figures into docs/reference/benchmarks.md and the README.
 
-The idea: the run is kept as benchmarks.json, and a page has parts that are made from it, each
+The idea: each row is kept in benchmarks.json, and a page has parts that are made from it, each
 between `<!-- NAME -->` and `<!-- end of NAME -->`. `python -m peers.page` makes them again.
 """
 
@@ -8,23 +8,23 @@ from __future__ import annotations
 
 import json
 import re
+import statistics
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.bench import machine
-from aegis_cluster.bench.failover import pause_leader
-from aegis_cluster.bench.figures import FSYNC
 from aegis_cluster.bench.report import markdown, number
-from aegis_cluster.bench.run import Plan, run
-from aegis_cluster.bench.stage import running_stage
-from aegis_cluster.cli.bench import run_until_sigterm
-from aegis_cluster.cli.connection import cluster_status
-from peers.compare import GATEWAY, KAFKA, OURS, ROOT, SYSTEMS
-from peers.picture import ORDER, plot
-from peers.whole import whole
+from chaos.rolling.programs import ROOT
+from peers.picture import BROKERS, PANELS, plot
+from peers.rows import MAIN, ROWS
+from peers.sides import BUILDS, NATS, SIDES
+from peers.whole import median_of, values_of, whole
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
+
+    Rows = Mapping[str, Any]
+    """The result of each row that was measured."""
 
 RUN: Final = ROOT / "docs/reference/benchmarks.json"
 PAGES: Final = (
@@ -32,56 +32,11 @@ PAGES: Final = (
     ROOT / "docs/internals/design/benchmarks.md",
     ROOT / "README.md",
 )
-SCENARIOS: Final = (
-    "read_batches", "partitions", "exactly_once", "rebalance", "subscription",
-    "subscription_ordered", "scale", "cdc", "events", "stream",
-)  # fmt: skip
-"""Those of `aegis bench` that no row of the comparison has, and that take a minute at most."""
-LOAD: Final = {
-    "batches": "batches, records/s",
-    "calls": "one call per record, records/s",
-    "large": "1 KB records, MB/s",
-    "read": "reading, records/s",
-    "p50": "one write, p50 µs",
-    "p99": "one write, p99 µs",
+LOAD: Final = PANELS | {("one_write", "p99"): "p99, µs"}
+FAULTS: Final = {
+    ("failover", "killed"): "`kill -9` of the leader, ms",
+    ("failover", "stopped"): "Graceful stop, ms",
 }
-FAULTS: Final = {"killed": "`kill -9` of the leader, ms", "stopped": "graceful stop, ms"}
-HEADLINE_ROWS: Final = {
-    "batches": "Batch writes, records/s",
-    "read": "Reads, records/s",
-    "p50": "Median write latency, µs",
-}
-HEADLINE_SYSTEMS: Final = {
-    OURS: "Aegis Cluster, native client",
-    GATEWAY: "Aegis Cluster, confluent-kafka",
-    KAFKA: "Apache Kafka, confluent-kafka",
-}
-IN_LOAD_TABLE: Final = {"batches", "keys", "one_write"}
-"""Ratios that the pages leave out, because the main table makes the same comparisons."""
-COMPARISONS: Final = {"events", "windows", "jobs", "plain_jobs", "sql"}
-
-
-def measure_scenarios(place: Path, seconds: float, tell: Callable[[str], None]) -> dict[str, Any]:
-    """Measure what only this project has, as it is installed; the result is like bench.json."""
-
-    async def frozen() -> list[float]:
-        (place / "frozen").mkdir()
-        async with running_stage(place / "frozen", FSYNC, 3, probe=cluster_status) as stage:
-            return await pause_leader(stage, 3)
-
-    plan, limits = Plan(seconds, 1, SCENARIOS, (FSYNC,)), machine.measure(place, 1.0)
-    report = run_until_sigterm(run(plan, limits, place, probe=cluster_status, tell=tell))
-    return report.to_json() | {"frozen_s": sorted(run_until_sigterm(frozen()))[1]}
-
-
-def _figure(found: Mapping[str, Any], row: str, name: str) -> str:
-    (line,) = (one for one in found["lines"] if (one["row"], one["durability"]) == (row, FSYNC))
-    return f"{whole(line['medians'][name], line['unit'])[0]:,}"
-
-
-def _table(found: Mapping[str, Any], rows: Mapping[str, str], names: Sequence[str]) -> str:
-    cells = [(SYSTEMS[name].title, *(_figure(found, row, name) for row in rows)) for name in names]
-    return _right(markdown(("", *rows.values()), cells), first=1)
 
 
 def _right(table: list[str], first: int, last: int = 99) -> str:
@@ -97,70 +52,131 @@ def _listed(heads: tuple[str, ...], rows: Sequence[tuple[str, float, str]]) -> s
     return _right(markdown(heads, [(name, f"{n:,}", unit) for name, n, unit in wholes]), 1, 1)
 
 
-def ratios_table(ratios: Sequence[Mapping[str, Any]]) -> str:
-    """A table with the figures of `peers.ratios` and their goals, for the terminal."""
-    rows: list[tuple[str, ...]] = [
-        (
-            f"`{ratio['name']}`: {ratio['title']}",
-            number(ratio["value"]),
-            "" if ratio["goal"] is None else f"{'≥≤'[ratio['less_is_better']]} {ratio['goal']:g}",
-            ratio["machine"]["commit"],
-        )
-        for ratio in ratios
+def _cell(value: int) -> str:
+    return f"{value:,}" if value else "–"
+
+
+def _medians(rows: Rows, columns: Mapping[tuple[str, str], str], sides: Iterable[str]) -> str:
+    values = {side: [median_of(rows, side, *column) for column in columns] for side in sides}
+    cells = [(SIDES[side].title, *map(_cell, its)) for side, its in values.items() if any(its)]
+    return _right(markdown(("", *columns.values()), cells), first=1)
+
+
+def ratio(own: Sequence[float], peer: Sequence[float]) -> str:
+    """The median and the range of the ratios within each round."""
+    if not own or not peer:
+        return "–"
+    ratios = [above / below for above, below in zip(own, peer, strict=True)]
+    median, least, most = (
+        number(one) if one >= 0.1 else f"{one:.2g}"
+        for one in (statistics.median(ratios), min(ratios), max(ratios))
+    )
+    return f"**{median}**" + (f" ({least}–{most})" if len(ratios) > 1 else "")
+
+
+def _lines(rows: Rows, names: Iterable[str]) -> list[dict[str, str]]:
+    """All cells that a table may show, for each line and peer with a ratio."""
+    lines = []
+    for name, line in ((row, one) for row in names for one in ROWS[row].lines):
+        divisor, goals = line.divisor or line.figure, "; ".join(map(str, line.goals))
+        for place, peer in enumerate(line.peers or ("",)):
+            pure, compiled = (
+                ratio(
+                    values_of(rows, own, name, line.figure),
+                    values_of(rows, peer or own, name, divisor),
+                )
+                for own in BUILDS[line.own]
+            )
+            cells = {
+                "Row": f"`{name}`",
+                "Measurement": line.title,
+                "Peer": " on ".join(filter(None, (line.program, peer and SIDES[peer].title))),
+                "Peer's median": _cell(median_of(rows, peer or line.own, name, divisor)),
+                "Pure ÷ peer": pure,
+                "Compiled ÷ peer": compiled,
+                "Goals": f"{'≥≤'[line.less_is_better]} {goals}" if goals and not place else "",
+            }
+            lines += [cells] if {pure, compiled} != {"–"} else []
+    return lines
+
+
+def _table(lines: Sequence[Mapping[str, str]], *without: str) -> str:
+    if not lines:
+        return ""
+    heads = tuple(head for head in lines[0] if head not in without)
+    cells = [tuple(line[head] for head in heads) for line in lines]
+    return _right(markdown(heads, cells), heads.index("Peer" if "Peer" in heads else heads[0]) + 1)
+
+
+def _scaling(rows: Rows) -> list[dict[str, str]]:
+    return [
+        {
+            "Measurement": f"`{name}`: {one['title']}",
+            "Result": number(one["value"]),
+            "Goals": ""
+            if one["goal"] is None
+            else f"{'≥≤'[one['less_is_better']]} {one['goal']:g}",
+        }
+        for name, row in rows.items()
+        for one in row.get("figures", ())
     ]
-    return _right(markdown(("row", "figure", "goal", "commit"), rows), 1, 2)
 
 
-def _results(ratios: Sequence[Mapping[str, Any]]) -> str:
-    rows: list[tuple[str, ...]] = [
-        (f"`{one['name']}`: {one['title']}", number(one["value"])) for one in ratios
-    ]
-    return _right(markdown(("Measurement", "Result"), rows), first=1)
+def _runs(rows: Rows, names: Iterable[str]) -> str:
+    """Where, when and with what these rows were measured."""
+    runs = defaultdict(list)
+    for name in (name for name in names if name in rows):
+        at = rows[name]["machine"]
+        runs[
+            f"Commit {at['commit']}, {at['at'][:10]}, {at['cores']} cores of an {at['processor']},"
+            f" Python {at['python']}{rows[name].get('remark', '')}"
+        ].append(name)
+    items = []
+    for run, its in runs.items():
+        texts = (text for name in its for text in rows[name].get("versions", ()))
+        versions = ", ".join(dict.fromkeys(one for text in texts for one in text.split(", ")))
+        items.append(f"- {run}: `{'`, `'.join(its)}`." + (f" {versions}." if versions else ""))
+    return "\n".join(items)
 
 
-def parts(found: Mapping[str, Any]) -> dict[str, str]:
+def report(results: Mapping[str, Rows]) -> str:
+    """The rows of each durability with their goals, for developers."""
+    texts = []
+    for durability, rows in results.items():
+        texts += [f"Durability: {durability}", _runs(rows, rows), _table(_lines(rows, ROWS))]
+        texts += [_table(_scaling(rows))]
+        for name in (name for name in ROWS if name in rows):
+            turns = rows[name]["turns"]
+            columns = {(name, one): f"{name}: {one}" for its in turns.values() for one in its[0]}
+            texts.append(_medians(rows, columns, turns))
+    return "\n\n".join(filter(None, texts))
+
+
+def parts(rows: Rows) -> dict[str, str]:
     """The text of each part, by its name."""
-    at, own = found["machine"], found["scenarios"]
-    loaded = found["loaded_s"]
+    own, main = rows["scenarios"]["report"], _lines(rows, MAIN)
     scenarios = [
         (f"`{o['scenario']}`: {o['title']}", o["median"], o["unit"]) for o in own["figures"]
     ]
-    ratios = [one for one in found["ratios"] if one["name"] not in IN_LOAD_TABLE]
-    headline = [
-        (title, *(_figure(found, row, name) for row in HEADLINE_ROWS))
-        for name, title in HEADLINE_SYSTEMS.items()
-    ]
+    limits = [(one["title"], one["value"], one["unit"]) for one in own["limits"]]
+    headlines = [line for line in main if line["Goals"].startswith("≥")]
     return {
-        "run": (
-            f"Measured on {at['at'][:10]}:"
-            f" {at['cores']} cores of an {at['processor']}, Python {at['python']};"
-            f" {'; '.join(found['versions'])}. Throughput and latency are medians of"
-            f" {found['repeats']} rounds of {found['seconds']:g} s."
-        ),
-        "ratios": _results([one for one in ratios if one["name"] in COMPARISONS]),
-        "scaling": _results([one for one in ratios if one["name"] not in COMPARISONS]),
-        "load": _table(found, LOAD, ORDER),
-        "faults": _table(found, FAULTS, ORDER),
+        "run": _runs(rows, ROWS),
+        "ratios": _table(main, "Goals"),
+        "further": _table(_lines(rows, (name for name in ROWS if name not in MAIN)), "Goals"),
+        "load": _medians(rows, LOAD, BROKERS),
+        "faults": _medians(rows, FAULTS, BROKERS),
         "frozen": (
             "If a leader of Aegis Cluster freezes (`SIGSTOP`), its connections stay open, and"
-            f" writes pause for {whole(own['frozen_s'], 's')[0]:,} ms."
+            f" writes pause for {whole(rows['scenarios']['frozen_s'], 's')[0]:,} ms."
         ),
+        "scaling": _table(_scaling(rows), "Goals"),
         "scenarios": _listed(("scenario", "figure", "unit"), scenarios),
-        "limits": _listed(
-            ("limit", "figure", "unit"),
-            [(o["title"], o["value"], o["unit"]) for o in own["limits"]],
-        ),
-        "loaded": (
-            f"In this run Kafka was loaded for {loaded[FSYNC][KAFKA]:.0f} s, and Aegis Cluster for"
-            f" {loaded[FSYNC][OURS]:.0f} s."
-        ),
-        "figures": _right(markdown(("Server, client", *HEADLINE_ROWS.values()), headline), first=1),
+        "limits": _listed(("limit", "figure", "unit"), limits),
+        "own_runs": _runs(rows, (name for name in rows if name not in ROWS)),
+        "figures": _medians(rows, PANELS, (side for side in BROKERS if side != NATS)),
+        "headlines": _table(headlines, "Row", "Peer's median", "Goals"),
     }
-
-
-def filled(page: str, found: Mapping[str, Any]) -> str:
-    """Return a page with the figures of a run in its parts."""
-    return with_parts(page, parts(found))
 
 
 def with_parts(page: str, texts: Mapping[str, str]) -> str:
@@ -177,18 +193,28 @@ def kept() -> dict[str, Any]:
     return dict(json.loads(RUN.read_text(encoding="utf-8")))
 
 
-def write(found: dict[str, Any]) -> None:
-    """Keep a run, and write the pages and the picture from it. The ratios stay."""
-    write_text(kept() | found)
-    plot(kept(), RUN.with_suffix(".png"))
+def _dump(value: Rows, path: Path) -> None:
+    """Write JSON with a line for each turn."""
+    text = re.sub(r"(\.\d{6})\d+", r"\1", json.dumps(value, indent=1, ensure_ascii=False))
+    text = re.sub(r"\{[^{}]*\}", lambda inner: re.sub(r"\n *", " ", inner[0]), text)
+    path.write_text(text + "\n", encoding="utf-8")
 
 
-def write_text(found: dict[str, Any]) -> None:
-    """Keep all figures, and write the pages from them."""
-    text = json.dumps(found, indent=1, ensure_ascii=False)
-    RUN.write_text(re.sub(r"(\.\d{6})\d+", r"\1", text) + "\n", encoding="utf-8")
+def write(rows: Rows) -> None:
+    """Keep these rows, and write the pages and the picture from them."""
+    _dump(rows, RUN)
+    texts = parts(kept())
     for page in PAGES:
-        page.write_text(filled(page.read_text(encoding="utf-8"), kept()), encoding="utf-8")
+        page.write_text(with_parts(page.read_text(encoding="utf-8"), texts), encoding="utf-8")
+    plot(rows, RUN.with_suffix(".png"))
+
+
+def write_report(results: Mapping[str, Rows], directory: Path) -> None:
+    """Write the rows of a run, by durability."""
+    directory.mkdir(parents=True, exist_ok=True)
+    _dump(results, directory / "peers.json")
+    (directory / "peers.md").write_text(report(results) + "\n", encoding="utf-8")
+    plot(next(iter(results.values())), directory / "peers.png")
 
 
 if __name__ == "__main__":

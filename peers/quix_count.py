@@ -1,7 +1,7 @@
 """The windowed count in Quix Streams. It runs in a process of its own, with its own libraries.
 
-Arguments: the brokers, the source, the sink, the number of records, and a directory for the state.
-It prints the seconds from its first record until all are committed.
+Arguments: the brokers, the source, and its number of records. Each line of input names a sink. The
+answer is the records a second of a new application, from its first record until all are committed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import Any
 
 
-def main(brokers: str, source: str, sink: str, records: str, state: str) -> None:
+def main(brokers: str, source: str, records: str, *, sink: str) -> None:
     quix, windows = map(import_module, ("quixstreams", "quixstreams.dataframe.windows"))
     left, begun = int(records), 0.0
 
@@ -36,15 +36,17 @@ def main(brokers: str, source: str, sink: str, records: str, state: str) -> None
         producer_extra_config={"linger.ms": 100, "transaction.timeout.ms": 300_000},
         broker_availability_timeout=0,  # it would be checked after each record
         on_message_processed=processed,
-        state_dir=state,
+        state_dir="quix",
         loglevel="WARNING",
     )
     frame = app.dataframe(app.topic(source, timestamp_extractor=event_ms))
-    counts = frame.tumbling_window(timedelta(minutes=1)).agg(count=windows.Count())
+    counts = frame.tumbling_window(timedelta(minutes=1)).agg(value=windows.Count())
     counts.final(closing_strategy="partition").to_topic(app.topic(sink))
     app.run()
-    sys.stdout.write(f"{time.perf_counter() - begun}\n")
+    sys.stdout.write(f"{int(records) / (time.perf_counter() - begun)}\n")
+    sys.stdout.flush()
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    for line in sys.stdin:
+        main(*sys.argv[1:], sink=line.strip())

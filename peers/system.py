@@ -2,34 +2,60 @@
 
 from __future__ import annotations
 
+import itertools
+import time
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
+from aegis_cluster.bench.figures import WrongCount
+
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+    from collections.abc import (
+        AsyncGenerator,
+        AsyncIterator,
+        Awaitable,
+        Callable,
+        Mapping,
+        Sequence,
+    )
     from signal import Signals
 
 NODES: Final = 3
-SMALL, LARGE, SINGLE = "small", "large", "single"
-TOPICS: Final = {SMALL: 3, LARGE: 3, SINGLE: 1}
-"""The topics and their partitions. Each partition has a replica on every node."""
+LOOK_S: Final = 0.02
+RATE, RECORDS = "rate", "records"
+"""The main figure of a turn, and the number by which its CPU time is divided."""
+_numbers = itertools.count()
 
+Figures: TypeAlias = dict[str, float]
+Turn: TypeAlias = "Callable[[], Awaitable[Figures]]"
+Work: TypeAlias = "AsyncIterator[Turn]"
+"""A context manager gets a system and the seconds of a turn. It prepares the input, yields the
+function that does a turn, and then checks what all turns have left."""
 Writer: TypeAlias = "Callable[[str, Sequence[bytes]], Awaitable[None]]"
 """Hands values for a topic to the client. It may return before they are stored."""
 
 
 class System(Protocol):
-    """A cluster with empty topics. One task at a time uses it."""
+    """A cluster. One task at a time uses it."""
 
     writers: Mapping[str, Writer]
     """The client's ways to write, by the name of the row that measures them."""
     stop_signal: Signals
     """Lets a node hand over and end."""
+    records_to_read: int
+    """For each second of a turn. Ours are more than a shard keeps in memory."""
+
+    async def create(self, topic: str, partitions: int) -> None:
+        """Create a topic with a replica on every node, and return when it is served."""
+
+    async def delete(self, topic: str) -> None:
+        """Delete a topic."""
 
     async def flush(self) -> None:
         """Return when everything that was written is acknowledged."""
 
-    async def write_one(self, value: bytes) -> None:
-        """Write a record to `SINGLE`, and return when it is acknowledged. Tries until then."""
+    async def write_one(self, topic: str, value: bytes) -> None:
+        """Write a record, and return when it is acknowledged. Tries until then."""
 
     def read(self, topic: str, count: int) -> AsyncGenerator[int, None]:
         """Read `count` records from the start, and look at the value of each one.
@@ -40,11 +66,31 @@ class System(Protocol):
     async def stored(self, topic: str) -> int:
         """The number of records that the cluster has for the topic."""
 
-    async def leader(self) -> int:
-        """Return the process of the node that leads `SINGLE`, once all replicas are in sync.
+    async def leader(self, topic: str) -> int:
+        """Return the process of the node that leads partition 0, once all replicas are in sync.
 
         The process leads a process group, which has all processes of the node.
         """
 
     async def restart(self) -> None:
         """Start the nodes that have ended."""
+
+
+def new_name() -> str:
+    return f"peers{next(_numbers)}"
+
+
+@asynccontextmanager
+async def new_topic(system: System, partitions: int = 3) -> AsyncIterator[str]:
+    await system.create(topic := new_name(), partitions)
+    yield topic
+    await system.delete(topic)
+
+
+def rate_since(begun: float, records: int) -> Figures:
+    return {RATE: records / (time.perf_counter() - begun), RECORDS: records}
+
+
+def check(what: str, have: int, wanted: int) -> None:
+    if have != wanted:
+        raise WrongCount(f"There are {have} {what} instead of {wanted}.")

@@ -8,26 +8,25 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import statistics
 import sys
 import time
-from collections import defaultdict
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.bench.figures import FSYNC, WrongCount
-from aegis_cluster.bench.stage import running_stage
-from aegis_cluster.cli.connection import cluster_status
+from aegis_cluster.bench.figures import WrongCount
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.node.local_cluster.free_ports import free_base_port, is_taken
 from aegis_cluster.node.local_cluster.node_files import PORTS_PER_NODE, bootstrap_of
 from peers import install, servers
+from peers.system import LOOK_S, RATE
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
     from aegis_cluster.bench.stage import Stage
+    from peers.ours import Ours
+    from peers.system import Figures, Work
 
 CELERY: Final = "5.7.0"
 REDIS: Final = "8.8.0"
@@ -35,10 +34,9 @@ PROCESSES: Final = 2
 OUR_JOBS: Final = 150_000
 CELERY_JOBS: Final = 10_000
 """Each system is busy with its jobs for some seconds."""
-HANDLERS: Final = ("async", "plain")
+HANDLERS: Final = {RATE: "async", "plain": "plain"}
 POOLS: Final = ("solo", "prefork")
 LIMIT_S: Final = 300.0
-_LOOK_S: Final = 0.02
 
 
 def prepare() -> str:
@@ -62,30 +60,33 @@ def _redis() -> Path:
     return root / "env" / "bin"
 
 
-async def rates(
-    directory: Path, rounds: int, tell: Callable[[str], None], scale: float = 1.0
-) -> dict[str, float]:
-    """Return the median jobs a second, for each of `HANDLERS` and `POOLS`. scale: of the numbers
-    of jobs."""
-    measured = defaultdict(list)
-    async with running_stage(directory, FSYNC, 3, probe=cluster_status) as stage:
-        port = free_base_port(1) + PORTS_PER_NODE  # the base itself reserves the block
-        redis: list[str | Path] = [
-            _redis() / "redis-server",
-            "--bind",
-            "127.0.0.1",
-            "--port",
-            str(port),
-        ]
-        with servers.running(directory, {"redis": [*redis, "--save", "", "--dir", directory]}):
-            celery = _Celery(directory, port, round(CELERY_JOBS * scale))
-            await celery.prepare()
-            for _ in range(rounds):
-                for handler, pool in zip(HANDLERS, POOLS, strict=True):
-                    measured[handler].append(await _ours(stage, handler, round(OUR_JOBS * scale)))
-                    measured[pool].append(await celery.turn(pool))
-                tell(", ".join(f"{name} {turns[-1]:,.0f}/s" for name, turns in measured.items()))
-    return {name: statistics.median(turns) for name, turns in measured.items()}
+@asynccontextmanager
+async def running(place: Path, **_: bool) -> AsyncIterator[int]:
+    """Run a Redis that writes nothing to disk, and give its port."""
+    port = free_base_port(1) + PORTS_PER_NODE  # the base itself reserves the block
+    options = ("--bind", "127.0.0.1", "--port", str(port), "--save", "")
+    with servers.running(place, {"redis": [_redis() / "redis-server", *options]}):
+        yield port
+
+
+@asynccontextmanager
+async def celery(port: int, seconds: float) -> Work:
+    workers = _Celery(Path.cwd(), port, round(CELERY_JOBS * seconds))
+    await workers.prepare()
+
+    async def turn() -> Figures:
+        return {RATE: max([await workers.turn(pool) for pool in POOLS])}
+
+    yield turn
+
+
+@asynccontextmanager
+async def ours(system: Ours, seconds: float) -> Work:
+    async def turn() -> Figures:
+        count = round(OUR_JOBS * seconds)
+        return {name: await _ours(system.stage, one, count) for name, one in HANDLERS.items()}
+
+    yield turn
 
 
 async def _ours(stage: Stage, handler: str, count: int) -> float:
@@ -113,7 +114,7 @@ class _Celery:
         """Send the jobs once. Each turn gets a copy of their list, because sending is slow."""
         async with asyncio.timeout(LIMIT_S):
             while not is_taken("127.0.0.1", self._port):  # noqa: ASYNC110 - another process
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(LOOK_S)
         marks = str(_new_marks(self._directory, self._count))
         command = sys.executable, "-m", "peers.jobs.celery_app", str(self._count)
         await asyncio.to_thread(install.run, *command, JOB_MARKS=marks, **self._variables)
@@ -160,19 +161,19 @@ async def _turn(
         f"worker-{number}": ["env", *settings, sys.executable, *command]
         for number, command in enumerate(commands)
     }
-    with servers.running(directory, workers) as running:
+    with servers.running(directory, workers) as started:
         try:
             async with asyncio.timeout(LIMIT_S):
-                rate = await timed(marks, running.check)
+                rate = await timed(marks, started.check)
                 while not await is_empty():  # noqa: ASYNC110 - other processes
-                    await asyncio.sleep(_LOOK_S)
+                    await asyncio.sleep(LOOK_S)
         except TimeoutError:
             left = marks.read_bytes().count(0)
             raise Unavailable(f"The queue did not get empty; {left} jobs were not done.") from None
         finally:
             for name in workers:
                 with suppress(ProcessLookupError):
-                    os.killpg(running.pid(name), signal.SIGKILL)
+                    os.killpg(started.pid(name), signal.SIGKILL)
     return rate
 
 
@@ -181,11 +182,11 @@ async def timed(marks: Path, check: Callable[[], None]) -> float:
     read = marks.read_bytes  # a small file in memory
     while len(set(done := read()) - {0}) < PROCESSES and 0 in done:
         check()
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(LOOK_S)
     left, begun = read().count(0), time.perf_counter()
     if left < len(done) // 4:
         raise WrongCount("Most jobs were done before all processes worked.")
     while 0 in read():
         check()
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(LOOK_S)
     return left / (time.perf_counter() - begun)

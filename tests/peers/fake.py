@@ -1,73 +1,74 @@
-"""A system that keeps its records in memory. Its node is a process that sleeps."""
+"""A system that keeps its records in memory, and a player for it within the test's process."""
 
 from __future__ import annotations
 
-import signal
-import subprocess
-import sys
-from collections import defaultdict
-from contextlib import asynccontextmanager
+import asyncio
+from contextlib import AsyncExitStack
+
+from aegis_cluster.errors import Unavailable
+from peers.player import Requests
 
 
 class Fake:
-    stop_signal = signal.SIGTERM
+    records_to_read = 1
 
     def __init__(self):
-        self.records = defaultdict(list)
-        self.nodes = []
-        self.writers = {"batches": self.write, "calls": self.write}
+        self.sizes = {}
+        self.writers = {"batches": self.write}
+        self.synced = None
+
+    async def create(self, topic, partitions):
+        self.sizes[topic] = []
+
+    async def delete(self, topic):
+        del self.sizes[topic]
+
+    async def sync(self, synced):
+        self.synced = synced
 
     async def write(self, topic, values):
-        self.records[topic] += values
+        self.sizes[topic] += map(len, values)
 
     async def flush(self):
         pass
 
-    async def write_one(self, value):
-        self.records["single"].append(value)
+    async def write_one(self, topic, value):
+        await self.write(topic, [value])
 
     async def read(self, topic, count):
-        found = self.records[topic][:count]
         for start in range(0, count, 10_000):
-            yield sum(map(len, found[start : start + 10_000]))
+            yield sum(self.sizes[topic][start : start + 10_000])
 
     async def stored(self, topic):
-        return len(self.records[topic])
-
-    async def leader(self):
-        self.start()
-        return self.nodes[-1].pid
-
-    async def restart(self):
-        self.start()
-
-    def start(self):
-        command = [sys.executable, "-c", "import time; time.sleep(600)"]
-        self.nodes.append(subprocess.Popen(command, start_new_session=True))
+        return len(self.sizes[topic])
 
 
 class Forgetful(Fake):
-    async def stored(self, topic):
-        return len(self.records[topic]) - 1
+    async def write(self, topic, values):
+        await super().write(topic, values[1:])
 
 
-class Module:
-    """A module of `peers`, as `compare` uses it."""
+class Player:
+    """It stands in for `Remote`, and notes what happens to it."""
 
-    def __init__(self, kind=Fake):
-        self.kind = kind
-        self.nodes = []
-        self.started = []
+    def __init__(self, name, system, events):
+        self.note = lambda what: events.append((what, name, system.synced))
+        self.runner, self.requests = asyncio.Runner(), Requests(AsyncExitStack())
+        self.requests._system = system
 
-    @asynccontextmanager
-    async def running(self, place, *, synced, encrypted=False):
-        assert list(place.iterdir()) == [], "every turn has an empty directory"
-        self.started.append((synced, encrypted))
-        system = self.kind()
-        self.nodes = system.nodes
-        try:
-            yield system
-        finally:
-            for node in self.nodes:
-                node.kill()
-                node.wait()
+    def start(self, synced):
+        self.note("start")
+
+    def ask(self, *request):
+        self.note(request[0])
+        answer = self.runner.run(self.requests.answer(600, *request))
+        if "error" in answer:
+            raise Unavailable(answer["error"])
+        return answer["result"]
+
+    def cpu_s(self):
+        return 0, 0
+
+    def close(self):
+        self.note("close")
+        self.runner.close()

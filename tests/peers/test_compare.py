@@ -1,92 +1,66 @@
-"""The comparison measures systems in turns, and compares our figures with the better peer."""
+"""The sides of a row take turns, and only checked figures are kept."""
 
 from __future__ import annotations
 
-import asyncio
-import json
 import sys
+from collections import defaultdict
 
 import pytest
+from click.testing import CliRunner
 
-from aegis_cluster.bench.figures import FSYNC, MEMORY
-from peers import rows, turn
-from peers.compare import Line, available, compare, lines_of, side_by_side
-from peers.report import table, to_json
-from peers.rows import ROWS, Row, is_rising
-from tests.peers.fake import Fake, Forgetful, Module
-
-RATE = Row("calls", "calls", "records/s", (2.0, 1.0))
-LATENCY = Row("p50", "median", "p50 ms", (0.5, 0.9))
-PAUSE = Row("killed", "pause", "s", figure=0.1)
-
-
-def line(row, durability=FSYNC, **values):
-    return Line(row, durability, {name: [value] for name, value in values.items()})
-
-
-@pytest.mark.parametrize(
-    ("found", "ratio", "reached"),
-    [
-        (line(RATE, ours=200.0, kafka=100.0, nats=50.0), 2.0, True),
-        (line(RATE, ours=199.0, kafka=50.0, nats=100.0), 1.99, False),
-        (line(RATE, MEMORY, ours=100.0, kafka=100.0), 1.0, True),
-        (line(LATENCY, ours=1.0, kafka=2.0, nats=4.0), 0.5, True),
-        (line(LATENCY, ours=1.0, kafka=4.0, nats=1.0), 1.0, False),
-        (line(PAUSE, ours=0.1, kafka=10.0), 0.01, True),
-        (line(PAUSE, ours=0.2, kafka=10.0), 0.02, False),
-        (line(PAUSE, ours=0.1), None, True),
-        (line(RATE, ours=200.0), None, None),
-        (line(RATE, kafka=200.0), None, None),
-        (line(Row("p99", "worst", "p99 ms"), ours=1.0, kafka=2.0), 0.5, None),
-    ],
-)
-def test_a_goal_is_for_the_ratio_to_the_better_peer_or_for_our_figure(found, ratio, reached):
-    assert found.ratio == ratio
-    assert found.reached is reached
-
-
-def test_the_gateway_is_compared_with_kafka_and_is_no_peer():
-    found = line(RATE, ours=400.0, gateway=300.0, kafka=100.0, nats=200.0)
-    assert (found.ratio, found.gateway_ratio) == (2.0, 3.0)
-    assert table([found], ["ours"])[2].endswith("| **2.00** | ≥ 2 | yes | **3.00** |")
-
-
-def compared(modules, place, durabilities, rounds, tell):
-    async def take(name, one):
-        return await turn.take(modules[name], one, lambda _: None)
-
-    turns = [turn.Turn(str(place), one, 0.005, rounds) for one in durabilities]
-    return lines_of(asyncio.run(compare([*modules], turns, tell, take)))
+from aegis_cluster.bench.figures import WrongCount
+from peers import compare, windows
+from peers.__main__ import main
+from peers.compare import Comparison, How, available, is_rising, warm_up
+from peers.player import named
+from peers.rows import ROWS
+from tests.peers.fake import Fake, Forgetful, Player
 
 
 @pytest.fixture
-def warm_at_once(monkeypatch):
-    monkeypatch.setattr(rows, "is_rising", lambda speeds: not speeds)
+def compared(monkeypatch, tmp_path):
+    def run(sides, is_quick=True, **systems):
+        events, systems = [], defaultdict(Fake, systems)
+        monkeypatch.setattr(compare, "settle", lambda: None)
+        monkeypatch.setattr(compare, "Remote", lambda name, *_: Player(name, systems[name], events))
+        comparison = Comparison(How(tmp_path, 0.001, 2, print, is_quick))
+        return dict(comparison.run(sides)), events, comparison.failures
+
+    return run
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("warm_at_once")
-def test_every_row_is_measured_with_every_system(tmp_path):
-    systems = {"keys": Module(), "kafka": Module()}
-    lines = compared(systems, tmp_path, (FSYNC, MEMORY), 2, lambda _: None)
-    assert [(one.durability, one.row) for one in lines] == [
-        (durability, row) for durability in (FSYNC, MEMORY) for row in ROWS
+def test_sides_take_turns_and_one_kafka_serves_with_and_without_syncs(compared):
+    rows, events, _ = compared({"one_write": ["ours", "kafka", "kafka-unsynced"]})
+    first = [("ours", None), ("kafka", True), ("kafka", False)]
+    assert [event[1:] for event in events if event[0] == "turn"] == first + first[::-1]
+    assert [len(turns) for turns in rows["one_write"].values()] == [2, 2, 2]
+
+
+def test_a_system_runs_from_its_first_row_to_its_last(compared):
+    _, events, _ = compared({"batches": ["kafka", "nats"], "read": ["ours"], "large": ["kafka"]})
+    assert [f"{what} {name}" for what, name, _ in events if what in ("start", "close")] == [
+        *("start kafka", "start nats", "close nats", "start ours", "close ours", "close kafka")
     ]
-    for one in lines:
-        count = 1 if one.row.unit == rows.PAUSE else 2
-        assert {name: len(values) for name, values in one.values.items()} == (
-            {"kafka": 2} if one.row.name == "awaited" else {"keys": count, "kafka": count}
-        ), "the fake has no call that is awaited"
-        assert all(value > 0 for values in one.values.values() for value in values)
-    assert systems["keys"].started == [(True, True), (False, True)]
-    assert systems["kafka"].started == [(True, False), (False, False)]
-    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_turn_that_warms_up_does_not_count(compared):
+    rows, events, _ = compared({"batches": ["ours"]}, is_quick=False)
+    assert (len(rows["batches"]["ours"]), events.count(("turn", "ours", None))) == (2, 3)
+
+
+def test_a_system_that_loses_records_is_left_out_and_the_others_go_on(compared):
+    sides = dict.fromkeys(("batches", "read", "one_write"), ("kafka", "kafka-unsynced", "ours"))
+    rows, _, failures = compared(sides, kafka=Forgetful())
+    assert [[*turns] for turns in rows.values()] == [["ours"]] * 3
+    assert [text.split(": ")[:3] for text in failures] == [
+        [row, "kafka failed", "WrongCount"] for row in sides
+    ]
 
 
 @pytest.mark.parametrize(
     ("speeds", "rising"),
     [
-        ([100] * 5, True),
+        ([100] * 2, True),
         ([100] * 6, False),
         ([40, 80, 100, 104, 98, 103], False),
         ([40, 50, 60, 70, 80, 90], True),
@@ -94,40 +68,14 @@ def test_every_row_is_measured_with_every_system(tmp_path):
         ([40] * 10 + [100] * 20, False),
     ],
 )
-def test_a_rate_rises_until_a_third_of_the_rounds_has_brought_no_gain(speeds, rising):
+def test_a_rate_rises_until_a_third_of_the_turns_has_brought_no_gain(speeds, rising):
     assert is_rising(speeds) is rising
 
 
-@pytest.mark.slow
-def test_only_rounds_after_the_rise_are_measured(tmp_path, monkeypatch):
+def test_warming_up_ends_after_the_rise():
     rates = iter([1, 2, 3, 4, 5, 6, 6, 6, 6, 6, 6, 7, 8])
-
-    async def round_(*_):
-        return dict.fromkeys(("batches", "calls", "large", "read"), next(rates)) | {"p50": 1}
-
-    monkeypatch.setattr(rows, "_round", round_)
-    one = turn.Turn(str(tmp_path), FSYNC, 0.005, 3)
-    assert asyncio.run(turn.take(Module(Fake), one, lambda _: None))["batches"] == [6, 7, 8]
-
-
-@pytest.mark.slow
-def test_single_writes_are_measured_side_by_side(tmp_path):
-    systems = {"ours": Module(), "nats": Module()}
-    found = asyncio.run(side_by_side(systems, tmp_path, MEMORY, 0.2))
-    assert list(found) == ["ours", "nats"]
-    assert all(ms > 0 for ms in found.values())
-    assert [one.started for one in systems.values()] == [[(False, False)]] * 2
-    assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("warm_at_once")
-def test_a_system_that_loses_records_is_left_out_and_the_others_go_on(tmp_path):
-    systems = {"ours": Module(), "kafka": Module(Forgetful)}
-    told = []
-    lines = compared(systems, tmp_path, (FSYNC,), 1, told.append)
-    assert {name for one in lines for name in one.values} == {"ours"}
-    assert any(text.startswith("kafka failed: WrongCount: ") for text in told)
+    warm_up(lambda: {"rate": next(rates)}, 0)
+    assert [*rates] == [7, 8]
 
 
 def test_a_missing_program_or_client_is_named(monkeypatch):
@@ -135,23 +83,26 @@ def test_a_missing_program_or_client_is_named(monkeypatch):
     monkeypatch.delitem(sys.modules, "peers.nats", raising=False)
     monkeypatch.setitem(sys.modules, "nats", None)
     told = []
-    versions, systems = available(("ours", "kafka", "nats"), told.append)
-    assert list(systems) == ["ours"]
-    assert len(versions) == 1
+    assert [*available(ROWS["read"], ("ours", "kafka", "nats"), told.append)] == ["ours"]
     assert told == [
         "kafka is left out: java cannot be found on PATH.",
-        "nats is left out: its client is missing (pip install nats-py).",
+        "nats is left out: Python's module nats is not installed.",
     ]
 
 
-def test_the_report_has_figures_ratios_and_goals():
-    lines = [
-        Line(RATE, FSYNC, {"ours": [150.0, 250.0, 200.0], "kafka": [100.0]}),
-        line(PAUSE, ours=0.15, kafka=10.0),
-        line(LATENCY, MEMORY, ours=1.0),
-    ]
-    text = "\n".join(table(lines, ["ours", "kafka"]))
-    assert "| calls, records/s | 200 (150..250) | 100 | **2.00** | ≥ 2 | yes |" in text
-    assert "| pause, s | 0.15 | 10.0 | **0.01** | ≤ 0.1 s | no |" in text
-    assert "| median, p50 ms | 1.00 | – |  | ≤ 0.9 |  |" in text
-    assert json.loads(json.dumps([to_json(one) for one in lines]))[0]["better_peer"] == "kafka"
+def test_every_function_that_a_row_names_exists():
+    for row in ROWS.values():
+        assert all(callable(named(one)) for one in (row.work, row.peer_work, row.needs) if one)
+
+
+def test_a_cold_kafka_does_not_get_onto_the_page():
+    said = CliRunner().invoke(main, ["--ratios", "--quick", "--page"])
+    assert (said.exit_code, "warm Kafka" in said.output) == (2, True)
+
+
+def test_results_of_windows_must_be_there_once_each():
+    wanted = windows.closed([((0, "a"), 1), ((0, "b"), 2), ((60, "a"), 3)])
+    windows.check([((0, "b"), 2), ((0, "a"), 1)], wanted)
+    for wrong in (wanted[1:], wanted + wanted[:1], [((0, "a"), 99), wanted[1]]):
+        with pytest.raises(WrongCount):
+            windows.check(wrong, wanted)

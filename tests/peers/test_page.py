@@ -17,19 +17,28 @@ def run():
     return json.loads(page.RUN.read_text(encoding="utf-8"))
 
 
-def test_the_pages_are_made_from_one_run(run):
-    texts = [path.read_text(encoding="utf-8") for path in page.PAGES]
-    assert [page.filled(text, run) for text in texts] == texts, "run `python -m peers.page`"
-    assert sorted(re.findall(r"<!-- end of (\w+) -->", "".join(texts))) == sorted(page.parts(run))
-    assert run["scenarios"]["machine"]["commit"] == run["machine"]["commit"]
-    assert re.fullmatch(r"[0-9a-f]{7,}", run["machine"]["commit"]), "a run needs a clean checkout"
-    assert not run["scenarios"]["machine"]["compiled"]
+def test_the_pages_are_made_from_the_kept_rows(run):
+    texts, parts = [path.read_text(encoding="utf-8") for path in page.PAGES], page.parts(run)
+    assert [page.with_parts(text, parts) for text in texts] == texts, "run `python -m peers.page`"
+    assert sorted(re.findall(r"<!-- end of (\w+) -->", "".join(texts))) == sorted(parts)
+    for row in run.values():
+        assert re.fullmatch(r"[0-9a-f]{7,}", row["machine"]["commit"]), "it needs a clean checkout"
+        assert not row["machine"]["compiled"]
 
 
 def test_a_cell_has_one_whole_number(run):
     for name in ("load", "faults", "figures"):
         for row in page.parts(run)[name].splitlines()[2:]:
-            assert re.fullmatch(r"\| [^|]+ (\| [\d,]+ )+\|", row)
+            assert re.fullmatch(r"\| [^|]+ (\| ([\d,]+|–) )+\|", row)
+
+
+def test_a_ratio_is_taken_within_each_round(run):
+    rates = {"ours": [100, 600, 300], "compiled": [300, 600, 1_200], "kafka": [100, 200, 400]}
+    turns = {side: [{"rate": rate} for rate in its] for side, its in rates.items()}
+    rows = {"sum": {"machine": run["scenarios"]["machine"], "turns": turns}}
+    cells = "| Kafka Streams on Kafka | 200 | **1.00** (0.75–3.00) | **3.00** (3.00–3.00) |"
+    assert cells in page.parts(run | rows)["ratios"]
+    assert f"{cells} ≥ 3; 3 |" in page.report({"fsync": rows})
 
 
 @pytest.mark.parametrize(

@@ -1,49 +1,31 @@
-"""Every system is measured once, with its real servers. The size of the figures is not checked."""
+"""Rows are measured once, with their real servers. The size of the figures is not checked."""
 
 from __future__ import annotations
 
-import asyncio
+import json
+import subprocess
+import sys
 
 import pytest
 
-from aegis_cluster.bench.figures import FSYNC, MEMORY
-from peers import rows, turn
-from peers.compare import SYSTEMS, available, compare, lines_of
+from chaos.rolling.programs import TODAY
 from peers.install import PLACE
+from peers.rows import MAIN, ROWS
 
 
 @pytest.mark.versions
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize(
-    ("name", "durability"),
-    [
-        ("keys", FSYNC),
-        ("gateway", MEMORY),
-        ("kafka", MEMORY),
-        ("kafka-tls", FSYNC),
-        ("nats", FSYNC),
-    ],
+    ("rows", "durability"), [([*MAIN, "failover"], "fsync"), (["keys"], "memory")]
 )
-def test_a_system_is_measured_with_its_real_servers(tmp_path, monkeypatch, name, durability):
-    module = SYSTEMS[name].module
-    if module in ("kafka", "nats") and not list(PLACE.glob(f"{module}*")):
-        pytest.skip(f"it needs {module}")
-    told = []
-    _, modules = available((name,), told.append)
-    monkeypatch.setattr(modules[name], "LOADED_S", 0, raising=False)
-    monkeypatch.setattr(rows, "is_rising", lambda speeds: not speeds)
-    turns = [turn.Turn(str(tmp_path), durability, 0.5, 1)]
-    work = compare([name], turns, told.append, lambda _, one: turn.take(modules[name], one, print))
-    assert measured(work) == {row.name for row in rows.ROWS}, told
-
-
-@pytest.mark.versions
-@pytest.mark.timeout(900)
-def test_a_system_is_measured_in_a_process_of_its_own(tmp_path):
-    told = []
-    work = compare(["ours"], [turn.Turn(str(tmp_path), FSYNC, 0.5, 1)], told.append)
-    assert measured(work) == {row.name for row in rows.ROWS}, told
-
-
-def measured(work):
-    return {line.row.name for line in lines_of(asyncio.run(work)) if line.values}
+def test_rows_are_measured_with_their_real_servers(tmp_path, rows, durability):
+    if not list(PLACE.glob("debezium*")):
+        pytest.skip("it needs the peers: python -m peers --install")
+    options = ["--quick", "--seconds=0.1", "--repeats=1", f"--durability={durability}"]
+    command = [sys.executable, "-m", "peers", *rows, *options]
+    subprocess.run(command, cwd=tmp_path, env=TODAY.environment, check=True)
+    (output,) = tmp_path.iterdir()
+    measured = json.loads((output / "peers.json").read_bytes())[durability]
+    assert {name: [*row["turns"]] for name, row in measured.items()} == {
+        name: [side for side in ROWS[name].sides if "compiled" not in side] for name in rows
+    }

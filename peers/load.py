@@ -1,0 +1,192 @@
+"""The work of brokers: writing, reading and failing over, the same for every `System`."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import os
+import signal
+import statistics
+import time
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import psutil
+
+from aegis_cluster.bench.data_path import LARGE, POOL, SMALL, latencies, values_of
+from aegis_cluster.bench.figures import P50_MS, P99_MS
+from aegis_cluster.node.processes import wait_for_end
+from peers.system import RATE, RECORDS, check, new_topic, rate_since
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from peers.ours import Ours
+    from peers.system import Figures, System, Work
+
+TASKS, TASK_PARTITIONS = 64, 8
+WRITES_AFTER: Final = 20
+"""A pause is over when the node has ended, and this number of writes has followed."""
+LONGEST_PAUSE_S: Final = 60.0
+VALUES: Final = values_of(SMALL)
+
+
+@asynccontextmanager
+async def _writing(
+    system: System, partitions: int, write: Callable[[str], Awaitable[Figures]]
+) -> Work:
+    """Turns that write to one topic, which must have all their records in the end."""
+    written = 0
+
+    async def turn() -> Figures:
+        nonlocal written
+        figures = await write(topic)
+        written += int(figures[RECORDS])
+        return figures
+
+    async with new_topic(system, partitions) as topic:
+        yield turn
+        check("stored records", await system.stored(topic), written)
+
+
+@asynccontextmanager
+async def _bulk(way: str, size: int, system: System, seconds: float) -> Work:
+    values = VALUES if size == SMALL else values_of(size, 4_000)
+
+    async def write(topic: str) -> Figures:
+        count, begun = 0, time.perf_counter()
+        while not count or time.perf_counter() - begun < seconds:
+            await system.writers[way](topic, values)
+            await asyncio.sleep(0)  # lets Ctrl-C end clients that never wait
+            count += len(values)
+        await system.flush()
+        figures = rate_since(begun, count)
+        return figures if size == SMALL else figures | {RATE: figures[RATE] * size / 1e6}
+
+    async with _writing(system, 3, write) as turn:
+        yield turn
+
+
+batches, calls, awaited = (partial(_bulk, way, SMALL) for way in ("batches", "calls", "awaited"))
+large = partial(_bulk, "batches", LARGE)
+
+
+@asynccontextmanager
+async def one_write(system: System, seconds: float) -> Work:
+    async def write(topic: str) -> Figures:
+        ends = [time.perf_counter()]
+        while ends[-1] - ends[0] < seconds:
+            await system.write_one(topic, VALUES[len(ends) % POOL])
+            ends.append(time.perf_counter())
+        figures = rate_since(ends[0], len(ends) - 1)
+        ms = latencies([end - begin for begin, end in itertools.pairwise(ends)])
+        return figures | {"p50": ms[P50_MS] * 1_000, "p99": ms[P99_MS] * 1_000}
+
+    async with _writing(system, 1, write) as turn:
+        yield turn
+
+
+@asynccontextmanager
+async def tasks(system: Ours, seconds: float) -> Work:
+    async def write(topic: str) -> Figures:
+        numbers, begun = itertools.count(), time.perf_counter()
+
+        async def task() -> None:
+            while time.perf_counter() - begun < seconds:
+                number = next(numbers) % POOL
+                await system.stage.engine.publish(topic, VALUES[number], key=f"key-{number}")
+
+        await asyncio.gather(*(task() for _ in range(TASKS)))
+        return rate_since(begun, next(numbers))
+
+    async with _writing(system, TASK_PARTITIONS, write) as turn:
+        yield turn
+
+
+@asynccontextmanager
+async def read(system: System, seconds: float) -> Work:
+    """A turn reads a whole topic, so that nothing is fetched in vain. Its time goes from the first
+    records to the last, without what a client needs to begin and to end."""
+    count = math.ceil(system.records_to_read * seconds / POOL) * POOL
+
+    async def turn() -> Figures:
+        async with aclosing(system.read(topic, count)) as sizes:
+            steps = [(time.perf_counter(), size) async for size in sizes if size]
+        check("bytes read", sum(size for _, size in steps), count * SMALL)
+        (begun, first), (end, _) = steps[0], steps[-1]
+        return {RATE: (count - first / SMALL) / (end - begun), RECORDS: count}
+
+    async with new_topic(system) as topic:
+        for _ in range(count // POOL):
+            await system.writers["batches"](topic, VALUES)
+        await system.flush()
+        yield turn
+
+
+@asynccontextmanager
+async def mixed(system: System, seconds: float) -> Work:
+    """Some of everything, to warm a system up. Java compiles by the number of calls, of which
+    single writes make the most."""
+    async with (
+        batches(system, seconds / 2) as bulk,
+        one_write(system, seconds * 2) as single,
+        read(system, seconds / 10) as reading,
+    ):
+
+        async def turn() -> Figures:
+            rates = [(await one())[RATE] for one in (bulk, single, reading)]
+            return {RATE: statistics.geometric_mean(rates)}
+
+        yield turn
+
+
+@asynccontextmanager
+async def memory(system: Ours, seconds: float) -> Work:
+    """The nodes' memory after the same records were written and read, however long that took."""
+    async with read(system, seconds / 3) as reading, new_topic(system) as topic:
+
+        async def turn() -> Figures:
+            for value in VALUES[: math.ceil(10 * seconds)]:
+                await system.writers["batches"](topic, VALUES)
+                await system.write_one(topic, value)
+            await system.flush()
+            await reading()
+            return {"mb": system.memory_mb()}
+
+        yield turn
+
+
+@asynccontextmanager
+async def failover(system: System, _seconds: float) -> Work:
+    async def turn() -> Figures:
+        blows = {"stopped": system.stop_signal, "killed": signal.SIGKILL}
+        return {name: await _pause(system, topic, blow) * 1_000 for name, blow in blows.items()}
+
+    async with new_topic(system, 1) as topic:
+        yield turn
+
+
+async def _pause(system: System, topic: str, blow: signal.Signals) -> float:
+    """Send a signal to the leader's node, and write one record after another; return the longest
+    time without an acknowledgement."""
+    group = await system.leader(topic)
+    node = psutil.Process(group)
+    for value in VALUES[:WRITES_AFTER]:
+        await system.write_one(topic, value)
+    longest, left = 0.0, WRITES_AFTER
+    last = time.perf_counter()
+    if blow is signal.SIGKILL:
+        os.killpg(group, blow)
+    else:
+        os.kill(group, blow)
+    async with asyncio.timeout(LONGEST_PAUSE_S):
+        while left:
+            await system.write_one(topic, VALUES[left])
+            now = time.perf_counter()
+            longest, last = max(longest, now - last), now
+            left -= not wait_for_end([node], 0)
+    await system.restart()
+    await system.leader(topic)  # its recovery must not run into the next turn
+    return longest

@@ -1,0 +1,87 @@
+"""Starts a `player` with the build that its side needs, and sends it requests."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from aegis_cluster.basics import children
+from aegis_cluster.basics.process_tree import ProcessTree
+from aegis_cluster.errors import ConfigError, Unavailable
+from chaos.rolling.programs import ROOT, NotThere, Program, released
+from peers.sides import COMPILED, RELEASED, SIDES
+
+STOP_S: Final = 60.0
+
+
+def program_of(build: str) -> Program:
+    """Raises `ConfigError` if that build of this project is not there."""
+    if build == RELEASED:
+        try:
+            return released(build)
+        except NotThere as error:
+            raise ConfigError(str(error).rstrip(".")) from None
+    if build == COMPILED and not os.environ.get("AEGIS_HAS_COMPILED"):
+        raise ConfigError("./tools/bench compiles it, with a C compiler and without --pure")
+    return Program(build, ROOT / "build" / "compiled" if build == COMPILED else ROOT)
+
+
+class Remote:
+    """The player of a side. limit_s: for each request."""
+
+    def __init__(self, name: str, directory: Path, limit_s: float) -> None:
+        self._side, self._limit_s = SIDES[name], limit_s
+        self._program = program_of(self._side.build)
+        self._place = tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory)
+        command = [sys.executable, "-P", "-m", "peers.player"]
+        self._process, self._tree = ProcessTree.new().start(
+            command, self._program.environment, cwd=self._place.name, bufsize=0
+        )
+
+    def start(self, *, synced: bool) -> None:
+        """Start the system. Raises `Unavailable`."""
+        options = {"synced": synced} | ({"encrypted": True} if self._side.is_encrypted else {})
+        package, is_compiled = self.ask("start", self._side.module, options)
+        wanted = self._program.source, self._side.build == COMPILED
+        if (Path(package).parent, is_compiled) != wanted:
+            raise Unavailable(f"It runs another build than its own, from {package}.")
+
+    def ask(self, *request: object) -> Any:
+        """Raises `Unavailable`."""
+        requests, answers, line = self._process.stdin, self._process.stdout, b""
+        assert requests is not None
+        assert answers is not None
+        with suppress(BrokenPipeError):
+            requests.write(json.dumps([self._limit_s, *request]).encode() + b"\n")
+            if select.select([answers], [], [], self._limit_s + STOP_S)[0]:
+                line = answers.readline()
+        if not line:
+            self._tree.kill()
+            raise Unavailable("Its process has ended, or does not answer.")
+        if "error" in (answer := json.loads(line)):
+            raise Unavailable(answer["error"])
+        return answer["result"]
+
+    def cpu_s(self) -> tuple[float, float]:
+        """The CPU time so far of the player, and of the processes that it has started."""
+        times = {}
+        for process in self._tree.members():
+            with suppress(psutil.Error):
+                times[process.pid] = sum(process.cpu_times()[:4])
+        return times.pop(self._process.pid, 0.0), sum(times.values())
+
+    def close(self) -> None:
+        """End all its processes, and remove their files."""
+        with self._place, self._process:
+            self._process.terminate()
+            children.wait_or_kill(self._process, STOP_S)
+            self._tree.kill()
+            self._tree.close()

@@ -1,0 +1,49 @@
+"""The systems that are compared, each with its build and its client."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+PURE, COMPILED, RELEASED = "pure", "compiled", "0.3.0"
+
+
+class Side(NamedTuple):
+    """module: has `prepare`, which installs the system, and `running`. build: of this project;
+    empty for a peer. unsynced_of: the side whose servers it uses, with their syncs switched off."""
+
+    title: str
+    module: str
+    build: str = ""
+    is_encrypted: bool = False
+    unsynced_of: str = ""
+
+
+OURS, GATEWAY, KEYS, RELEASE = "ours", "gateway", "keys", "release"
+KAFKA, UNSYNCED, TLS, NATS = "kafka", "kafka-unsynced", "kafka-tls", "nats"
+SIDES: Final = {
+    OURS: Side("Aegis Cluster", OURS, PURE),
+    "compiled": Side("Aegis Cluster, compiled", OURS, COMPILED),
+    GATEWAY: Side("Aegis Cluster with confluent-kafka", GATEWAY, PURE),
+    "compiled-gateway": Side("Aegis Cluster with confluent-kafka, compiled", GATEWAY, COMPILED),
+    KAFKA: Side("Kafka", KAFKA),
+    UNSYNCED: Side("Kafka without fsync", KAFKA, unsynced_of=KAFKA),
+    NATS: Side("NATS JetStream", NATS),
+    KEYS: Side("Aegis Cluster with keys", OURS, PURE, is_encrypted=True),
+    "compiled-keys": Side("Aegis Cluster with keys, compiled", OURS, COMPILED, is_encrypted=True),
+    TLS: Side("Kafka with TLS", KAFKA, is_encrypted=True),
+    RELEASE: Side("Release 0.3", OURS, RELEASED),
+    "release-gateway": Side("Release 0.3", GATEWAY, RELEASED),
+    "postgres": Side("PostgreSQL with standbys", "events"),
+    "celery": Side("Celery on Redis", "jobs.turns"),
+}
+BUILDS: Final = {
+    OURS: (OURS, "compiled"),
+    GATEWAY: (GATEWAY, "compiled-gateway"),
+    KEYS: (KEYS, "compiled-keys"),
+}
+"""The pure and the compiled side of each way to use this project."""
+
+
+def host_of(name: str) -> str:
+    """The side whose process runs this one."""
+    return SIDES[name].unsynced_of or name
