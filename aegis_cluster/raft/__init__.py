@@ -26,7 +26,7 @@ and carry them out from top to bottom:
 2. `send`: pass these messages to the transport now, before any fsync. They need no disk.
 3. Sync. Several effects may be in progress, and one sync may cover many.
 4. When the disk work of these effects *and of all earlier ones of this replica* is done: call
-   `effects_done(effects)` and send `reply`, both in the order of `number`. Effects that need no
+   `effects_done(effects)` and send `reply`, both in the order of taking. Effects that need no
    disk (`needs_disk` is false) also wait for earlier ones. Call `effects_done` for all effects,
    even with one replica: it counts a leader's own entries and a candidate's own vote, and it can
    make new effects.

@@ -6,6 +6,7 @@ import errno
 import os
 import random
 import threading
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -78,6 +79,23 @@ def test_staged_frames_are_read_at_once_and_durable_after_the_round() -> None:
     assert store.rounds.end(current) == {LOG_ID: 3}
     assert log.durable_index == 3
     assert store.rounds.begin() is None
+
+
+def test_a_small_round_costs_one_write_and_one_sync_for_all_its_logs() -> None:
+    disk, done = new_disk(), []
+    store, _ = open_store(disk, limits=replace(SMALL, reserve_bytes=16 * 1024))
+    logs = [create_log(store, LogId(number), "t", number, VOTERS) for number in range(8)]
+    disk.before = lambda operation, path: done.append(path.rpartition("/")[2][:7])
+    for _ in range(3):
+        for log in logs:
+            store.append(log.log_id, frames_after(log, 1))
+        current = store.rounds.begin()
+        store.rounds.sync(current)
+        store.rounds.end(current)
+    assert done == ["journal"] * 6
+    stored = [read_all(log) for log in logs]
+    disk.restart()
+    assert [read_all(found.log) for found in open_store(disk)[1].values()] == stored
 
 
 def test_a_round_does_not_end_before_its_sync() -> None:

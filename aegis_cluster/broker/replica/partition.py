@@ -116,6 +116,9 @@ class Manager(Protocol):
     def defers(self, partition: Partition) -> bool:
         """Return whether committed frames have to wait. `apply_committed` then follows."""
 
+    def apply_soon(self, partition: Partition) -> None:
+        """Call `apply_committed` in the next turn without a hold."""
+
     def want_snapshot(self, partition: Partition) -> None:
         """Request a snapshot. `Partition.snapshot` shows when it is durable."""
 
@@ -666,6 +669,8 @@ class Partition:
         self.rounds_done, unfinished = number, self._unfinished
         while unfinished and unfinished[0][1] <= number:
             self._finish(unfinished.popleft()[0])
+        if self.replica.commit_index - self.applier.applied >= FOLLOWER_APPLIES_FRAMES:
+            self._manager.apply_soon(self)
 
     def step_aside(self, to: Member | None = None) -> None:
         """Hand leadership to a voter, by default the most advanced one."""
@@ -914,10 +919,9 @@ class Partition:
         """Whether to apply committed frames now.
 
         A writer waits for a follower with new frames, and no client reads from that follower. So it
-        applies them at the next heartbeat, or when there are many.
+        applies them at the next heartbeat or, when there are many, after its acknowledgement.
         """
-        may_wait = effects.append and self.replica.leadership is None and not self.is_internal
-        if may_wait and effects.commit_index - self.applier.applied < FOLLOWER_APPLIES_FRAMES:
+        if effects.append and self.replica.leadership is None and not self.is_internal:
             return False
         return not self.replica.damaged and not self._manager.defers(self)
 

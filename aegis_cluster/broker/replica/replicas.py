@@ -90,7 +90,7 @@ class ReplicaManager:
         """The replicas that need ticks. Thousands of idle ones need not even be checked."""
         self._is_held = False
         self._deferred: dict[LogId, Partition] = {}
-        """The replicas with committed frames that have waited for the end of a hold."""
+        """The replicas with committed frames that wait for the next turn without a hold."""
         self.damaged: set[LogId] = set()
         """The replicas that had damage at a step. `Repairs` takes them from here."""
         self._ticks = 0
@@ -209,8 +209,11 @@ class ReplicaManager:
 
     def defers(self, partition: Partition) -> bool:
         if self._is_held:
-            self._deferred[partition.log_id] = partition
+            self.apply_soon(partition)
         return self._is_held
+
+    def apply_soon(self, partition: Partition) -> None:
+        self._deferred[partition.log_id] = partition
 
     @property
     def is_quiet(self) -> bool:
