@@ -47,6 +47,9 @@ class RaftConfig:
     """
     thrift_bytes: int = limits.RAFT_THRIFT_BYTES
     """The same limit in bytes."""
+    thrift_heartbeats: bool = False
+    """While the log grows in every tick, appends stand in for heartbeats. Members may then learn
+    of the last commit only at the next heartbeat."""
     uncommitted_bytes_max: int = limits.SHARD_IN_FLIGHT_BYTES_MAX
     uncommitted_entries_max: int = 4096
     """More proposals are refused (`Throttled`), so that memory is bounded without a quorum."""

@@ -70,6 +70,8 @@ class Leadership:
         self._active_at = core.now
         """The tick of the last activity, which keeps the log from becoming quiet."""
         self._commit_sent = NO_INDEX
+        self._ends = (log.last_index, log.last_index)
+        """The last index two ticks ago, and one tick ago."""
         self.update_members()
 
     def end(self) -> list[int]:
@@ -507,8 +509,19 @@ class Leadership:
             # No other message since the last heartbeat contained this commit index.
             self._commit_sent = core.commit_index
             for progress in self.progress.values():
-                if progress.commit_known < core.commit_index:
+                if progress.commit_known < core.commit_index and not self._is_busy(progress):
                     self._say_heartbeat(progress, is_quiet=False)
+        self._ends = (self._ends[1], self._log.last_index)
+
+    def _is_busy(self, progress: MemberProgress) -> bool:
+        """Whether a member has just acknowledged new entries, and gets more."""
+        older, old = self._ends
+        return (
+            self._config.thrift_heartbeats
+            and older < old < self._log.last_index
+            and progress.matched >= old
+            and not self.reads
+        )
 
     def ask_all(self) -> None:
         """Send the newest entries to all members, even if no majority needs them."""
@@ -532,7 +545,8 @@ class Leadership:
         self._heartbeat_elapsed = 0
         is_quiet = self._may_be_quiet()
         for progress in self.progress.values():
-            self._say_heartbeat(progress, is_quiet=is_quiet)
+            if not self._is_busy(progress):
+                self._say_heartbeat(progress, is_quiet=is_quiet)
             if self._is_stalled(progress):
                 self._ask_again(progress)
         self._commit_sent = self._core.commit_index

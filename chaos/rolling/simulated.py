@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import importlib
 import random
-from dataclasses import asdict, fields, replace
+from dataclasses import fields, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -228,5 +228,6 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
 
 def _old_config(plan: Plan) -> Any:
     """What makes the settings of Raft, in the class that the older program has for them."""
-    config = module(OLD, "raft.config").RaftConfig(**asdict(plan.raft))
+    kind = module(OLD, "raft.config").RaftConfig
+    config = kind(**{one.name: getattr(plan.raft, one.name) for one in fields(kind)})
     return lambda **chosen: replace(config, **chosen)

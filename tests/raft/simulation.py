@@ -42,6 +42,7 @@ class World:
             in_flight_appends_max=rng.choice([1, 3, 64]),
             probe_bytes_max=rng.choice([0, 200, 10_000]),
             thrift_entries=random.Random(f"thrift {seed}").choice([0, 3, 16]),
+            thrift_heartbeats=seed % 2 == 1,
         )
         group = membership(*range(1, count + 1))
         spares = rng.choice([0, 0, 2])

@@ -16,7 +16,7 @@ from aegis_cluster.raft.lazy_replication import (
     SLOW_MAX,
     SlowCommits,
 )
-from aegis_cluster.raft.messages import AppendReply, AppendRequest
+from aegis_cluster.raft.messages import AppendReply, AppendRequest, Heartbeat
 from tests.raft.harness import DATA, Cluster, member, role_of
 
 if TYPE_CHECKING:
@@ -205,3 +205,23 @@ def test_a_follower_with_a_full_disk_does_not_keep_up() -> None:
     leader.tick()
     assert asked(leader) == {}
     assert not leader.progress[THREE].keeps_up(leader.commit_index)
+
+
+def test_appends_stand_in_for_heartbeats_only_while_they_come_and_are_acknowledged() -> None:
+    _, leader = established(config=RaftConfig(thrift_heartbeats=True))
+
+    def beaten(*, writes: bool) -> set[Member]:
+        found = set()
+        for _ in range(leader.config.heartbeat_ticks):
+            if writes:
+                propose(leader)
+                asked(leader)
+                acknowledge(leader, TWO, leader.log.last_index)
+            leader.tick()
+            leader.effects_done(effects := leader.take_effects())
+            found |= {to for to, message in effects.send if isinstance(message, Heartbeat)}
+        return found
+
+    beaten(writes=True)
+    assert beaten(writes=True) == {THREE}
+    assert beaten(writes=False) == {TWO, THREE}

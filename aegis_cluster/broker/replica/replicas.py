@@ -178,9 +178,13 @@ class ReplicaManager:
         damaged: bool,
     ) -> Replica:
         stored, snapshot = recovered.log, recovered.snapshot
-        may_lose_tail = self.in_memory and not is_internal_topic(recovered.entry.topic)
+        is_users = not is_internal_topic(recovered.entry.topic)
         return Replica(
-            new_config(may_lose_tail=may_lose_tail, thrift_entries=RAFT_THRIFT_ENTRIES),
+            new_config(
+                may_lose_tail=self.in_memory and is_users,
+                thrift_entries=RAFT_THRIFT_ENTRIES,
+                thrift_heartbeats=is_users,
+            ),
             self.me,
             term=recovered.hard_state.term,
             vote=recovered.hard_state.vote,

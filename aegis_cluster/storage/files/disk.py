@@ -206,7 +206,8 @@ class RealFile:
             self._write_zeros(size, size)
 
     def _write_zeros(self, until: int, size_max: int) -> None:
-        block = bytes(1 << 20)
+        # Linux caches a file in units as large as its writes, and a sync looks through a whole one.
+        block = bytes(8 * _PAGE_BYTES)
         for position in range(self.size(), until, len(block)):
             self.pwrite(block[: size_max - position], position)
 
