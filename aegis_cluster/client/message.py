@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
+from itertools import chain, repeat, starmap
 from types import MappingProxyType
 from typing import (
     TYPE_CHECKING,
@@ -29,10 +30,12 @@ from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import Kind
 from aegis_cluster.basics.payload_types import PayloadT
 from aegis_cluster.client import tracing
-from aegis_cluster.errors import Misuse
+from aegis_cluster.errors import Corruption, Misuse
 from aegis_cluster.wire.payload import (
     decode_key,
+    decode_keys,
     decode_payload,
+    decode_payloads,
     encode_key,
     encode_payload,
     true_headers,
@@ -51,7 +54,8 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_HEADERS: Final = ("aegis", "aegis-key", "aegis-types")
 NO_HEADERS: Final[Mapping[str, str | bytes]] = MappingProxyType({})
 """Stands for the headers of a message without any, until the program asks for them."""
-
+_MADE_TOGETHER: Final = 256
+"""Messages that are decoded at a time. Many more would start the garbage collector."""
 
 _LEFT_OUT: Final[Any] = object()
 
@@ -499,30 +503,56 @@ def from_record(
 def from_columns(
     topic: str, partition: int, columns: RecordColumns, source: Redelivery | None
 ) -> Iterator[ReceivedMessage]:
-    """Decode records to messages one by one. A step raises `CorruptRecord` if its record does not
-    decode."""
-    if columns.has_headers:
-        return map(partial(from_record, topic, partition, source=source), columns.records())
-    return _without_headers(topic, partition, columns, source)
+    """Decode records to messages, a few at a time. A step raises `CorruptRecord` if its record
+    does not decode."""
+    if len(columns) <= _MADE_TOGETHER:
+        return iter(_messages(topic, partition, columns, source))
+    return chain.from_iterable(
+        _messages(topic, partition, columns.part(first, first + _MADE_TOGETHER), source)
+        for first in range(0, len(columns), _MADE_TOGETHER)
+    )
 
 
-def _without_headers(
+def _messages(
     topic: str, partition: int, columns: RecordColumns, source: Redelivery | None
-) -> Iterator[ReceivedMessage]:
+) -> Iterable[ReceivedMessage]:
     """Assigns the fields itself, which takes a third of the time of `ReceivedMessage(…)`."""
-    new = object.__new__
-    rows = zip(columns.keys, columns.values, columns.offsets, columns.timestamps, strict=True)
-    for key, value, offset, time_ms in rows:
-        message = new(ReceivedMessage)
-        message._key = None if key is None else decode_key(key, ())
-        message._payload = value
+    decoded = _keys_and_payloads(columns)
+    if decoded is None:
+        return map(partial(from_record, topic, partition, source=source), columns.records())
+    messages: list[ReceivedMessage] = list(
+        starmap(object.__new__, repeat((ReceivedMessage,), len(columns)))
+    )
+    keys, payloads = decoded
+    rows = zip(messages, keys, payloads, columns.offsets, columns.timestamps, strict=True)
+    for message, key, payload, offset, time_ms in rows:
+        message._key = key
+        message._payload = payload
         message._headers = NO_HEADERS
         message._time_ms = time_ms
         message._topic = topic
         message._partition = partition
         message._offset = offset
         message._source = source
-        yield message
+    return messages
+
+
+def _keys_and_payloads(columns: RecordColumns) -> tuple[list[Any], list[Any]] | None:
+    """Decode both columns; None if a record is damaged, or may have headers of the program."""
+    keys, payloads, count = columns.keys, columns.values, len(columns)
+    headers = columns.headers if columns.has_headers and count else []
+    if headers and (
+        headers.count(headers[0]) < count
+        or any(name not in RESERVED_HEADERS for name, _ in headers[0])
+    ):
+        return None
+    try:
+        return (
+            keys if keys == [None] * count else decode_keys(keys, headers or [()] * count),
+            decode_payloads(payloads, headers) if headers else payloads,
+        )
+    except Corruption:
+        return None
 
 
 def header_from(content: bytes | None) -> str | bytes:

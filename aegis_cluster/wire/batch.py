@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 
 from aegis_cluster import limits
 from aegis_cluster.errors import CorruptRecord, InvalidBatch, MessageTooLarge, Misuse
-from aegis_cluster.wire import record_scan
+from aegis_cluster.wire import record_runs, record_scan
 from aegis_cluster.wire.compression import (
     CODEC_NONE,
     CODEC_NUMBERS,
@@ -369,6 +369,8 @@ def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> Recor
     check_stored(header, batch)
     padded = uncompressed(header, batch)
     size = len(padded) - PADDING_BYTES
+    if codec is None and (runs := record_runs.runs_in(header, padded, size)):
+        return record_runs.columns_of(header, padded, runs)
     if codec is None and record_scan.IS_COMPILED:
         columns = record_scan.scan(header, bytes(padded), size)
         if columns is not None:
@@ -383,9 +385,7 @@ def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> Recor
             if columns is not None:
                 return columns
         raise
-    if header.count == header.last_offset_delta + 1:  # it has stored any offsets of records, too
-        records.offsets = list(range(header.base_offset, header.base_offset + header.count))
-    else:
+    if header.count != header.last_offset_delta + 1:
         _check_offsets(header, records.offsets)
     return records
 

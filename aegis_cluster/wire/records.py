@@ -17,13 +17,10 @@ from __future__ import annotations
 
 import gc
 import importlib
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
-from itertools import chain, islice
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
 from aegis_cluster.errors import CorruptRecord
@@ -40,13 +37,6 @@ the end."""
 
 NO_TIMESTAMP: Final = -1
 """Kafka's value for a record without a timestamp. We never write it."""
-
-_SURVEYED_MAX: Final = 256
-"""Records that a survey holds at a time. So few stay in the processor's cache."""
-_TIME: Final = attrgetter("timestamp")
-_KEY: Final = attrgetter("key")
-_VALUE: Final = attrgetter("value")
-_HEADERS: Final = attrgetter("headers")
 
 
 class Survey(NamedTuple):
@@ -90,7 +80,7 @@ class RecordColumns:
     keys: list[bytes | None]
     values: list[bytes | None]
     _headers: list[Headers] | None
-    """The headers; None if no record has any."""
+    """The headers; None if no record has any. Records may share a list, so none is changed."""
     annotation: bytes = b""
     """The annotation of the batch's frame, if the reader has set it."""
     base_offset: int = 0
@@ -103,17 +93,14 @@ class RecordColumns:
     """The fingerprint of the frame, if the reader has set it; see `fingerprint`."""
 
     @classmethod
-    def of(cls, records: Sequence[Any], *, timestamp: str = "timestamp_ms") -> RecordColumns:
-        """Make columns from objects like `Record`. timestamp: the name of that attribute."""
-        times = list(map(attrgetter(timestamp), records))
-        if None in times:
-            times = [NO_TIMESTAMP if time_ms is None else time_ms for time_ms in times]
-        headers = list(map(attrgetter("headers"), records))
+    def of(cls, records: Sequence[Record]) -> RecordColumns:
+        """Make columns from records."""
+        headers = [record.headers for record in records]
         return cls(
-            list(map(attrgetter("offset"), records)),
-            times,
-            list(map(attrgetter("key"), records)),
-            list(map(attrgetter("value"), records)),
+            [record.offset for record in records],
+            [record.timestamp_ms for record in records],
+            [record.key for record in records],
+            [record.value for record in records],
             headers if any(headers) else None,
         )
 
@@ -205,33 +192,55 @@ class CompiledCodec:
         return self._builder(2, 0, 0, -1, -1, -1, 2**31 - 1)
 
     def read(self, header: BatchHeader, batch: memoryview) -> RecordColumns:
-        """Read the records of an uncompressed batch that is followed by padding in memory, without
-        running Python code for each."""
+        """Read the records of an uncompressed batch that is followed by padding in memory.
+
+        A batch without gaps gets its offsets from its header, because release 0.2 has stored any
+        offsets of records.
+        """
+        has_gaps = header.count != header.last_offset_delta + 1
+        offsets, times, keys = [], [], []
+        values: list[bytes | None] = []
+        headers: list[Headers] = []
+        shared: Headers = []
         try:
-            with _collector_paused():
-                return RecordColumns.of(list(self._batch(batch)), timestamp="timestamp")
+            with _collector_paused():  # for headers that differ
+                for record in self._batch(batch):
+                    if record.headers != shared:
+                        headers += [shared] * (len(values) - len(headers))
+                        shared = record.headers
+                    if has_gaps:
+                        offsets.append(record.offset)
+                    time_ms = record.timestamp
+                    times.append(NO_TIMESTAMP if time_ms is None else time_ms)
+                    keys.append(record.key)
+                    values.append(record.value)
         except self._failures as cause:
             raise CorruptRecord("a record does not decode", cause=str(cause)) from cause
+        if headers or shared:
+            headers += [shared] * (len(values) - len(headers))
+        if not has_gaps:
+            offsets = list(range(header.base_offset, header.base_offset + len(values)))
+        return RecordColumns(offsets, times, keys, values, headers or None)
 
     def survey(self, header: BatchHeader, batch: memoryview) -> Survey | None:
         """Read a batch as `read` does, and pack it again. Returns None unless that gives the same
         bytes, because this decoder takes some records that other clients cannot read."""
         writer, earliest = self.writer(), header.first_timestamp
-        lacks_keys = has_headers = False
+        append, lacks_keys, has_headers = writer.append, False, False
+        if earliest < 0:
+            return None
         try:
-            with _collector_paused():
-                unread = chain(self._batch(batch))  # the batch itself gives its iterator only once
-                for first in range(0, header.count + 1, _SURVEYED_MAX):
-                    records = list(islice(unread, _SURVEYED_MAX))
-                    times, keys = list(map(_TIME, records)), list(map(_KEY, records))
-                    headers, values = list(map(_HEADERS, records)), map(_VALUE, records)
-                    offsets = range(first, first + len(records))
-                    earliest = min(earliest, min(times, default=earliest))
-                    lacks_keys = lacks_keys or None in keys
-                    has_headers = has_headers or any(headers)
-                    if earliest < 0:
+            for offset, record in enumerate(self._batch(batch)):
+                time_ms, key, headers = record.timestamp, record.key, record.headers
+                if time_ms < earliest:
+                    if time_ms < 0:
                         return None
-                    deque(map(writer.append, offsets, times, keys, values, headers), maxlen=0)
+                    earliest = time_ms
+                if key is None:
+                    lacks_keys = True
+                if headers:
+                    has_headers = True
+                append(offset, time_ms, key, record.value, headers)
         except self._failures:
             return None
         except TypeError:  # a record without a time has None
@@ -246,10 +255,7 @@ class CompiledCodec:
 
 @contextmanager
 def _collector_paused() -> Iterator[None]:
-    """Pause the garbage collector while the objects of one batch are made and dropped.
-
-    They would start it many times for each batch, and they are gone when it runs next.
-    """
+    """Pause the garbage collector, which the objects of one batch would start many times."""
     if not gc.isenabled():
         yield
         return

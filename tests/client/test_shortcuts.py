@@ -9,8 +9,9 @@ from datetime import UTC, datetime
 import pytest
 
 from aegis_cluster import Message, Producer, StreamingEngine
-from aegis_cluster.errors import ConfigError, MessageTooLarge, Misuse
-from aegis_cluster.wire.batch import decode_batch
+from aegis_cluster.client.message import from_columns, from_record, to_row
+from aegis_cluster.errors import ConfigError, CorruptRecord, MessageTooLarge, Misuse
+from aegis_cluster.wire.batch import decode_batch, decode_columns, encode_batch
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, run, topic_info
 
@@ -128,3 +129,22 @@ def test_many_small_values_make_few_batches():
             assert [receipt.count for receipt in receipts] == [7_500]
 
     run(test())
+
+
+def test_messages_that_are_decoded_together_equal_single_ones_up_to_a_damaged_one():
+    kinds = [
+        Message(None, b"plain"),
+        Message("k", {"a": [1]}),
+        Message(b"k", "text"),
+        Message("k", None),
+        Message("k", 1, {"h": "1"}),
+        Message(None, {"at": OPTIONS["timestamp"]}),
+    ]
+    rows = [to_row(kind, 5) for kind in kinds for _ in range(520)] + [to_row([1], 6)] * 600
+    rows.append((6, None, b"[", rows[-1][3]))
+    columns = decode_columns(encode_batch(rows))
+    messages = from_columns("t", 1, columns, None)
+    for record in columns.records()[:-1]:
+        assert next(messages) == from_record("t", 1, record)
+    with pytest.raises(CorruptRecord):
+        next(messages)

@@ -170,6 +170,10 @@ class PureCodec(CompiledCodec):
             raise CorruptRecord("a record does not decode", cause=str(cause)) from cause
         if position != len(data):
             raise CorruptRecord("bytes behind the last record", have=len(data), want=position)
+        if header.count == header.last_offset_delta + 1:
+            records = [
+                one._replace(offset=at) for at, one in enumerate(records, header.base_offset)
+            ]
         return RecordColumns.of(records)
 
 

@@ -169,6 +169,15 @@ class ReadBuffer:
             if message is None:
                 break
             messages.append(message)
+            if self._filter is None and not self.claims:
+                messages += self._more_of(self._blocks[0], limit - len(messages))
+        return messages
+
+    def _more_of(self, block: Block, limit: int) -> list[ReceivedMessage]:
+        start, messages = block.at, block.more_messages(min(limit, len(block.columns)))
+        if messages and self.membership is not None:
+            offsets = block.columns.offsets[start : block.at]
+            self.membership.each_handed_out(block.partition, offsets)
         return messages
 
     def take_batch(self) -> MessageBatch | None:

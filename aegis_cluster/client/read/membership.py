@@ -227,6 +227,14 @@ class Membership:
             self._touched[partition] = None
             self._messages += 1
 
+    def each_handed_out(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
+        """Note that messages were delivered together, and may be handled one by one."""
+        handled = self._partitions.get(partition)
+        if handled is not None and self._keeps_positions:
+            handled.each_out(offsets)
+            self._touched[partition] = None
+            self._messages += len(offsets)
+
     def run_handed_out(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
         """Note that messages were delivered one after the other. The program has handled all of
         them, and those before, except the last one."""

@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Generic
 
 from aegis_cluster.basics.payload_types import ModelT
@@ -126,6 +127,17 @@ class Block:
         if message is not None:
             self.at += 1
         return message
+
+    def more_messages(self, limit: int) -> list[ReceivedMessage]:
+        """Up to `limit` messages after `next_message`. They end before one that fails, whose error
+        the next call of that method raises."""
+        messages: list[ReceivedMessage] = []
+        try:
+            messages += islice(self.messages or (), limit)
+        except Exception:  # noqa: BLE001 - it comes again
+            self.messages = None
+        self.at += len(messages)
+        return messages
 
     def go_back(self, message: ReceivedMessage) -> None:
         """Return the last message again next time, because it was not delivered."""

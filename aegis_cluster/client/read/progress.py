@@ -74,6 +74,15 @@ class Handled:
         elif self._back:
             self._back.discard(offset)
 
+    def each_out(self, offsets: Sequence[int]) -> None:
+        """The same for several messages, in their order."""
+        if offsets[0] >= self._next:
+            self._next = offsets[-1] + 1
+            self._open.update(dict.fromkeys(offsets, False))
+        else:
+            for offset in offsets:
+                self.handed_out(offset)
+
     def many_out(self, offsets: Sequence[int]) -> None:
         """Note that messages were delivered as a batch, and will be handled together."""
         if len(self._batches) > 2 * len(self._open):  # transactions have handled the others
@@ -83,8 +92,7 @@ class Handled:
             self._next = offsets[-1] + 1
             self._batches.add(offsets[0])
         else:
-            for offset in offsets:
-                self.handed_out(offset)
+            self.each_out(offsets)
             self._batches.update(offsets)
 
     def many_handled(self, offsets: Sequence[int]) -> None:
@@ -131,9 +139,8 @@ class Handled:
 
     def all_before(self, offset: int) -> None:
         """Mark all messages before this offset as handled."""
-        for earlier in [at for at in self._open if at < offset]:
-            self._open[earlier] = True
-            self._back.discard(earlier)
+        self._open = {at: is_handled for at, is_handled in self._open.items() if at >= offset}
+        self._back = {at for at in self._back if at >= offset}
         self._settle()
         self._next = max(self._next, offset)
         self._has_jumped &= offset < self.start

@@ -16,9 +16,7 @@ import logging
 import sys
 import uuid
 from collections.abc import (
-    AsyncGenerator,
     AsyncIterator,
-    Awaitable,
     Callable,
     Iterable,
     Mapping,
@@ -27,7 +25,6 @@ from collections.abc import (
 from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, ClassVar, Final, Generic, Self, TypeVar
-from weakref import ref
 
 from aegis_cluster.acl.model import Operation
 from aegis_cluster.basics import arguments
@@ -61,6 +58,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import ReceivedMessage, StartAt
     from aegis_cluster.client.read.filters import EventFilter
+    from aegis_cluster.client.read.message_batch import Block
     from aegis_cluster.client.read.transactional import Committer
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
@@ -129,7 +127,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         """Whether the log already has a warning that the group's position does not move."""
         self._warning = RepeatedWarning(log)
         self._has_runs = False
-        """Whether messages can be delivered in runs; see `_messages`."""
+        """Whether messages can be delivered in runs; see `_Steps`."""
 
     def __repr__(self) -> str:
         return f"<Subscriber of {', '.join(self._topics.all)}>"
@@ -183,36 +181,6 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
 
     def __aiter__(self) -> AsyncIterator[ReceivedMessage[ModelT]]:
         return _Steps(self)
-
-    async def _messages(self, steps: ref[_Steps]) -> AsyncGenerator[ReceivedMessage]:
-        """All messages. After the first one of a block, the others are a run: each of them costs
-        only a step of this generator, until `end_run` ends the run.
-
-        steps: the program's iterator, which needs another generator after an error.
-        """
-        buffer = self._buffer
-        while not self._closed:
-            try:
-                message = await self.__anext__()
-            except StopAsyncIteration:
-                return
-            except BaseException:
-                if (mine := steps()) is not None:
-                    mine.begin(self)
-                raise
-            yield message
-            block = buffer.begin_run() if self._has_runs and not self._closed else None
-            if block is None or block.messages is None:
-                continue
-            try:
-                for message in block.messages:
-                    block.at += 1
-                    yield message
-                    if buffer.run is not block:
-                        break
-            except Corruption:
-                block.messages = None  # the next step raises the error, with the offset
-            buffer.end_run()
 
     async def __anext__(self) -> ReceivedMessage[ModelT]:
         """Wait for the next message. Raises `OffsetOutOfRange` and `TopicNotFound`. A message
@@ -715,22 +683,41 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
 
 
 class _Steps:
-    """The iterator of `async for`. It can be used again after an error or a timeout."""
+    """The iterator of `async for`. It can be used again after an error or a timeout.
 
-    __slots__ = ("__anext__", "__weakref__")
+    After the first message of a block, the others are a run: they are taken from the block
+    directly, until `end_run` ends the run.
+    """
 
-    __anext__: Callable[[], Awaitable[ReceivedMessage]]
-    """The method of a generator, so that a step costs no other call."""
+    __slots__ = ("_block", "_buffer", "_may_run", "_subscriber")
 
     def __init__(self, subscriber: Subscriber) -> None:
-        self.begin(subscriber)
+        self._subscriber = subscriber
+        self._buffer = subscriber._buffer
+        self._block: Block | None = None
+        self._may_run = False
 
     def __aiter__(self) -> Self:
         return self
 
-    def begin(self, subscriber: Subscriber) -> None:
-        """Continue with a new generator."""
-        self.__anext__ = subscriber._messages(ref(self)).__anext__
+    async def __anext__(self) -> ReceivedMessage:
+        if self._may_run:
+            self._may_run = False
+            self._block = None if self._subscriber.is_closed else self._buffer.begin_run()
+        block = self._block
+        if block is not None:
+            if block is self._buffer.run and block.messages is not None:
+                try:
+                    for message in block.messages:
+                        block.at += 1
+                        return message
+                except Corruption:
+                    block.messages = None  # the whole step raises the error, with the offset
+            block = self._block = None
+            self._buffer.end_run()
+        message = await self._subscriber.__anext__()
+        self._may_run = self._subscriber._has_runs
+        return message
 
 
 def transactional_positions(subscriber: Subscriber) -> TransactionalPositions:
