@@ -442,3 +442,26 @@ def test_the_disk_starts_early_with_several_large_writes_and_each_is_still_synce
     assert files == [logs[number].segments[-1].file for number in started]
     assert all(file in written.files.values() for file in files)
     assert [log.durable_index for log in logs] == [0, 0, 0]
+
+
+def test_large_frames_are_found_without_a_read_and_read_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    _, store, log = a_log(replace(NO_CACHE, segment_bytes=MIB))
+    point, frames = LOG_BEGIN, []
+    for _ in range(6):
+        frames.append(data_frame(LOG_ID, point, payload=batch(size=SMALL.index_interval_bytes)))
+        point = after(point, frames[-1])
+    store.append(LOG_ID, frames)
+    commit_round(store)
+    run_checkpoint(store)
+    log.uncache(log.last_index)
+    sizes, pread = [], ShardFile.pread
+    monkeypatch.setattr(
+        ShardFile, "pread", lambda file, size, at: sizes.append(size) or pread(file, size, at)
+    )
+    first, size = log.index_of_offset(RecordOffset(1)), len(frames[0])
+    for bytes_max, count in ((1, 1), (size, 1), (2 * size - 1, 1), (2 * size + 99, 2)):
+        assert log.read(first, log.last_index, bytes_max).data == joined(frames[1 : 1 + count])
+        assert sizes == [count * size]
+        sizes.clear()

@@ -411,6 +411,9 @@ class PartitionLog:
         try:
             start, position, chain = self._nearest(segment, first)
             file = segment.file
+            if start == first and (large := segment.index.frame_around(position + bytes_max)):
+                # A part of it would be read in vain, and cut off by a copy of all others.
+                bytes_max = (large[0] if large[0] > position else large[1]) - position
         except FileNotFoundError:
             if not segment.removed:
                 raise
@@ -486,10 +489,27 @@ class PartitionLog:
         meta = self._tail.by_offset(offset)
         if meta is not None:
             return meta.at
+        first, last = self._indexes_around(offset)
+        if last is not None and first == last:
+            return last
         for _, walked in self._walk_from_offset(offset):
             if walked.after.offset > offset:
                 return walked.at
+            if last is not None and walked.at + 1 == last:
+                return last
         raise CorruptLog(f"log {self.log_id}: no frame holds offset {offset}", group=self.log_id)
+
+    def _indexes_around(self, offset: RecordOffset) -> tuple[LogIndex | None, LogIndex | None]:
+        """Return the first and the last frame that may have `offset`, if the sparse index knows.
+        Only the last can be large, and it need not be read to find the offset."""
+        number = bisect_right(self.segments, offset, key=_base_offset) - 1
+        if number < 0:
+            return None, None
+        index = self.segments[number].index
+        start, end = index.by_offset(offset), index.after_offset(offset)
+        if start is None or end is None or end.index > self._on_file + 1:
+            return None, None
+        return start.index, LogIndex(end.index - 1)
 
     def _walk_from_offset(self, offset: RecordOffset) -> Iterator[tuple[LogPoint, FrameMeta]]:
         segments = self.segments

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.limits import MIB
+from aegis_cluster.limits import INDEX_INTERVAL_BYTES, MIB
 from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.storage.log.tail_cache import FrameMeta, read_meta
 from aegis_cluster.storage.types import NO_TIME, LogPoint
@@ -60,6 +60,8 @@ class Window:
         self._file = file
         self._end = end
         self._start = 0
+        self._step = INDEX_INTERVAL_BYTES
+        """The least size of the next read. A lookup seldom goes beyond the first."""
         self.data = b""
 
     def at(self, position: int, size: int) -> int:
@@ -68,9 +70,9 @@ class Window:
         At the end of the file there may be fewer.
         """
         if position < self._start or position + size > self._start + len(self.data):
-            wanted = min(max(size, _WINDOW_BYTES), self._end - position)
+            wanted = min(max(size, self._step), self._end - position)
             self.data = self._file.pread(max(0, wanted), position)
-            self._start = position
+            self._start, self._step = position, min(2 * self._step, _WINDOW_BYTES)
         return position - self._start
 
 

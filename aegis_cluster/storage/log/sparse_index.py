@@ -37,7 +37,7 @@ _CRC: Final = struct.Struct("<I")
 _NUMBER: Final = struct.Struct("<q")
 HEADER_BYTES: Final = _HEADER.size + _CRC.size
 ENTRY_BYTES: Final = _ENTRY.size + _CRC.size
-_INDEX_AT, _OFFSET_AT, _TIME_AT = 0, 8, 16
+_INDEX_AT, _OFFSET_AT, _TIME_AT, _POSITION_AT = 0, 8, 16, 24
 FOOTER: Final = 1
 """The flag of the entry that ends a sealed segment. There is no frame at its position."""
 
@@ -126,6 +126,22 @@ class SparseIndex:
         """Return the last entry whose next offset is at most `offset`."""
         return self._at(self._count_up_to(_OFFSET_AT, offset) - 1)
 
+    def after_offset(self, offset: RecordOffset) -> IndexEntry | None:
+        """Return the first entry or footer that comes after the frame with `offset`."""
+        slot = self._count_up_to(_OFFSET_AT, offset)
+        return self[slot] if slot < len(self) else None
+
+    def frame_around(self, position: int) -> tuple[int, int] | None:
+        """Return the start and the end of the frame with this byte, if both have an entry."""
+        slot = self._count_up_to(_POSITION_AT, position)
+        # One slice, because the loop may cut the index while another thread is here.
+        both = self._packed[max(slot - 1, 0) * ENTRY_BYTES : (slot + 1) * ENTRY_BYTES]
+        if len(both) < 2 * ENTRY_BYTES:
+            return None
+        start = IndexEntry._make(_ENTRY.unpack_from(both))
+        end = IndexEntry._make(_ENTRY.unpack_from(both, ENTRY_BYTES))
+        return (start.position, end.position) if end.index == start.index + 1 else None
+
     def before_time(self, time: int) -> IndexEntry | None:
         """Return the last entry for which all earlier timestamps are below `time`."""
         return self._at(self._count_up_to(_TIME_AT, time - 1) - 1)
@@ -144,7 +160,10 @@ class SparseIndex:
         read, packed = _NUMBER.unpack_from, self._packed
 
         def number(slot: int) -> int:
-            return int(read(packed, slot * ENTRY_BYTES + field)[0])
+            try:
+                return int(read(packed, slot * ENTRY_BYTES + field)[0])
+            except struct.error:  # the loop has cut the index while a helper thread searches
+                return value + 1
 
         return bisect_right(range(len(self)), value, key=number)
 
