@@ -54,7 +54,8 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_HEADERS: Final = ("aegis", "aegis-key", "aegis-types")
 NO_HEADERS: Final[Mapping[str, str | bytes]] = MappingProxyType({})
 """Stands for the headers of a message without any, until the program asks for them."""
-_MADE_TOGETHER: Final = 256
+_TOGETHER_MIN: Final = 4
+_TOGETHER_MAX: Final = 256
 """Messages that are decoded at a time. Many more would start the garbage collector."""
 
 _LEFT_OUT: Final[Any] = object()
@@ -505,11 +506,11 @@ def from_columns(
 ) -> Iterator[ReceivedMessage]:
     """Decode records to messages, a few at a time. A step raises `CorruptRecord` if its record
     does not decode."""
-    if len(columns) <= _MADE_TOGETHER:
+    if len(columns.offsets) <= _TOGETHER_MAX:
         return iter(_messages(topic, partition, columns, source))
     return chain.from_iterable(
-        _messages(topic, partition, columns.part(first, first + _MADE_TOGETHER), source)
-        for first in range(0, len(columns), _MADE_TOGETHER)
+        _messages(topic, partition, columns.part(first, first + _TOGETHER_MAX), source)
+        for first in range(0, len(columns), _TOGETHER_MAX)
     )
 
 
@@ -520,10 +521,10 @@ def _messages(
     decoded = _keys_and_payloads(columns)
     if decoded is None:
         return map(partial(from_record, topic, partition, source=source), columns.records())
-    messages: list[ReceivedMessage] = list(
-        starmap(object.__new__, repeat((ReceivedMessage,), len(columns)))
-    )
     keys, payloads = decoded
+    messages: list[ReceivedMessage] = list(
+        starmap(object.__new__, repeat((ReceivedMessage,), len(keys)))
+    )
     rows = zip(messages, keys, payloads, columns.offsets, columns.timestamps, strict=True)
     for message, key, payload, offset, time_ms in rows:
         message._key = key
@@ -538,19 +539,20 @@ def _messages(
 
 
 def _keys_and_payloads(columns: RecordColumns) -> tuple[list[Any], list[Any]] | None:
-    """Decode both columns; None if a record is damaged, or may have headers of the program."""
-    keys, payloads, count = columns.keys, columns.values, len(columns)
-    headers = columns.headers if columns.has_headers and count else []
-    if headers and (
-        headers.count(headers[0]) < count
-        or any(name not in RESERVED_HEADERS for name, _ in headers[0])
-    ):
+    """Decode both columns. None: each record is to be decoded by itself, because there are few, one
+    is damaged, or they may have headers of the program."""
+    keys, count = columns.keys, len(columns.keys)
+    has_keys = keys != [None] * count
+    if not columns.has_headers:
+        return decode_keys(keys, [()] * count) if has_keys else keys, columns.values
+    headers = columns.headers
+    if count < _TOGETHER_MIN or headers.count(headers[0]) < count:
+        return None
+    if any(name not in RESERVED_HEADERS for name, _ in headers[0]):
         return None
     try:
-        return (
-            keys if keys == [None] * count else decode_keys(keys, headers or [()] * count),
-            decode_payloads(payloads, headers) if headers else payloads,
-        )
+        payloads = decode_payloads(columns.values, headers)
+        return decode_keys(keys, headers) if has_keys else keys, payloads
     except Corruption:
         return None
 

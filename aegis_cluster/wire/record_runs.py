@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.records import Headers
 
-RECORDS_MIN: Final = 128
+RECORDS_MIN: Final = 256
 RECORDS_MAX: Final = 65_536
-_RUN_RECORDS_MIN: Final = 32
+_RUN_RECORDS_MIN: Final = 48
 """If runs are shorter on average, it is quicker to read each record."""
 _RUN_RECORDS_MAX: Final = 1_024
 """So few stay in the processor's cache from slice to slice."""

@@ -17,8 +17,7 @@ from __future__ import annotations
 
 import gc
 import importlib
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
@@ -202,20 +201,24 @@ class CompiledCodec:
         values: list[bytes | None] = []
         headers: list[Headers] = []
         shared: Headers = []
+        collects = gc.isenabled()
         try:
-            with _collector_paused():  # for headers that differ
-                for record in self._batch(batch):
-                    if record.headers != shared:
-                        headers += [shared] * (len(values) - len(headers))
-                        shared = record.headers
-                    if has_gaps:
-                        offsets.append(record.offset)
-                    time_ms = record.timestamp
-                    times.append(NO_TIMESTAMP if time_ms is None else time_ms)
-                    keys.append(record.key)
-                    values.append(record.value)
+            gc.disable()  # headers that differ would start it many times
+            for record in self._batch(batch):
+                if record.headers != shared:
+                    headers += [shared] * (len(values) - len(headers))
+                    shared = record.headers
+                if has_gaps:
+                    offsets.append(record.offset)
+                time_ms = record.timestamp
+                times.append(NO_TIMESTAMP if time_ms is None else time_ms)
+                keys.append(record.key)
+                values.append(record.value)
         except self._failures as cause:
             raise CorruptRecord("a record does not decode", cause=str(cause)) from cause
+        finally:
+            if collects:
+                gc.enable()
         if headers or shared:
             headers += [shared] * (len(values) - len(headers))
         if not has_gaps:
@@ -251,19 +254,6 @@ class CompiledCodec:
         if not is_same or packed.first_timestamp != header.first_timestamp:
             return None
         return Survey(earliest, packed.max_timestamp, lacks_keys, has_headers)
-
-
-@contextmanager
-def _collector_paused() -> Iterator[None]:
-    """Pause the garbage collector, which the objects of one batch would start many times."""
-    if not gc.isenabled():
-        yield
-        return
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
 
 
 @cache

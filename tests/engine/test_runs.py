@@ -173,3 +173,23 @@ def test_acknowledging_each_message_does_not_copy_the_others(
 
     engine_run(work)
     assert len(copies) < 20
+
+
+def test_a_poll_ends_before_a_wrong_record_and_its_messages_are_acknowledged_singly(
+    engine_run: Run, topic: str
+) -> None:
+    async def work(engine: StreamingEngine) -> None:
+        await engine.create_topic(topic)
+        await engine.publish_many(topic, [*([n] for n in range(9)), ["wrong"], [10]])
+        options = {"start": "earliest", "group": topic, "ack_mode": "manual", "type": list[int]}
+        async with engine.subscribe(topic, **options) as subscriber:
+            messages = await subscriber.poll(3) + await subscriber.poll(100)
+            assert [message.payload for message in messages] == [[n] for n in range(9)]
+            with pytest.raises(CorruptRecord, match="offset 9"):
+                await subscriber.poll()
+            for message in messages[:5] + messages[6:]:
+                await message.ack()
+        async with engine.subscribe(topic, **options) as subscriber:
+            assert (await anext(subscriber)).offset == 5
+
+    engine_run(work)

@@ -32,7 +32,7 @@ def test_runs_of_any_layout(seed):
         key, value = rng.choices([None, 0, 3, 57, 64, 200], k=2)
         delay = rng.choice([0, 1, -2_000, 64, 10**7])
         headers = rng.choice([[], [], [(b"aegis", b"json")], [(b"", None), (b"h", b"")]])
-        for _ in range(rng.randrange(70, 150)):
+        for _ in range(rng.randrange(100, 150)):
             name, content = (None if size is None else rng.randbytes(size) for size in (key, value))
             records.append(record(len(records), content, key=name, delay=delay, headers=headers))
     batch = around(b"".join(records), len(records))
@@ -47,7 +47,7 @@ def test_every_offset_is_known():
     assert runs_in(batch_header(batch), batch, len(batch))
 
 
-@pytest.mark.parametrize("damaged", [[0], [64], [100], [127], range(64, 128)], ids=str)
+@pytest.mark.parametrize("damaged", [[0], [64], [100], [255], range(64, 256)], ids=str)
 def test_no_changed_byte_is_missed(damaged):
     sound = [record(offset, key=b"k", headers=[(b"h", b"1")]) for offset in range(RECORDS_MIN)]
     outcomes = set()
@@ -61,13 +61,13 @@ def test_no_changed_byte_is_missed(damaged):
 
 
 def test_unusual_batches_and_short_runs_are_left():
-    records = b"".join(map(record, range(200)))
-    assert is_taken(around(records, 200))
-    for count in (199, 201):
+    records = b"".join(map(record, range(300)))
+    assert is_taken(around(records, 300))
+    for count in (299, 301):
         assert not is_taken(around(records, count))
-    assert not is_taken(around(records[:-1], 200))
-    assert not is_taken(around(records, 200, first_ms=2**63 - 1))
-    assert not is_taken(around(b"".join(record(n, bytes(n % 2)) for n in range(200)), 200))
+    assert not is_taken(around(records[:-1], 300))
+    assert not is_taken(around(records, 300, first_ms=2**63 - 1))
+    assert not is_taken(around(b"".join(record(n, bytes(n % 2)) for n in range(300)), 300))
     for width, key_bytes in ((2, -1), (1, -2)):
-        odd = (sized(b"\0\0" + varint(n, width) + varint(key_bytes) + b"\0\0") for n in range(200))
-        assert not is_taken(around(b"".join(odd), 200))
+        odd = (sized(b"\0\0" + varint(n, width) + varint(key_bytes) + b"\0\0") for n in range(300))
+        assert not is_taken(around(b"".join(odd), 300))

@@ -33,6 +33,15 @@ REGISTRY_WAIT_S_MIN: Final = 1.0
 """The shortest wait for the registry, so that polls without a timeout get schemas too."""
 
 
+class Run:
+    """Takes the messages of a block without a call of the buffer, until that ends the run."""
+
+    __slots__ = ("messages",)
+
+    def __init__(self) -> None:
+        self.messages: Iterable[ReceivedMessage] = ()
+
+
 class ReadBuffer:
     """The messages between the fetcher and the program. It tells the membership what it
     delivers."""
@@ -56,9 +65,8 @@ class ReadBuffer:
         self.is_waiting = False
         self.asked_by: object = None
         """The task, or `CALLER`, that asked for messages last."""
-        self.run: Block | None = None
-        """The block whose messages `async for` delivers without a call of this object."""
-        self._run_start = 0
+        self._run: tuple[Run, Block, int] | None = None
+        """The present run, its block, and where it has begun."""
         self._session = session
         self._filter = event_filter
         self._typed = typed
@@ -136,6 +144,8 @@ class ReadBuffer:
 
     def next_message(self, source: Redelivery) -> ReceivedMessage | None:
         """The next fetched message that passes the filter; None if there is none."""
+        if self._run is not None:
+            self.end_run()
         while self._blocks and not (self._schemas and self._schemas.is_behind):
             block = self._blocks[0]
             if self.claims and not block.is_empty and not self._is_claimed(block):
@@ -147,7 +157,7 @@ class ReadBuffer:
             try:
                 wanted = self._filter is None or self._filter.matches(message)
             except BaseException:
-                block.go_back(message)
+                block.at -= 1  # it was not delivered
                 raise
             if self.membership is not None:
                 self.membership.handed_out(block.partition, message.offset, wanted=wanted)
@@ -194,24 +204,33 @@ class ReadBuffer:
                 return batch
         return None
 
-    def begin_run(self) -> Block | None:
-        """Begin a run with the rest of the first block. None: the next message needs a whole
-        step."""
+    def begin_run(self, run: Run) -> bool:
+        """Give a run the rest of the first block. False: the next message needs a whole step."""
+        self.end_run()
         block = self._blocks[0] if self._blocks else None
-        if block is None or block.messages is None or block.given_back is not None:
-            return None
+        if block is None or block.messages is None or block.is_empty:
+            return False
         if self.membership is not None:
             if self.membership.has_failed:
-                return None
+                return False
             self.membership.all_handled()  # so that it commits soon, however long the run is
-        self.run, self._run_start = block, block.at
-        return block
+        run.messages, self._run = block.messages, (run, block, block.at)
+        return True
+
+    def fail_run(self) -> None:
+        """End a run at a record that does not decode. The next step raises the error."""
+        if self._run is not None:
+            self._run[1].messages = None
+        self.end_run()
 
     def end_run(self) -> None:
         """End the run, and tell the membership which messages it had. The program has handled all
         of them except the last one."""
-        block, start, self.run = self.run, self._run_start, None
-        if block is not None and self.membership is not None and block.at > start:
+        if self._run is None:
+            return
+        (run, block, start), self._run = self._run, None
+        run.messages = ()
+        if self.membership is not None and block.at > start:
             offsets = block.columns.offsets[start : block.at]
             self.membership.run_handed_out(block.partition, offsets)
 

@@ -7,10 +7,10 @@ never turned into messages, and a damaged record is reported with its offset.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import compress, islice, repeat
+from operator import length_hint
 from typing import TYPE_CHECKING, Generic
 
 from aegis_cluster.basics.payload_types import ModelT
@@ -85,24 +85,41 @@ class MessageBatch(Generic[ModelT]):
         return self._keys
 
 
-@dataclass(slots=True, eq=False)
 class Block:
     """Messages of one partition that wait for the program: a fetched batch, or one message that was
-    given back. at: the number of its records that were delivered."""
+    given back."""
 
-    partition: TopicPartition
-    columns: RecordColumns
-    typed: Typed | None = None
-    at: int = 0
-    messages: Iterator[ReceivedMessage] | None = None
-    """The messages from `at` on, decoded one by one."""
-    given_back: ReceivedMessage | None = None
+    __slots__ = ("_left", "columns", "given_back", "messages", "partition", "typed")
+
+    def __init__(
+        self,
+        partition: TopicPartition,
+        columns: RecordColumns,
+        typed: Typed | None = None,
+        given_back: ReceivedMessage | None = None,
+    ) -> None:
+        self.partition = partition
+        self.columns = columns
+        self.typed = typed
+        self.given_back = given_back
+        self.messages: Iterator[ReceivedMessage] | None = None
+        """The messages from `at` on. Each takes an item of `_left`, so no Python counts them."""
+        self._left = repeat(True, len(columns.offsets))
+
+    @property
+    def at(self) -> int:
+        """The number of records that were delivered."""
+        return len(self.columns.offsets) - length_hint(self._left)
+
+    @at.setter
+    def at(self, at: int) -> None:
+        self._left, self.messages = repeat(True, len(self.columns) - at), None
 
     @classmethod
     def of(cls, partition: TopicPartition, message: ReceivedMessage) -> Block:
         """A block for a message that was given back."""
         columns = RecordColumns([message.offset], [0], [None], [None], None)
-        return cls(partition, columns, messages=iter((message,)), given_back=message)
+        return cls(partition, columns, given_back=message)
 
     @property
     def next_offset(self) -> int:
@@ -113,20 +130,22 @@ class Block:
         """The next message; None at the end. Raises `CorruptRecord` at a damaged record, each
         time."""
         if self.messages is None:
-            left = self.columns.after(self.at) if self.at else self.columns
-            if self.typed is None:
-                self.messages = from_columns(*self.partition, left, source)
-            else:
-                make = partial(self.typed.message, *self.partition, source=source)
-                self.messages = map(make, left.records())
+            self.messages = compress(self._decoded(source), self._left)
         try:
-            message = next(self.messages, None)
-        except Corruption as error:
-            self.messages = None  # the iterator has passed the damaged record
+            return next(self.messages, None)
+        except Exception as error:
+            self.messages = None  # the iterator has passed the record
+            if not isinstance(error, Corruption):
+                raise
             raise undecodable(self.partition, self.columns.offsets[self.at], error) from error
-        if message is not None:
-            self.at += 1
-        return message
+
+    def _decoded(self, source: Redelivery) -> Iterable[ReceivedMessage]:
+        if self.given_back is not None:
+            return (self.given_back,)
+        left = self.columns.after(self.at) if self.at else self.columns
+        if self.typed is None:
+            return from_columns(*self.partition, left, source)
+        return map(partial(self.typed.message, *self.partition, source=source), left.records())
 
     def more_messages(self, limit: int) -> list[ReceivedMessage]:
         """Up to `limit` messages after `next_message`. They end before one that fails, whose error
@@ -136,13 +155,7 @@ class Block:
             messages += islice(self.messages or (), limit)
         except Exception:  # noqa: BLE001 - it comes again
             self.messages = None
-        self.at += len(messages)
         return messages
-
-    def go_back(self, message: ReceivedMessage) -> None:
-        """Return the last message again next time, because it was not delivered."""
-        self.at -= 1
-        self.messages = None if self.given_back is None else iter((message,))
 
     def take_rest(
         self, below: int | None = None, fields: frozenset[str] | None = None
@@ -163,13 +176,13 @@ class Block:
             batch = _typed_batch(self.partition, columns, self.typed)
         else:
             batch = _as_batch(self.partition, columns, fields)
-        self.at, self.messages = self.at + len(batch), None
+        self.at += len(batch)
         return batch
 
     @property
     def is_empty(self) -> bool:
         """Whether all records were delivered."""
-        return self.at == len(self.columns)
+        return not length_hint(self._left)
 
 
 def _as_batch(

@@ -36,7 +36,7 @@ from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import forgotten
-from aegis_cluster.client.read.buffer import ReadBuffer
+from aegis_cluster.client.read.buffer import ReadBuffer, Run
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -51,14 +51,13 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.read.topic_watch import TopicWatch
 from aegis_cluster.client.read.transactional import TransactionalPositions
 from aegis_cluster.client.session import IS_FAILING, caller
-from aegis_cluster.errors import AegisError, Corruption, MemberFenced, Misuse
+from aegis_cluster.errors import AegisError, MemberFenced, Misuse
 from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import ReceivedMessage, StartAt
     from aegis_cluster.client.read.filters import EventFilter
-    from aegis_cluster.client.read.message_batch import Block
     from aegis_cluster.client.read.transactional import Committer
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
@@ -682,39 +681,30 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
             _CALLBACK.reset(before)
 
 
-class _Steps:
-    """The iterator of `async for`. It can be used again after an error or a timeout.
+class _Steps(Run):
+    """The iterator of `async for`. It can be used again after an error or a timeout. After the
+    first message of a block, the others are a run."""
 
-    After the first message of a block, the others are a run: they are taken from the block
-    directly, until `end_run` ends the run.
-    """
-
-    __slots__ = ("_block", "_buffer", "_may_run", "_subscriber")
+    __slots__ = ("_may_run", "_subscriber")
 
     def __init__(self, subscriber: Subscriber) -> None:
+        super().__init__()
         self._subscriber = subscriber
-        self._buffer = subscriber._buffer
-        self._block: Block | None = None
         self._may_run = False
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> ReceivedMessage:
-        if self._may_run:
+        try:
+            for message in self.messages:
+                return message
+        except Exception:  # noqa: BLE001 - it comes again below
+            self._subscriber._buffer.fail_run()
+        if self._may_run and not self._subscriber._closed:
             self._may_run = False
-            self._block = None if self._subscriber.is_closed else self._buffer.begin_run()
-        block = self._block
-        if block is not None:
-            if block is self._buffer.run and block.messages is not None:
-                try:
-                    for message in block.messages:
-                        block.at += 1
-                        return message
-                except Corruption:
-                    block.messages = None  # the whole step raises the error, with the offset
-            block = self._block = None
-            self._buffer.end_run()
+            if self._subscriber._buffer.begin_run(self):
+                return await self.__anext__()
         message = await self._subscriber.__anext__()
         self._may_run = self._subscriber._has_runs
         return message
