@@ -63,7 +63,8 @@ def test_writes_that_overlap_are_stored_in_their_order(wire, topic):
     for value in values:
         wire.send(produce(topic, batch(value)))
     assert [produced(wire.receive(ProduceRequest())).base_offset for _ in values] == [*range(100)]
-    assert read(wire, topic) == values
+    first = read(wire, topic)  # a read from a file ends where that does
+    assert first + read(wire, topic, len(first)) == values
 
 
 def test_refused_writes_keep_their_places_among_the_others(wire, topic):
