@@ -15,9 +15,6 @@ from chaos.application.run import EVENTS_PER_SEED, Plan, draw_plan, problems_of,
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
 
 SEEDS = (20, 34, 144, 230, 279)
-BEFORE_A_RELEASE = [
-    pytest.param(seed, marks=pytest.mark.release) for seed in range(7) if seed not in SEEDS
-]
 TRIES = 4
 """For a known fault, the plans of each length."""
 
@@ -26,7 +23,15 @@ def test_these_seeds_draw_every_event():
     assert {event for seed in SEEDS for event in draw_plan(seed).events} == EVENTS.keys()
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *BEFORE_A_RELEASE])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_seed_finds_only_known_faults_in_its_share_of_the_features(seed):
+    """Together, the cases have every event and every feature."""
+    plan = draw_plan(seed)._replace(features=tuple(FEATURES)[SEEDS.index(seed) :: len(SEEDS)])
+    assert [each for each in run(plan).findings if not known_as(each)] == [], plan.command
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", sorted({*SEEDS, *range(7)}))
 def test_a_seed_finds_only_known_faults(seed):
     assert problems_of(seed) == []
 

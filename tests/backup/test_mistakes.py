@@ -95,6 +95,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.sampled("says")
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "says", "plan"), MISTAKES, ids=[m[0].__name__ for m in MISTAKES]

@@ -65,7 +65,7 @@ def faults_of(page):
 @pytest.mark.parametrize(
     "address",
     [
-        pytest.param(view, marks=pytest.mark.release if n % 4 else ())
+        pytest.param(view, marks=pytest.mark.release if n % 8 else ())
         for n, view in enumerate(VIEWS)
     ],
     ids=lambda address: address[:40] or "overview",

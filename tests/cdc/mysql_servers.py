@@ -23,6 +23,11 @@ SERVERS = [
         for one in ("8", "9")
     ),
 ]
+SAMPLED_SERVERS = [
+    SERVERS[0],
+    *(one._replace(marks=[*one.marks, pytest.mark.release]) for one in SERVERS[1:]),
+]
+"""CI runs all cases of a test on the first server, and leaves the other servers to a release."""
 
 
 def captured(server: MySQLServer) -> str:

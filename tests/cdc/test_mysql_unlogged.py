@@ -18,7 +18,7 @@ from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.mariadb_server import MariaDBServer, mariadb
 from tests.cdc.mysql_feed import Feed, told, without_waste  # noqa: F401 - a fixture
-from tests.cdc.mysql_servers import SERVERS, forget
+from tests.cdc.mysql_servers import SAMPLED_SERVERS, forget
 from tests.needs import needs_mariadb
 from tests.tiers import does_not_apply
 from tests.waiting import wait_until
@@ -37,7 +37,7 @@ def _without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.WATCH_S", 0.1)
 
 
-@pytest.fixture(scope="module", params=SERVERS)
+@pytest.fixture(scope="module", params=SAMPLED_SERVERS)
 def whole_module(request: pytest.FixtureRequest) -> Iterator[MySQLServer]:
     with request.param() as server:
         yield server

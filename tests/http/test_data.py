@@ -335,6 +335,7 @@ def through_kills(seed):
     return sorted(read)
 
 
+@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(2))
 def test_nothing_is_missed_or_repeated_while_nodes_are_killed(seed):

@@ -100,6 +100,7 @@ class Hours:
         assert counts == [("mail", len(listed), due) for due in first]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(3))
 def test_the_cluster_equals_a_list_of_messages(seed):
     rng = random.Random(seed)

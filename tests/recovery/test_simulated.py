@@ -33,7 +33,7 @@ def test_everything_goes_on_when_replicas_have_moved(case, moves):
     assert run_seed(1, case._replace(moves=moves)) == []
 
 
-@pytest.mark.sampled("words")
+@pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "case", "words"), MISTAKES, ids=[m[0].__name__ for m in MISTAKES]

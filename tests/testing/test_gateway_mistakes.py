@@ -81,7 +81,7 @@ def test_these_runs_find_nothing_without_a_mistake(name):
     assert run(0, name).problems == []
 
 
-@pytest.mark.sampled("name")
+@pytest.mark.sampled
 @pytest.mark.parametrize(("mistake", "name"), CASES, ids=[one.__name__ for one, _ in CASES])
 def test_some_seed_finds_the_planted_mistake(mistake, name, monkeypatch):
     mistake(monkeypatch)

@@ -179,6 +179,7 @@ def test_a_job_that_ends_its_process_becomes_a_dead_letter_alone(shop):
     assert letter.error
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("target", ["hasty", "hasty_loop"])
 def test_the_program_of_a_handler_ends_at_its_time_limit(shop, target):
     with shop.worker(f"app:{target}", jobs=["hang"]) as worker:

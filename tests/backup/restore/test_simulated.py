@@ -103,6 +103,7 @@ def aborted_records_come_into_a_restored_topic(patch):
     patch.setattr(topic.Kept, "has", lambda kept, batch: right(kept._replace(aborted={}), batch))
 
 
+@pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     "mistake",
@@ -127,6 +128,7 @@ def test_a_planted_mistake_is_found(mistake, monkeypatch):
     find(mistake, is_found)
 
 
+@pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     "mistake",

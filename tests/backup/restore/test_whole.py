@@ -223,6 +223,7 @@ async def restore_topics(saved, seen, engine):
         assert steps[-1] == (2 * runs, 2 * sum(log.size for log in logs))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restored_cluster_equals_its_original(seed, monkeypatch):
     rng, archive, is_busy = random.Random(seed), MemoryArchive(), seed % 2 == 1

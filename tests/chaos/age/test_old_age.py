@@ -61,6 +61,7 @@ def test_a_fault_that_no_longer_shows_is_not_listed_as_known(reports):
     assert shown - {None} == set(KNOWN)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("quiet")
 def test_a_seed_repeats_its_run_and_all_figures():
     plan = Plan(

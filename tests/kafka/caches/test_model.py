@@ -56,6 +56,7 @@ def play(seed, nodes, count=300):
     return model.seen
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("seed", "nodes"), [(0, 1), (2, 3), *MORE])
 def test_each_answer_equals_that_of_the_model(seed, nodes):
     seen = play(seed, nodes)

@@ -53,6 +53,7 @@ def source(request):
         yield server.dsn if request.param is postgres else server.url
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", [POSTGRES, MARIADB], indirect=True)
 def test_a_table_goes_from_one_state_of_its_database_straight_to_the_next(source, tmp_path):
     kind = MySQLSource if source.startswith("mysql") else PostgresSource
