@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import logging
 import shutil
@@ -65,7 +66,20 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        _freeze_for_good()
         gc.enable()
+
+
+def _freeze_for_good() -> None:
+    """Hide all present objects from the garbage collector, which would need a second for them in
+    each of a run's hundreds of full collections. `gc.freeze` lasts only until a simulation ends."""
+    gc.collect()
+    present = gc.get_objects()
+    call = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)
+    call(("Py_IncRef", ctypes.pythonapi))(id(present))  # an untracked object must never be freed
+    untrack = call(("PyObject_GC_UnTrack", ctypes.pythonapi))
+    for one in (present, *present):
+        untrack(id(one))
 
 
 # ---- runs in the background

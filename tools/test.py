@@ -128,7 +128,11 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
     if shared:
         workers = 2 if WITHIN_ONE_PROCESS.issuperset(shared) else 4
         has_servers = not WITH_SERVERS.isdisjoint(shared)
-        yield Stage(", ".join(shared), [pytest(shared, workers=workers)], has_servers=has_servers)
+        steps = [pytest(shared, workers=workers)]
+        if "compiled" in chosen and "versions" not in chosen:  # in the time in which tests wait
+            ahead = ["nice", *python("tools.compiled", "--quick")]
+            steps.insert(0, Step("compiling ahead", ahead, is_beside=True))
+        yield Stage(", ".join(shared), steps, has_servers=has_servers)
     if "versions" in chosen:
         for name, *options in (["oldest"], ["newest", "--newest"]):
             step = Step(name, [str(ROOT / "tools/oldest"), *options, "-q"], is_pytest=True)
