@@ -190,3 +190,22 @@ def test_a_sum_decodes_its_fields_and_takes_up_each_state_once(keys, absorbed):
     asyncio.run(task.process(batch))
     assert own_copy(batch.values[0]) == {"at": 1, "n": 0.5}
     assert task.absorbed(100) == absorbed
+
+
+@pytest.mark.parametrize("field", ["n", 'a"b', "a.b", "é", "", "getters"])
+def test_damage_in_fields_that_are_skipped_is_found(field):
+    def outcome(decode):
+        try:
+            return decode()[field]
+        except (Corruption, KeyError, TypeError) as error:
+            return repr(error)
+
+    rng = random.Random(field)
+    whole = json.dumps({"a": [-1.5e30, {"b": "é\n😀"}, True, None], field: 1, "c": "d"}).encode()
+    for _ in range(1_000):
+        at, odd = rng.randrange(len(whole)), rng.choices(b'\0\t\xff "\\,:[]{}-+.0eud', k=2)
+        text = whole[:at] + bytes(odd[: rng.randrange(3)]) + whole[at + rng.randrange(3) :]
+        some = outcome(
+            lambda t=text: payload.decode_payloads([t], [[IS_JSON]], frozenset([field]))[0]
+        )
+        assert some == outcome(lambda t=text: payload.decode_payload(t, [IS_JSON])), text
