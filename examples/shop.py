@@ -1,11 +1,12 @@
 """A shop: an event-sourced order, a mail that fails twice, and a reminder unless it is paid.
 
-    pip install fastapi uvicorn && aegis cluster up
-    export AEGIS_BOOTSTRAP=tcp://127.0.0.1:7101
-    uvicorn shop:app & aegis worker shop:jobs --processes 2 &
+    pip install fastapi uvicorn
+    export AEGIS_BOOTSTRAP=./data
+    uvicorn shop:app --workers 2 & aegis worker shop:jobs & aegis ui &
     curl -X PUT localhost:8000/orders/1 --json '{"email": "ann@example.org", "total": "9.90"}'
 
 Kill any process at any time: an order that was answered gets its mails, each at least once.
+For three nodes, stop all, run `aegis cluster up --from ./data`, and export what it prints.
 """
 
 import os
@@ -34,7 +35,7 @@ class Order(AggregateRoot):
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with StreamingEngine.connect() as engine:
+    async with StreamingEngine.connect(default="./data") as engine:
         await engine.create_topic("mails", exist_ok=True)
         app.state.store = EventStore(engine)
         yield
@@ -45,7 +46,7 @@ app = FastAPI(lifespan=lifespan)
 
 @app.put("/orders/{number}")
 async def place(number: int, cart: Cart) -> str:
-    name, order, delay = f"order-{number}", Order(), os.environ.get("REMIND_AFTER", "10m")
+    name, order, delay = f"order-{number}", Order(), os.environ.get("REMIND_AFTER", "30d")
     order.record(Event("Placed", cart))
     thanks = Outgoing("mails", cart, key=name, headers={"kind": "thanks"})
     reminder = Outgoing("mails", cart, key=name, headers={"kind": "reminder"}, delay=delay)

@@ -1,10 +1,14 @@
-"""The shop keeps its promise while a worker and a node are killed."""
+"""The shop keeps its promise on a directory and on a cluster, while processes are killed."""
 
 from __future__ import annotations
 
+import json
+import os
 import re
 import shutil
+import sys
 from collections import Counter
+from contextlib import contextmanager
 
 import pytest
 
@@ -12,7 +16,7 @@ from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.sync import EventStore, StreamingEngine
 from tests.cluster_directory import ROOT, Directory
-from tests.examples.test_recipes import ask
+from tests.examples.test_recipes import ask, run
 from tests.waiting import wait_until
 from tests.worker.processes import WORKER, program
 
@@ -23,6 +27,75 @@ JSON = {"Content-Type": "application/json"}
 
 def test_the_shop_has_fewer_than_80_lines():
     assert len(SHOP.read_text(encoding="utf-8").splitlines()) < 80
+
+
+@pytest.mark.processes
+def test_its_own_tests_pass(tmp_path):
+    options = ["-q", "-c", os.devnull, "--rootdir", str(tmp_path), "-p", "no:cacheprovider"]
+    tests = str(SHOP.with_name("test_shop.py"))
+    assert "1 passed" in run([sys.executable, "-m", "pytest", *options, tests], tmp_path)
+
+
+@contextmanager
+def web_and_worker(path, port, **settings):
+    with (
+        program(path, "uvicorn", "shop:app", f"--port={port}", "--workers=2", **settings) as web,
+        program(path, *WORKER, "shop:jobs", **settings) as worker,
+    ):
+        web.until_it_says("Application startup complete", 2)
+        yield worker
+        for one in (web, worker):
+            one.process.terminate()
+            one.code()
+        assert "Traceback" not in web.said
+
+
+@pytest.mark.release
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+def test_the_shop_runs_on_a_directory_and_then_on_three_nodes(tmp_path):
+    cluster = Directory(tmp_path, free_base_port())
+    port = cluster.base_port + 50
+    up = "cluster", "up", "--from=./data", f"--base-port={cluster.base_port}"
+    ui = "aegis_cluster.cli", "ui", "--no-browser", "--port=0", "--bootstrap=./data"
+    shutil.copy(SHOP, tmp_path)
+
+    def put(path):
+        with ask(port, "PUT", f"/orders/{path}", body=CART, headers=JSON) as answer:
+            return answer.status
+
+    def page(name):
+        at, secret = re.search(r":(\d+)/ui/#secret=(\S+)", dashboard.said).groups()
+        with ask(int(at), "GET", f"/ui/api/{name}?secret={secret}") as answer:
+            assert answer.status == 200
+            return answer.read().decode()
+
+    with program(tmp_path, *ui) as server:
+        server.until_it_says("is served")
+        with (
+            program(tmp_path, *ui) as dashboard,
+            web_and_worker(tmp_path, port, AEGIS_BOOTSTRAP="./data") as worker,
+        ):
+            dashboard.until_it_says("is served")
+            assert [put(1), put("1/payment")] == [200, 200]
+            server.process.kill()
+            assert put(2) == 200
+            worker.until_it_says("thanks for", 2)
+            wait_until(lambda: "senders" in page("queues"), "for the queue in the dashboard")
+            assert all(map(page, ("cluster", "work", "topics", "groups", "later", "feeds")))
+            assert "is in use by process" in cluster.run(*up, code=1)
+    try:
+        nodes = json.loads(cluster.run(*up, "--json"))["bootstrap"]
+        assert nodes in cluster.run("topic", "list", "--bootstrap=./data", code=1)
+        cluster.run("cluster", "kill", "node-1")
+        with web_and_worker(tmp_path, port, AEGIS_BOOTSTRAP=nodes) as worker:
+            assert [put("1/payment"), put(2), put("2/payment"), put(3)] == [409, 200, 200, 200]
+            worker.until_it_says("thanks for order-3")
+        assert worker.said.count("thanks for") == 1
+        with StreamingEngine.connect(nodes) as engine:
+            assert len(engine.list_waiting("mails")) == 3
+    finally:
+        cluster.run("cluster", "down")
 
 
 @pytest.fixture

@@ -26,6 +26,7 @@ RUN_ELSEWHERE = {
     "into_sql",
     "retries",
     "shop",
+    "test_shop",
     "test_with_engine",
     "web_events",
     "with_pandas",
