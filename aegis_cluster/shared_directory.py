@@ -134,6 +134,8 @@ class SharedDirectory:
                     self._has_server.set()
                     self._ends.wait(STANDBY_S)
         except (Exception, InvariantBroken) as error:  # noqa: BLE001 - the top of a thread
+            if self._has_server.is_set():  # otherwise `start` raises it
+                log.error("%s", node_failure(self.path, error))
             self._fail(error)
         finally:
             self._has_server.set()

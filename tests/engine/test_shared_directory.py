@@ -75,7 +75,7 @@ def test_nothing_is_added_to_a_directory_with_other_files(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
 
 
-def test_a_removed_directory_is_not_begun_again(tmp_path):
+def test_a_removed_directory_is_not_begun_again(tmp_path, caplog):
     async def work():
         first = await StreamingEngine.connect(tmp_path / "d").start()
         async with StreamingEngine.connect(tmp_path / "d") as second:
@@ -86,6 +86,7 @@ def test_a_removed_directory_is_not_begun_again(tmp_path):
 
     asyncio.run(work())
     assert not (tmp_path / "d" / "identity").exists()
+    assert "removed or replaced. Close the engine" in caplog.text
 
 
 def test_without_sockets_one_process_still_opens_it(tmp_path, monkeypatch, caplog):
