@@ -135,7 +135,7 @@ class SharedDirectory:
                     self._ends.wait(STANDBY_S)
         except (Exception, InvariantBroken) as error:  # noqa: BLE001 - the top of a thread
             if self._has_server.is_set():  # otherwise `start` raises it
-                log.error("%s", node_failure(self.path, error))
+                log.error("%s", node_failure(self.path, error))  # noqa: TRY400 - a sentence
             self._fail(error)
         finally:
             self._has_server.set()

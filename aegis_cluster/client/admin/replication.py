@@ -35,7 +35,11 @@ async def replicate_all(
         await _widen_topics(cluster, replicas, patience_s)
         survey = await take_survey(cluster, cluster.deadline(SHARD_S))
         if any(len(row.replicas) < replicas for row in survey.hidden):
-            raise Forbidden("ACLs hide topics from this user. Use the key of an administrator.")
+            raise Forbidden(
+                "ACLs hide topics from this user, so it cannot replicate them. Set"
+                " AEGIS_STREAMING__SECURITY__KEY to the key of a user who may alter all topics."
+                " `aegis keys new NAME` creates one; copy its .pub file to nodes/keys/clients."
+            )
         rows = {f"{t}/{n}": row for t, its in survey.topics.items() for n, row in enumerate(its)}
         rows[METADATA_TOPIC] = survey.metadata
         for row in rows.values():

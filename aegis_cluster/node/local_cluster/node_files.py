@@ -408,6 +408,8 @@ def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
     for option, value, present, source in rows:
         if present is not None and value not in (None, present):
             hint = "; `aegis node add` adds a node" if option == "--nodes" else ""
+            if hint and wanted.source:
+                hint += ", and this command then replicates the topics"
             raise ConfigError(
                 f"{option} is {value}, but {present} according to {source}. Leave the option out,"
                 f" or change the configuration files while the cluster is down{hint}"
