@@ -189,7 +189,7 @@ class World:
         self._env.now_ms = self.model.now_ms
         exchange.fields = decode_fields(encode_fields(request))
         exchange.client = SimpleNamespace(key=consumer)
-        exchange.request = SimpleNamespace(ms_left=round(left_s * 1000))
+        exchange.request = SimpleNamespace(ms_left=round(left_s * 1000), fields=exchange.fields)
         self._env.parts.handlers[request.api](exchange)  # type: ignore[arg-type]
 
     async def ask(
