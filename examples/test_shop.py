@@ -1,7 +1,7 @@
 """Tests the shop without a server and without waiting: `pytest test_shop.py`.
 
 The fixture `aegis` sets the address that the shop's `connect()` finds. FastAPI's test client needs
-`httpx`.
+`httpx2`, or `httpx` in older versions.
 """
 
 import pytest
