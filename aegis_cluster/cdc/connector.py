@@ -45,7 +45,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import origin_of
 from aegis_cluster.wire.batch import BatchBuilder
 from aegis_cluster.wire.feed_writers import inherited_at, is_as_restored
-from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.partitioner import partitions_for
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.consistency import Consistency
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.client.leases import Lease
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.records import FeedPosition
 
@@ -462,9 +461,9 @@ class _Sender:
             have = self._positions[0]
             return [[change for change in changes if change.position > have]]
         shares: list[list[EncodedChange]] = [[] for _ in range(count)]
-        for change in changes:
-            key = change.record_key or b""
-            for number in range(count) if change.is_everywhere else (partition_for(key, count),):
+        homes = partitions_for([change.record_key or b"" for change in changes], count)
+        for change, home in zip(changes, homes, strict=True):
+            for number in range(count) if change.is_everywhere else (home,):
                 lacks = only is None or number in only
                 if lacks and change.position > self._positions[number]:
                     shares[number].append(change)
@@ -485,23 +484,28 @@ class _Sender:
     ) -> Iterator[tuple[bytes, tuple[int, int], bool]]:
         """Yield frames, each with the position of its last change and whether it is the last frame.
         A change of more than `FRAME_BYTES` has its own frame. ends: see `batch_ends`."""
-        rows: list[Row] = []
-        size, last = 0, (0, 0)
-        for change in share:
-            more = rows_of(change)
-            taken = len(more) * (ROW_BYTES + len(change.record_key or b"")) + len(change.value)
-            if rows and size + taken > FRAME_BYTES:
-                yield self._batch(rows), last, False
-                rows, size = [], 0
-            rows += more
+        first = size = 0
+        marked: tuple[int, bytes] | None = None
+        for index, change in enumerate(share):
+            key = change.record_key
+            taken = ROW_BYTES + len(change.value)
+            if key is not None:
+                taken += 2 * len(key) + ROW_BYTES if change.op == "d" else len(key)
+            if size and size + taken > FRAME_BYTES:
+                yield self._batch(share[first:index], marked), share[index - 1].position, False
+                first, size, marked = index, 0, None
             if ends and taken + len(ends) <= self._feed.info.settings.max_message_bytes:
-                time_ms, key, value, headers = more[0]
-                rows[-len(more)], ends = (time_ms, key, value, [*headers, (BATCH_ENDS, ends)]), b""
+                marked, ends = (index - first, ends), b""
             size += taken
-            last = change.position
-        yield self._batch(rows), last, True
+        yield self._batch(share[first:], marked), share[-1].position, True
 
-    def _batch(self, rows: list[Row]) -> bytes:
+    def _batch(self, changes: list[EncodedChange], marked: tuple[int, bytes] | None) -> bytes:
+        """marked: the index of the change that carries the batch's ends, and these."""
+        rows = rows_of(changes)
+        if marked is not None:
+            at = len(rows_of(changes[: marked[0]]))
+            time_ms, key, value, headers = rows[at]
+            rows[at] = time_ms, key, value, [*headers, (BATCH_ENDS, marked[1])]
         builder = BatchBuilder(compression=self._compression)
         builder.append_rows(rows)
         return builder.build()

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -174,18 +174,19 @@ class EncodedChange(msgspec.Struct, eq=False, gc=False):
     @property
     def is_last(self) -> bool:
         """Whether it is the last change of its transaction."""
-        return self.value.endswith(LAST + b"}")
+        return self.value.endswith(_LAST_END)
 
     def as_last(self) -> EncodedChange:
         """Mark this change as the last one of its transaction, and return it."""
-        if not self.is_last:
-            self.value = self.value[:-1] + LAST + b"}"
+        if not self.value.endswith(_LAST_END):
+            self.value = self.value[:-1] + _LAST_END
         return self
 
 
 Change = RowChange | EncodedChange
 LAST: Final = b',"last":true'
 """The end of the envelope of a transaction's last change, without the closing brace."""
+_LAST_END: Final = LAST + b"}"
 
 
 def encode_row_key(key: Mapping[str, Any]) -> bytes:
@@ -194,13 +195,14 @@ def encode_row_key(key: Mapping[str, Any]) -> bytes:
     return text.encode("utf-8", "backslashreplace")
 
 
-def rows_of(change: EncodedChange) -> tuple[Row, ...]:
-    """Return the records of one change."""
-    key = change.record_key
-    row: Row = (change.ts_ms, key, change.value, _IS_JSON)
-    if change.op == "d" and key is not None:
-        return row, (change.ts_ms, key, None, _NOTHING)
-    return (row,)
+def rows_of(changes: Iterable[EncodedChange]) -> list[Row]:
+    """Return the records of these changes."""
+    rows: list[Row] = []
+    for change in changes:
+        rows.append((change.ts_ms, change.record_key, change.value, _IS_JSON))
+        if change.op == "d" and change.record_key is not None:
+            rows.append((change.ts_ms, change.record_key, None, _NOTHING))
+    return rows
 
 
 def _value_of(change: RowChange, feed: str, now_ms: int) -> bytes:

@@ -159,9 +159,10 @@ def _described(relation: Relation) -> TableRows:
 def _stream(data: bytes) -> None:
     with closing(ChangeStream(_described)) as stream:
         for message in parts_of(data):
-            stream.take(message)
+            stream.take_from([message], 100, 1 << 20)
             while stream.is_replaying:
-                stream.replay()
+                stream.replay(100, 1 << 20)
+        stream.write()
 
 
 # ---- feeds

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from aegis_cluster.cdc.envelope import EncodedChange, encode_row_key
 from aegis_cluster.cdc.events import ChangeSource
@@ -79,9 +80,10 @@ def described(relation: pgoutput.Relation) -> TableRows:
 def taken(*messages: bytes) -> list[EncodedChange]:
     stream = ChangeStream(described)
     for message in messages:
-        stream.take(message)
+        stream.take_from([message], 100, 1 << 20)
         while stream.is_replaying:
-            stream.replay()
+            stream.replay(100, 1 << 20)
+    stream.write()
     assert stream.is_between
     return stream.out
 
@@ -134,24 +136,63 @@ def test_malformed_pgoutput_messages_are_refused() -> None:
         taken(begin(1, 2), insert("1", "a"))
 
 
-def test_the_fast_row_decoder_agrees_with_the_full_decoder() -> None:
-    row, other = values("1", None, ""), b"N" + values("2", "b", "c")
-    for kind in (b"I", b"U"):
-        message = kind + struct.pack(">I", 7) + b"N" + row
-        decoded = pgoutput.decode(message)
-        assert pgoutput.new_row(message) == (7, [b"1", None, b""])
-        assert decoded is not None
-        _, relation_id, old, new, _ = decoded
-        assert ((relation_id, new), old) == (pgoutput.new_row(message), None)
-        for cut in range(6, len(message)):
-            with pytest.raises(PeerViolation):
-                pgoutput.new_row(message[:cut])
-    for message in (
-        b"U" + struct.pack(">I", 7) + b"K" + row + other,
-        b"D" + struct.pack(">I", 7) + b"K" + row,
-        begin(ord("N") << 24, 1), relation(), b"E",
-    ):  # fmt: skip
-        assert pgoutput.new_row(message) is None
+SAMPLES = {
+    16: [b"t", b"f"], 17: [b"\\x", b"\\x00ff"], 20: [b"-1", b"7"], 114: [b"1", b'{"a": 1}'],
+    25: [b"t", b"", b"nun", "é".encode(), b'"\\\t\x01', b"t" * 116, b"x" * 0x7400, b"\xff", "u"],
+    701: [b"1", b"0.1", b"1e+20", b"NaN"], 1082: [b"2024-02-29", b"infinity"],
+    1114: [b"2024-01-01 00:00:00", b"2024-01-01 00:00:00.5", b"0044-03-15 12:00:00 BC",
+           b"12024-01-01 00:00:00", b"infinity"],
+    1184: [b"2024-01-01 00:00:00+00", b"2024-01-01 00:00:00.12+00", b"0044-03-15 12:00:00+00 BC",
+           b"2024-01-01 00:00:00.123456+00", b"12024-01-01 00:00:00+00", b"-infinity"],
+    1700: [b"1.50", b"10.0000001", b"0.0000000001", b"NaN"], 1007: [b"{1,NULL}"],
+    2950: [b"a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"],
+}  # fmt: skip
+"""Texts by type. "u" is a value that was not sent, and "n" a null."""
+
+
+def random_messages(rng: random.Random) -> list[bytes]:
+    messages = []
+    for lsn in range(1, 9):
+        messages.append(begin(lsn, lsn))
+        if lsn in (1, 5):
+            kinds = [rng.choice([20, 1700, 2950]), *rng.choices(list(SAMPLES), k=rng.randrange(4))]
+            pools = [SAMPLES[kinds[0]], *(rng.choices([*SAMPLES[k], "n"], k=3) for k in kinds[1:])]
+            names = zip((b"id", b"%a", b'"', b"c"), kinds, strict=False)
+            columns = (b"\0%b\0" % name + struct.pack(">Ii", kind, -1) for name, kind in names)
+            messages.append(b"R\0\0\0\7public\0t\0d\0%c" % len(kinds) + b"".join(columns))
+        for shape in rng.choices([b"IN", b"UN", b"UON", b"UKN", b"DK", b"DO"], k=rng.randrange(30)):
+            message = shape[:1] + b"\0\0\0\7"
+            for half in shape[1:]:
+                message += struct.pack(">BH", half, len(kinds)) + b"".join(
+                    one.encode() if isinstance(one, str) else b"t" + len(one).to_bytes(4) + one
+                    for one in map(rng.choice, pools)
+                )
+            messages.append(message)
+        messages.append(commit(lsn))
+    return messages
+
+
+def test_rows_that_are_written_together_equal_those_written_alone(monkeypatch) -> None:
+    monkeypatch.setattr("time.time_ns", lambda: 10**18)
+    for seed in range(80):
+        messages = random_messages(random.Random(seed))
+        together = list(map(astuple, taken(*messages)))
+        with monkeypatch.context() as patch:
+            patch.setattr(ChangeStream, "_run", lambda *_, **__: None)
+            assert together == list(map(astuple, taken(*messages))), seed
+
+
+def test_usual_rows_are_not_written_alone(monkeypatch) -> None:
+    monkeypatch.delattr(TableRows, "change")
+    inserts = [insert("1", text) for text in ("n", None, "", '"', "x" * 70_000, "t")]
+    assert len(taken(begin(1, 2), relation(), *inserts, commit(1))) == 6
+
+
+def test_a_cut_row_among_others_is_refused() -> None:
+    whole = insert("1", "ab")
+    for cut in range(1, len(whole)):
+        with pytest.raises(PeerViolation):
+            taken(begin(1, 2), relation(), *[whole] * 5, whole[:cut], whole, commit(1))
 
 
 def test_names_may_contain_any_characters() -> None:
@@ -242,8 +283,9 @@ class BusySlot:
         self.pauses.append(seconds)
         self._arrive()
 
-    def read(self) -> bytes | None:
-        return self._there.pop(0) if self._there else None
+    def read(self):
+        while self._there:
+            yield self._there.pop(0)
 
     def wait(self, _seconds: float) -> bool:
         return False

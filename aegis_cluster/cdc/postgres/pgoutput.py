@@ -20,10 +20,14 @@ EPOCH_MS: Final = 946_684_800_000
 _SHORT: Final = struct.Struct(">H").unpack_from
 _INT: Final = struct.Struct(">I").unpack_from
 _COLUMN: Final = struct.Struct(">Ii").unpack_from
+ROW_HEAD: Final = 8
+"""The bytes before a row's values: kind of message, table, kind of row, number of columns."""
+BEGIN: Final = struct.Struct(">QqI").unpack_from
+COMMIT: Final = struct.Struct(">9xQ").unpack_from
 _NUMBERS: Final = {
     # Messages that consist of numbers. The stream's methods name them.
-    b"B": struct.Struct(">QqI").unpack_from,
-    b"C": struct.Struct(">9xQ").unpack_from,
+    b"B": BEGIN,
+    b"C": COMMIT,
     b"S": struct.Struct(">I").unpack_from,
     b"E": struct.Struct(">").unpack_from,
     b"c": struct.Struct(">IxQQq").unpack_from,
@@ -70,17 +74,12 @@ def decode(data: bytes) -> tuple[Any, ...] | None:
         raise PeerViolation(f"PostgreSQL sent a malformed message of kind {kind!r}.") from error
 
 
-def new_row(data: bytes) -> tuple[int, Values] | None:
-    """Return the table's id and the new row of an insert, or of an update without the old row; None
-    for any other message. Most messages are of these kinds, and this is faster than `decode`.
-    Raises `PeerViolation`."""
-    kind = data[0]
-    if (kind != 73 and kind != 85) or data[5:6] != b"N":  # I, U
-        return None
-    try:
-        return _INT(data, 1)[0], _values(data, 6)[0]
-    except (struct.error, IndexError, ValueError) as error:
-        raise PeerViolation("PostgreSQL sent a malformed row.") from error
+def single_row(head: bytes) -> tuple[str, int, int] | None:
+    """Return the operation, the table's id and the number of columns, if a message that begins so
+    has exactly one row."""
+    if len(head) == ROW_HEAD and head[0:6:5] in (b"IN", b"UN", b"DK", b"DO"):
+        return _OPS[head[:1]], _INT(head, 1)[0], _SHORT(head, 6)[0]
+    return None
 
 
 def unstreamed(data: bytes) -> tuple[int, bytes]:
@@ -91,16 +90,15 @@ def unstreamed(data: bytes) -> tuple[int, bytes]:
     return int(_INT(data, 1)[0]), data[:1] + data[5:]
 
 
-def _values(data: bytes, at: int) -> tuple[Values, int]:
-    """Return a row's values and the offset after them. This is the hottest loop of a connector, so
-    it makes no call for each value."""
-    (count,) = _SHORT(data, at)
-    at += 2
+def values_at(data: bytes, at: int) -> tuple[Values, int]:
+    """Return a row's values and the offset after them. This is the hottest loop of a connector."""
+    is_short = len(data) < 256  # then one byte has each length
     values: Values = []
-    for _ in range(count):
+    at += 2
+    for _ in range(data[at - 2] << 8 | data[at - 1]):
         if data[at] == 116:  # text
             start = at + 5
-            at = start + _INT(data, at + 1)[0]
+            at = start + (data[at + 4] if is_short else _INT(data, at + 1)[0])
             values.append(data[start:at])
         else:
             values.append(_absent(data[at]))
@@ -125,11 +123,11 @@ def _row(data: bytes) -> tuple[str, int, Values | None, Values | None, bool]:
     old: Values | None = None
     new: Values | None = None
     if op != "c" and data[5] in b"KO":
-        old, at = _values(data, 6)
+        old, at = values_at(data, 6)
     if (old is None) if op == "d" else data[at] != 78:  # N
         raise ValueError("a row is missing")
     if op != "d":
-        new, _ = _values(data, at + 1)
+        new, _ = values_at(data, at + 1)
     return op, _INT(data, 1)[0], old, new, data[5] == 75
 
 

@@ -343,12 +343,13 @@ class Reader:
         seen = held = len(out)
         while len(out) <= self._rows_max and size < CHUNK_BYTES and stream.reached is None:
             if stream.is_replaying:
-                size += stream.replay()
+                size += stream.replay(self._rows_max, CHUNK_BYTES - size)
                 continue
             if stream.is_between and out and self._is_mark_due(slot):
                 break
-            message = slot.read()
-            if message is None:
+            taken = stream.take_from(slot.read(), self._rows_max, CHUNK_BYTES - size)
+            size += taken
+            if not taken:
                 if len(out) > seen and gather_s > LINGER_S and time.monotonic() < until + gather_s:
                     is_behind = slot.sent_ms - out[-1].ts_ms > BEHIND_MS
                     if is_behind or seen == held:
@@ -359,9 +360,7 @@ class Reader:
                 wait_s = min(LINGER_S, left_s) if len(out) > held else left_s
                 if self._output.batches or left_s <= 0 or not slot.wait(wait_s):
                     break
-                continue
-            size += len(message)
-            stream.take(message)
+        stream.write()
         self._pace.read(len(out) - held)
         # A change is held back until it is known whether it is the last of its transaction. One of
         # a complete transaction is not, since `end_lsn` already confirms it.

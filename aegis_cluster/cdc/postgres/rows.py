@@ -1,19 +1,15 @@
 """Writes PostgreSQL's rows in the feed's form, without creating Python values.
 
-A value arrives as text, and the feed has it as JSON, which for most types is the same text, perhaps
-in quotes. So each column has a *writer* for its values, and each table a template for its rows. A
-writer returns None for a value that it cannot write, such as an infinity. Then `types` and
-`envelope` write the row, which is slower and gives the same bytes.
+Each column has one of the `writers`, and each table a template for its rows. If a writer cannot
+write a value, `types` and `envelope` write the row, which is slower and gives the same values.
 """
 
 from __future__ import annotations
 
-import base64
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import count, cycle
 from typing import TYPE_CHECKING, Any, Final
-
-import msgspec
 
 from aegis_cluster.cdc.envelope import (
     VERSION,
@@ -21,95 +17,26 @@ from aegis_cluster.cdc.envelope import (
     RowChange,
     encode_row_key,
 )
+from aegis_cluster.cdc.postgres.writers import (
+    WRITERS,
+    Pieces,
+    Writer,
+    as_is,
+    rows_of,
+    to_json,
+    write_column,
+    write_text,
+)
 from aegis_cluster.cdc.values import UNCHANGED, Unchanged
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
 
-_Writer = Callable[[bytes], "bytes | None"]
 Position = tuple[int, int]
 Raw = Sequence["bytes | Unchanged | None"]
 """The values of a row as PostgreSQL's texts."""
 
 
-_json: Final = msgspec.json.Encoder().encode
-"""Encodes texts. It writes the same bytes as `json.dumps`, in a third of the time."""
-
-
-def _text(value: bytes) -> bytes:
-    return _json(value.decode())
-
-
-def _as_is(value: bytes) -> bytes:
-    return value
-
-
-def _quoted(value: bytes) -> bytes:
-    return b'"' + value + b'"'
-
-
-def _boolean(value: bytes) -> bytes:
-    return b"true" if value == b"t" else b"false"
-
-
-def _float(value: bytes) -> bytes | None:
-    if b"." in value or b"e" in value:
-        return value
-    return value + b".0" if value.lstrip(b"-").isdigit() else None
-
-
-def _bytes(value: bytes) -> bytes | None:
-    if not value.startswith(b"\\x"):
-        return None
-    return b'"' + base64.b64encode(bytes.fromhex(value[2:].decode())) + b'"'
-
-
-def _date(value: bytes) -> bytes | None:
-    return b'"' + value + b'"' if len(value) == 10 and value[4] == 45 else None
-
-
-def _timestamp(value: bytes) -> bytes | None:
-    if not 19 <= len(value) <= 26 or value[4] != 45 or value.endswith(b"C"):
-        return None
-    return b'"' + value[:10] + b"T" + _microseconds(value[11:]) + b'"'
-
-
-def _timestamptz(value: bytes) -> bytes | None:
-    if not 22 <= len(value) <= 29 or value[4] != 45 or not value.endswith(b"+00"):
-        return None
-    return b'"' + value[:10] + b"T" + _microseconds(value[11:-3]) + b'+00:00"'
-
-
-def _microseconds(value: bytes) -> bytes:
-    """Return a time without a fraction or with six digits, as `isoformat` writes it."""
-    return value if len(value) == 8 else value.ljust(15, b"0")
-
-
-def _number(value: bytes) -> bytes | None:
-    """Write an exact number. Numbers below 1e-6 are left to `Decimal`, which writes them with an
-    exponent."""
-    return None if value.startswith((b"0.000000", b"-0.000000")) else b'"' + value + b'"'
-
-
-_WRITERS: Final[dict[int, tuple[Callable[[bytes], bytes | None], str | None]]] = {
-    # For each type: the writer, and the tag for decoding (see `values`).
-    16: (_boolean, None),
-    17: (_bytes, "bytes"),
-    20: (_as_is, None),
-    21: (_as_is, None),
-    23: (_as_is, None),
-    26: (_as_is, None),
-    114: (_text, "json"),
-    700: (_float, None),
-    701: (_float, None),
-    1082: (_date, "date"),
-    1114: (_timestamp, "timestamp"),
-    1184: (_timestamptz, "timestamptz"),
-    1700: (_number, "decimal"),
-    2950: (_quoted, "uuid"),
-    3802: (_text, "json"),
-    **dict.fromkeys((18, 19, 25, 1042, 1043), (_text, None)),
-}
 _KEY_TYPES: Final = frozenset({16, 20, 21, 23, 26, 2950, 18, 19, 25, 1042, 1043})
 """Types that have the same form in keys and rows."""
 
@@ -118,15 +45,16 @@ class _Form:
     """Writes some columns of a row as one JSON object."""
 
     def __init__(
-        self, names: Sequence[str], indexes: Sequence[int], writers: Sequence[_Writer]
+        self, names: Sequence[str], indexes: Sequence[int], writers: Sequence[Writer]
     ) -> None:
         """places: the indexes of the columns in a row. writers: the writers of all columns."""
-        heads = (_text(names[index].encode()).replace(b"%", b"%%") for index in indexes)
-        self._form = b"{" + b",".join(head + b":%b" for head in heads) + b"}"
+        self._heads = [write_text(names[index].encode()) + b":" for index in indexes]
+        fields = (head.replace(b"%", b"%%") + b"%b" for head in self._heads)
+        self._form = b"{" + b",".join(fields) + b"}"
         self._indexes = indexes
         self._is_whole = list(indexes) == list(range(len(names)))
         self._writers = [
-            (at, writers[index]) for at, index in enumerate(indexes) if writers[index] is not _as_is
+            (at, writers[index]) for at, index in enumerate(indexes) if writers[index] is not as_is
         ]
 
     def filled(self, values: Raw) -> bytes | None:
@@ -143,6 +71,13 @@ class _Form:
         while None in chosen:
             chosen[chosen.index(None)] = b"null"
         return self._form % tuple(chosen)
+
+    def pieces(self, written: Sequence[Pieces]) -> Pieces:
+        """Return many rows in JSON. written: all their columns."""
+        pieces: Pieces = []
+        for head, index in zip(self._heads, self._indexes, strict=True):
+            pieces += b",", head, *written[index]
+        return [b"{", *pieces[1:], b"}"]
 
 
 def _cannot_write(_: bytes) -> None:
@@ -174,14 +109,15 @@ class TableRows:
         self._identity = identity
         self._readers = tuple(reader(oid) for _, oid in columns)
         # Types that stay text are written as text; others are left to the slow path.
-        others = ((_text if read is str else _cannot_write, None) for read in self._readers)
-        known = [_WRITERS.get(oid, other) for (_, oid), other in zip(columns, others, strict=True)]
-        writers = [writer for writer, _ in known]
+        others = ((write_text if read is str else _cannot_write, None) for read in self._readers)
+        known = [WRITERS.get(oid, other) for (_, oid), other in zip(columns, others, strict=True)]
+        self._writers = writers = [writer for writer, _ in known]
         tags = {n: tag for n, (_, tag) in zip(self.names, known, strict=True) if tag is not None}
         indexes = {name: index for index, name in enumerate(self.names)}
+        self._key_indexes = [indexes[name] for name in self.key]
         self._key_form = None
         if all(columns[indexes[name]][1] in _KEY_TYPES for name in self.key):
-            self._key_form = _Form(self.names, [indexes[name] for name in self.key], writers)
+            self._key_form = _Form(self.names, self._key_indexes, writers)
         sent = [index for index, name in enumerate(self.names) if name in identity]
         self._identity_form = _Form(self.names, sent, writers)
         self._row_form = _Form(self.names, range(len(self.names)), writers)
@@ -193,16 +129,13 @@ class TableRows:
             "schema": source.schema,
             "table": source.table,
         }
-        head = _json(where)[:-1].replace(b"%", b"%%")
-        self._envelopes = {}
-        """Templates for changes with the old row, the new row or both."""
+        self._head = b',"source":' + to_json(where)[:-1]
+        self._types = {}
+        """The end of the envelope for changes with the old row, the new row or both."""
         for halves in ("before", "after", "before after"):
-            types = b',"types":' + _json(dict.fromkeys(halves.split(), tags)) if tags else b""
-            types += b"" if declared is None else b',"declared":' + _json(declared)
-            self._envelopes[halves] = (
-                b'{"before":%b,"after":%b,"source":' + head + b'%b"sequence":%d},"op":"%b",'
-                b'"ts_ms":%d' + types.replace(b"%", b"%%") + b"}"
-            )
+            types = b',"types":' + to_json(dict.fromkeys(halves.split(), tags)) if tags else b""
+            types += b"" if declared is None else b',"declared":' + to_json(declared)
+            self._types[halves] = types
 
     # ---- one row
 
@@ -230,7 +163,13 @@ class TableRows:
         }
         return encode_row_key({name: row[name] for name in self.key})
 
-    # ---- one change
+    def has_same_key(self, old: Raw, new: Raw) -> bool:
+        for index in self._key_indexes:
+            if old[index] != new[index]:
+                return self.record_key(old) == self.record_key(new)
+        return True
+
+    # ---- changes
 
     def change(
         self,
@@ -261,10 +200,48 @@ class TableRows:
         except UnicodeDecodeError:
             reason = "It has text that is not UTF-8."
             return EncodedChange(self.source, op, position, moment.ts_ms, key, b"{}", False, reason)
-        value = self._envelopes[halves] % (
-            old, new, moment.source, position[1], op.encode(), moment.now_ms,
+        value = b'{"before":%b,"after":%b%b%b"sequence":%d},"op":"%b","ts_ms":%d%b}' % (
+            old, new, self._head, moment.source, position[1], op.encode(), moment.now_ms,
+            self._types[halves],
         )  # fmt: skip
         return EncodedChange(self.source, op, position, moment.ts_ms, key, value)
+
+    def complete(
+        self,
+        changes: Sequence[EncodedChange],
+        moments: Sequence[Moment],
+        columns: Sequence[list[Any]],
+        *,
+        key_only: bool,
+    ) -> set[int]:
+        """Give changes of one operation the keys and envelopes that `change` would. So far each has
+        only the end of its envelope. columns: see `Run.add`. Returns the indexes of those that
+        are left as they were. Raises `UnicodeDecodeError` before it changes any."""
+        failed: set[int] = set()
+        written = [write_column(*pair, failed) for pair in zip(cycle(self._writers), columns)]
+        if len(failed) == len(changes):
+            return failed
+        op, width = changes[0].op, len(self.names)
+        keys: Iterable[bytes | None] = map(self.record_key, zip(*columns[-width:], strict=True))
+        if self.key and self._key_form is not None:
+            keys = rows_of(self._key_form.pieces(written[-width:]))
+        halves = {}
+        if op == "d" or len(columns) > width:
+            halves["before"] = (self._identity_form if key_only else self._row_form).pieces(written)
+        if op != "d":
+            halves["after"] = self._row_form.pieces(written[-width:])
+        old, new = (halves.get(half, [b"null"]) for half in ("before", "after"))
+        values = rows_of([
+            b'{"before":', *old, b',"after":', *new, self._head,
+            [moment.source for moment in moments],
+            b'"sequence":', _digits([change.position[1] for change in changes]),
+            b'},"op":"%b","ts_ms":' % op.encode(), _digits([moment.now_ms for moment in moments]),
+            self._types[" ".join(halves)], [change.value for change in changes],
+        ])  # fmt: skip
+        for index, change, key, value in zip(count(), changes, keys, values):
+            if index not in failed:
+                change.record_key, change.value = key, value
+        return failed
 
     def _slowly(
         self,
@@ -302,13 +279,17 @@ class TableRows:
         )
 
 
+def _digits(numbers: list[int]) -> list[bytes]:
+    return to_json(numbers)[1:-1].split(b",")
+
+
 class Moment:
     """The common fields of the changes in one transaction, or in one chunk of a snapshot."""
 
-    __slots__ = ("now_ms", "source", "transaction_id", "ts_ms")
+    __slots__ = ("lsn", "now_ms", "source", "transaction_id", "ts_ms")
 
     def __init__(self, lsn: int, ts_ms: int, transaction_id: str | None) -> None:
-        self.ts_ms = ts_ms
+        self.lsn, self.ts_ms = lsn, ts_ms
         self.transaction_id = transaction_id
         self.now_ms = time.time_ns() // 1_000_000
         xid = b"null" if transaction_id is None else b'"' + transaction_id.encode() + b'"'

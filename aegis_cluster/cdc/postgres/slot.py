@@ -11,6 +11,7 @@ confirms, and the other one confirms and never reads.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from typing import Any, Final
 
 from aegis_cluster.basics import system
@@ -49,13 +50,12 @@ class SlotStream:
         """The time of the server's last message in ms, by the server's clock."""
         return 0 if self._last is None else self._last.send_time.timestamp() * 1000
 
-    def read(self) -> bytes | None:
-        """Return the next message, or None if there is none yet."""
-        message = self._reader.read_message()
-        if message is None:
-            return None
-        self._last = message
-        return message.payload  # type: ignore[no-any-return]
+    def read(self) -> Iterator[bytes]:
+        """Yield the messages that have arrived."""
+        read = self._reader.read_message
+        while (message := read()) is not None:
+            self._last = message
+            yield message.payload
 
     def wait(self, seconds: float) -> bool:
         """Wait for data. Returns whether any arrived in time, which may be only a keepalive."""

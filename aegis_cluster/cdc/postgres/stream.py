@@ -10,11 +10,14 @@ from __future__ import annotations
 import struct
 import tempfile
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
-from typing import IO, TYPE_CHECKING, ClassVar, Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import IO, TYPE_CHECKING, ClassVar, Final, NoReturn
+
+import msgspec
 
 from aegis_cluster.cdc.postgres import pgoutput
 from aegis_cluster.cdc.postgres.rows import Moment, TableRows
+from aegis_cluster.cdc.postgres.runs import Run
 from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.errors import AegisError, PeerViolation
 
@@ -28,7 +31,10 @@ PREFIX: Final = "aegis"
 REMEMBERED: Final = 100_000
 """The number of transactions that are remembered, to compare them with those that a snapshot
 sees."""
-_INSERT: Final = ord("I")
+PAUSE_BYTES: Final = 16_384
+"""After so many bytes, `take_from` returns at the end of a transaction, where a mark may be due."""
+_BEGIN, _COMMIT = b"BC"
+_MISFITS: Final = (ArithmeticError, LookupError, TypeError, ValueError, struct.error)
 _PIECE: Final = struct.Struct(">II")
 
 
@@ -36,7 +42,7 @@ class PutBack(Exception):
     """The server was restored from an older copy, so its log does not match the feed."""
 
 
-class _Begin(NamedTuple):
+class _Begin(msgspec.Struct, gc=False):
     """A transaction that is being returned. lsn, time_ms: those of its commit."""
 
     lsn: int
@@ -69,8 +75,16 @@ class _Spool:
         self._file.close()
 
 
+def _raise_misfit(error: Exception) -> NoReturn:
+    if isinstance(error, AegisError):
+        raise error
+    raise PeerViolation(
+        f"PostgreSQL sent a message that does not fit its kind or table: {error!r:.200}."
+    ) from error
+
+
 class ChangeStream:
-    """Takes messages and appends changes to `out`.
+    """Takes messages and appends changes to `out`, which are complete after `write`.
 
     describe: returns the writer of a table's rows. reached: the content and the LSN of the
     connector's last message in the server's log, once its transaction has ended. window: notes the
@@ -99,13 +113,16 @@ class ChangeStream:
         self._tables: dict[int, TableRows] = {}
         self._begin: _Begin | None = None
         self._moment = Moment(0, 0, None)
-        self._sequence = 0
+        self._sequence = self._unpaused = 0
+        self._runs: dict[object, Run] = {}
+        """The unwritten changes, by the head of their messages, or by their table if they have
+        two rows."""
         self._message: bytes | None = None
         self._open: dict[int, _Spool] = {}
         self._piece: int | None = None
         self.is_replaying = False
         """Whether a streamed transaction is being read from its file. Call `replay` before the next
-        `take`."""
+        `take_from`."""
         self._replay: Iterator[bytes] = iter(())
         self._replay_end = 0
 
@@ -131,34 +148,70 @@ class ChangeStream:
         self._open.clear()
         self._replay = iter(())  # this was the only reference to the generator, which has a file
 
-    def take(self, data: bytes) -> None:
-        """Process one message of the slot. Raises `PeerViolation`."""
-        if self._piece is not None and data[:1] != b"E":
-            self._open[self._piece].add(*pgoutput.unstreamed(data))
-            return
+    def take_from(self, messages: Iterable[bytes], rows_max: int, bytes_max: int) -> int:
+        """Process messages until `out` has more than `rows_max` changes, or the caller has to act.
+        Returns their size. Raises `PeerViolation`."""
+        out, runs, size, head = self.out, self._runs, 0, slice(pgoutput.ROW_HEAD)
         try:
-            row = pgoutput.new_row(data)
-            if row is not None:
-                self._add("c" if data[0] == _INSERT else "u", row[0], None, row[1])
-            elif (fields := pgoutput.decode(data)) is not None:
-                self._handlers[data[:1]](self, *fields)
-        except AegisError:
-            raise
-        except (ArithmeticError, LookupError, TypeError, ValueError) as error:
-            raise PeerViolation(
-                f"PostgreSQL sent a row that does not fit its table's columns: {error!r:.200}."
-            ) from error
+            for data in messages:
+                size += len(data)
+                if self._piece is not None and data[:1] != b"E":
+                    self._open[self._piece].add(*pgoutput.unstreamed(data))
+                elif (kind := data[0]) == _BEGIN:
+                    self._start(*pgoutput.BEGIN(data, 1))
+                elif kind == _COMMIT:
+                    self._commit(*pgoutput.COMMIT(data, 1))
+                    if self.reached is not None or self._unpaused + size >= PAUSE_BYTES:
+                        self._unpaused = 0
+                        return size
+                elif self._begin and (run := runs.get(data[head]) or self._new_run(data[head])):
+                    moment, row = self._moment, pgoutput.values_at(data, 6)[0]
+                    out.append(run.add((moment.lsn, self._sequence), moment, row))
+                    self._sequence += 1
+                elif (fields := pgoutput.decode(data)) is not None:
+                    self._handlers[data[:1]](self, *fields)
+                    if self.is_replaying:
+                        break
+                if size >= bytes_max or len(out) > rows_max:
+                    break
+        except _MISFITS as error:
+            _raise_misfit(error)
+        self._unpaused += size
+        return size
 
-    def replay(self) -> int:
-        """Process the next message of a committed streamed transaction, or its end. Returns the
-        message's size in bytes."""
-        message = next(self._replay, None)
-        if message is not None:
-            self.take(message)
-            return len(message)
-        self.is_replaying = False
-        self._commit(self._replay_end)
-        return 0
+    def replay(self, rows_max: int, bytes_max: int) -> int:
+        """The same for the next messages of a committed streamed transaction, or its end."""
+        size = self.take_from(self._replay, rows_max, bytes_max)
+        if not size:
+            self.is_replaying = False
+            self._commit(self._replay_end)
+        return size
+
+    def _new_run(self, head: bytes) -> Run | None:
+        if (row := pgoutput.single_row(head)) is None:
+            return None
+        op, oid, width = row
+        return self._run(head, op, oid, width, key_only=head[5:6] == b"K")
+
+    def _run(self, name: object, op: str, oid: int, width: int, *, key_only: bool) -> Run | None:
+        """Returns None if each change of the table has to be looked at."""
+        table, _ = self._table(oid)
+        is_watched = self.window is not None and self.window.oid == oid
+        if is_watched or oid in self.unwanted or not 0 < width == len(table.names):
+            return None
+        if name not in self._runs:
+            self.returned.add(oid)
+            self._runs[name] = Run(table, op, key_only=key_only)
+        return self._runs[name]
+
+    def write(self) -> None:
+        """Complete the changes in `out`. Call this before `window` or `unwanted` change. Raises
+        `PeerViolation`."""
+        try:
+            while self._runs:
+                self._runs.popitem()[1].write()
+        except _MISFITS as error:
+            _raise_misfit(error)
 
     # ---- transactions
 
@@ -169,9 +222,10 @@ class ChangeStream:
 
     def _start(self, lsn: int, time_us: int, xid: int) -> None:
         """Begin to return a transaction. lsn, time_us: those of its commit."""
-        self.passes(lsn)
         if lsn == self.awaited:
             self.awaited = 0
+        elif self.awaited:
+            self.passes(lsn)
         self._sequence, self._message = 0, None
         self._begin = begin = _Begin(lsn, pgoutput.EPOCH_MS + time_us // 1000, xid)
         self._moment = Moment(lsn, begin.time_ms, str(xid))
@@ -189,6 +243,7 @@ class ChangeStream:
             self.reached, self._message = (self._message, begin.lsn), None
 
     def _describe(self, relation: Relation) -> None:
+        self.write()
         self._tables[relation.oid] = self._rows_of(relation)
 
     def _note_message(self, prefix: str, content: bytes) -> None:
@@ -236,7 +291,6 @@ class ChangeStream:
         before: Values | None,
         after: Values | None,
         key_only: bool = False,
-        key: bytes | None = None,
     ) -> None:
         table, begin = self._table(oid)
         self.returned.add(oid)
@@ -245,7 +299,7 @@ class ChangeStream:
         self._sequence += 1
         if oid in self.unwanted:
             return
-        change = table.change(op, position, self._moment, before, after, key_only=key_only, key=key)
+        change = table.change(op, position, self._moment, before, after, key_only=key_only)
         window = self.window
         if window is not None and window.oid == oid:
             is_whole = after is None or UNCHANGED not in after
@@ -268,16 +322,20 @@ class ChangeStream:
         for index, value in enumerate(new):
             if value is UNCHANGED and old[index] is not None:
                 new[index] = old[index]
-        table, _ = self._table(oid)
-        before, after = table.record_key(old), table.record_key(new)
-        if before != after:
+        table, begin = self._table(oid)
+        if not table.has_same_key(old, new):
             if UNCHANGED in new:
                 self.partial.add(oid)
-            self._add("d", oid, old, None, key_only, before)
-            self._add("c", oid, None, new, key=after)
+            self._add("d", oid, old, None, key_only)
+            self._add("c", oid, None, new)
+            return
+        is_pair = not key_only and len(old) == len(new)
+        if is_pair and (run := self._run(oid, op, oid, len(new), key_only=False)):
+            self.out.append(run.add((begin.lsn, self._sequence), self._moment, old + new))
+            self._sequence += 1
         else:
-            self._add("u", oid, None if key_only else old, new, key=after)
-            self._sequence += 1  # counts as two, since the key may differ at the next start
+            self._add("u", oid, None if key_only else old, new)
+        self._sequence += 1  # counts as two, since the key may differ at the next start
 
     def _truncate(self, *oids: int) -> None:
         for oid in oids:
@@ -290,7 +348,7 @@ class ChangeStream:
                 self.out.append(change)
 
     _handlers: ClassVar[dict[bytes, Callable[..., None]]] = {
-        b"B": _start, b"C": _commit, b"I": _change, b"U": _change, b"D": _change, b"T": _truncate,
+        b"I": _change, b"U": _change, b"D": _change, b"T": _truncate,
         b"R": _describe, b"M": _note_message, b"S": _start_piece, b"E": _end_piece,
         b"c": _commit_streamed, b"A": _abort,
     }  # fmt: skip
