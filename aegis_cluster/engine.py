@@ -41,7 +41,6 @@ from aegis_cluster.channel import Channel
 from aegis_cluster.client.home_loop import HomeLoop
 from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S, Session, leaving_s
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.config import SERVED_HERE, StreamingConfig, load_streaming_config
 from aegis_cluster.engine_calls import (
     EngineCalls,
     EngineStats,
@@ -59,7 +58,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.health import Health
     from aegis_cluster.client.location import Location
     from aegis_cluster.client.topic_description import TopicDescription
-    from aegis_cluster.config import HostPort
+    from aegis_cluster.config import HostPort, StreamingConfig
     from aegis_cluster.embedded import EmbeddedNode
     from aegis_cluster.security.keys import ClientKeys, LinkKeys
     from aegis_cluster.shared_directory import SharedDirectory
@@ -101,6 +100,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         kafka: HostPort | None = None,
         shared: bool = False,
     ) -> None:
+        from aegis_cluster.config import StreamingConfig, load_streaming_config
+
         if config is not None:
             hint = "give what load_streaming_config() returns"
             arguments.instance(config, StreamingConfig, "config", hint)
@@ -169,6 +170,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         shared: let other processes of this user and machine open it in the same way. One of them
         serves the others, and another takes over when it ends.
         """
+        from aegis_cluster.config import SERVED_HERE
+
         if shared and (kafka is not None or durability == "memory"):
             raise ConfigError(
                 "A shared directory takes neither kafka= nor durability='memory', since any of its"

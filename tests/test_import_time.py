@@ -20,6 +20,7 @@ ON_FIRST_USE = {
     "aegis_cluster.client.publish",
     "aegis_cluster.client.read",
     "aegis_cluster.client.subscriptions",
+    "aegis_cluster.config",
     "aegis_cluster.security",
     "aegis_cluster.wire",
     "aiokafka",

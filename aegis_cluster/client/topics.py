@@ -17,7 +17,6 @@ from aegis_cluster.basics.options import (
     or_unlimited,
 )
 from aegis_cluster.basics.options import UNLIMITED as UNLIMITED  # other packages import it here
-from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import ConfigError, OutcomeUnknown, TopicExists
 from aegis_cluster.limits import TOMBSTONE_RETENTION_MS_DEFAULT
 from aegis_cluster.topic_roles import USER, Role
@@ -25,6 +24,7 @@ from aegis_cluster.topic_roles import USER, Role
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Size, Span
     from aegis_cluster.client.session import Session
+    from aegis_cluster.config import StreamingConfig
     from aegis_cluster.wire.descriptions import TopicSettings
 
 TOPIC_KIND: Final = "topic"
@@ -58,6 +58,7 @@ class TopicConfig(Options):
 
     def settings(self, defaults: StreamingConfig | None = None) -> TopicSettings:
         """The options as numbers, in bytes and milliseconds."""
+        from aegis_cluster.config import StreamingConfig
         from aegis_cluster.wire.descriptions import EVENT_STORE, TopicSettings
 
         defaults = defaults or StreamingConfig()
