@@ -138,9 +138,9 @@ async def _mismatch(
 def written_to(store: SqliteStore, batches: Sequence[Stored]) -> Point:
     """Return the checkpoint of a file once these batches of its changelog are committed. Raises
     `StateDamaged` if the changelog has gone back under its running task."""
-    if min(batches).base_offset < store.checkpoint:
+    if min(batch.base_offset for batch in batches) < store.checkpoint:
         raise StateDamaged("A changelog has lost records, so its task is restored from it.")
-    last = max(batches)
+    last = max(batches, key=lambda batch: batch.base_offset)
     seen = fingerprint.of_time(last.time_ms) | fingerprint.COMMITTED
     return Point(last.base_offset + last.count, seen)
 
