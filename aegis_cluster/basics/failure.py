@@ -6,7 +6,8 @@ raised at the end of the block unless a call has raised it before.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import AegisError
@@ -58,9 +59,28 @@ class Failure:
         self.on_change(self)
 
 
-def is_news(record: logging.LogRecord) -> bool:
-    """A filter for commands, which print the error of their work themselves."""
-    return not getattr(record, "is_raised", False)
+@contextmanager
+def logged(name: str, log: logging.Logger) -> Iterator[None]:
+    """Log the error of a call that runs for ever, since nobody may await its task until the end."""
+    try:
+        yield
+    except Exception as error:
+        Failure(name, log).report(error)
+        raise
+
+
+@contextmanager
+def unlogged(log: logging.Logger) -> Iterator[None]:
+    """Keep failures out of a log, for a command that ends with the error of its work."""
+
+    def is_news(record: logging.LogRecord) -> bool:
+        return not getattr(record, "is_raised", False)
+
+    log.addFilter(is_news)
+    try:
+        yield
+    finally:
+        log.removeFilter(is_news)
 
 
 def end_block(raised: object, *failures: Failure) -> None:

@@ -310,7 +310,7 @@ class CDCEngine:
         """
         mirror = Mirror(self._engine, self.feed, target, table_names(tables), skip_ids(skip))
         self._mirrors.add(mirror)
-        return self._watched(mirror, f"mirror {target.name} {tables}")
+        return self._watched(mirror, f"mirror {getattr(target, 'name', '')} {tables}")
 
     def outbox(self, config: OutboxConfig | None = None) -> OutboxRouter:
         """Publish the rows of an outbox table as messages, exactly once.

@@ -70,7 +70,7 @@ class ChangeSubscription:
         feed: str,
         tables: Sequence[str],
         config: CDCConfig,
-        failure: Callable[[], Exception | None],
+        failure: Callable[[], BaseException | None],
         timeout: float | None,
         *,
         tables_now: Callable[[], Awaitable[Mapping[ChangeSource, Sequence[str]]]] | None = None,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import is_news
+from aegis_cluster.basics.failure import unlogged
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
@@ -87,8 +87,7 @@ async def run(engine: StreamingEngine, config: ConnectorConfig, skip: tuple[str,
     """
     from aegis_cluster.cdc.engine import CDCEngine, log
 
-    log.addFilter(is_news)
-    click.get_current_context().call_on_close(lambda: log.removeFilter(is_news))
+    click.get_current_context().with_resource(unlogged(log))
     async with CDCEngine(
         engine,
         config.source,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
 from collections.abc import Sequence
 from dataclasses import asdict
 from functools import partial
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from aegis_cluster.basics.failure import unlogged
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
 from aegis_cluster.cli.event_rows import events_of
@@ -308,5 +310,6 @@ async def _project(
         async with meanwhile(*works) as tasks:
             await asyncio.gather(*tasks)
         if follow:
+            stack.enter_context(unlogged(logging.getLogger("aegis_cluster.event.projection")))
             await until_stopped(*(runner.run() for runner in runners.values()))
         return {name: runner.applied for name, runner in runners.items()}

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics import children
-from aegis_cluster.basics.failure import is_news
+from aegis_cluster.basics.failure import unlogged
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.basics.process_tree import guarded_descendants
 from aegis_cluster.cli.app import CommandFailed
@@ -111,8 +111,7 @@ async def run(engine: StreamingEngine, make: Any, until_end: bool) -> None:
 
     click.get_current_context().with_resource(guarded_descendants())
     processor = make(engine)
-    LOG.addFilter(is_news)
-    click.get_current_context().call_on_close(lambda: LOG.removeFilter(is_news))
+    click.get_current_context().with_resource(unlogged(LOG))
     with Bars("records") as bars:
         running = await processor.start(
             engine, on_restore=lambda name, at: bars.show(f"restoring {name}", at.done, at.total)

@@ -152,6 +152,10 @@ class Session:
                 return observer
         return None
 
+    def job_failed(self, job: str, error: BaseException) -> None:
+        if observer := self.observer:
+            observer.failed_jobs.append((job, error))
+
     def time_at(self, real_ms: int) -> int:
         """The time for schedules and processors, which differs only in a sandbox."""
         if (observer := self.observer) is None:

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.failure import logged
 from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.retries import RESTART, outlast
@@ -43,9 +44,8 @@ from aegis_cluster.event.names import Filter, check_plain
 from aegis_cluster.event.postgres_target import SCHEMES, PostgresConnection, PostgresTarget
 from aegis_cluster.event.state import BYTES_AS_TEXT, addition_for, packed, packed_for_old, unpacked
 from aegis_cluster.event.store import EventStore
-from aegis_cluster.event.subscription import Position
+from aegis_cluster.event.subscription import Position, is_at_end
 from aegis_cluster.event.target import SQLiteTarget, Target
-from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.event.model import Event
     from aegis_cluster.event.subscription import EventSubscription
+    from aegis_cluster.ids import TopicPartition
 
     Progress = Callable[[int, int], None]
 
@@ -295,7 +296,7 @@ class ProjectionRunner:
 
     async def run(self) -> None:
         """Apply stored and new events, until the engine is closed or the call is cancelled."""
-        with self._store.engine.session.work.having(self):
+        with self._store.engine.session.work.having(self), logged(repr(self).strip("<>"), log):
             await self._follow(None, {}, live=True)
 
     @asynccontextmanager
@@ -307,10 +308,10 @@ class ProjectionRunner:
         return Health.of(self._outage)
 
     async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
-        read = [TopicPartition(self._store.topic, number) for number in await self._partitions()]
         if self._postgres is not None and self._postgres.is_rebuilding:
             return False
-        return all(self._checkpoint.offsets.get(p.partition, 0) >= ends.get(p, 0) for p in read)
+        chosen = Filter.of(self._projection.streams, self._projection.event_types)
+        return await is_at_end(self._store, chosen, self._checkpoint)
 
     async def rebuild(self, progress: Progress | None = None) -> int:
         """Create the tables again, and apply all events; see `catch_up`. In PostgreSQL, the old

@@ -27,11 +27,11 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
 from aegis_cluster.event.reader import Bounds, MergingReader, Piece, Reader
-from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
     from aegis_cluster.event.model import Event
+    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
 
 
@@ -254,11 +254,7 @@ class EventSubscription:
 
     async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         """See `Work`."""
-        read = [partition for partition in ends if partition.topic == self._store.topic]
-        if (name := self._filter.name) is not None:
-            read = [TopicPartition(self._store.topic, await self._store.partition_of(name))]
-        offsets = self.checkpoint.offsets
-        return self._is_waiting and all(offsets.get(p.partition, 0) >= ends.get(p, 0) for p in read)
+        return self._is_waiting and await is_at_end(self._store, self._filter, self.checkpoint)
 
     # ---- reading
 
@@ -367,6 +363,15 @@ class EventSubscription:
 
 def _ends_of(spans: Mapping[int, Sequence[Span]]) -> dict[int, Point]:
     return {partition: Point(*read[-1][1:]) for partition, read in spans.items()}
+
+
+async def is_at_end(store: EventLog, chosen: Filter, checkpoint: Checkpoint) -> bool:
+    """Whether none of these events follows. Offsets cannot tell, since markers have some too."""
+    offsets = await store.engine.offsets(store.topic)
+    if any(it.last_stable_offset < it.high_watermark for it in offsets.values()):
+        return False
+    async with EventSubscription(store, chosen, start=checkpoint, from_now=False, live=False) as it:
+        return await it.next() is None
 
 
 def _until(timeout: Any) -> float | None:

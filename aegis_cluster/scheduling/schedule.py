@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
@@ -14,7 +14,7 @@ from cronsim import CronSimError
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure, end_block
+from aegis_cluster.basics.failure import Failure, end_block, logged
 from aegis_cluster.basics.options import Options, one_of, option, refusal, seconds, text
 from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.client.connection.acl_advice import advising
@@ -22,6 +22,7 @@ from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
 from aegis_cluster.client.started import Started
+from aegis_cluster.client.subscriptions.runner import WATCHER
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedVersion
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
@@ -180,7 +181,8 @@ class _Ticker:
         return not is_due
 
     async def run(self) -> None:
-        with self._session.work.having(self):
+        telling = nullcontext() if WATCHER.get() else logged(repr(self).strip("<>"), log)
+        with self._session.work.having(self), telling:
             await self._run()
 
     async def _run(self) -> None:

@@ -23,6 +23,7 @@ from aegis_cluster import (
 from aegis_cluster.cdc import SQLiteSource, SQLiteTarget
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.topics import TopicConfig
+from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjection
 from aegis_cluster.stream import PROCESSING_TIME, Count, StreamProcessor, Tumbling
 from aegis_cluster.testing import Sandbox
@@ -124,6 +125,8 @@ def test_failed_jobs_are_raised_or_retried(aegis, engine):
     assert aegis.advance("30m", worker) == []
     assert len(aegis.advance("2h", worker, allow_failures=True)) == 2
     assert payloads(engine, "mails") == [0]
+    with pytest.raises(CorruptRecord):
+        aegis.run_until_idle(Worker("mails", "typed", repr, type=str))
 
 
 def test_a_schedule_has_each_tick_unless_time_jumps(aegis, engine):
@@ -172,7 +175,8 @@ def test_asyncio_with_functions_and_a_projection(aegis, engine, tmp_path):
         async with engine.subscribe("orders", group="books", start="earliest") as orders:
             async for order in orders:
                 await asyncio.sleep(0.1)  # slow work
-                await EventStore(engine).append("ann", Event("Ordered", order.payload))
+                events = {name: Event("Ordered", order.payload) for name in ("ann", *"bcd")}
+                await EventStore(engine).append_many(events)  # with markers
 
     async def listen(engine):
         async for event in EventStore(engine).subscribe("ann"):

@@ -221,9 +221,12 @@ def test_tables_that_would_share_a_topic_are_refused(
             async with cdc.debezium() as publisher:
                 with pytest.raises(ConfigError, match=r"one topic, shop\.a_b"):
                     await publisher.stopped()
+            assert "one topic" in str(cdc.state.warning)
             # `aegis cdc run` reports the error and continues.
             async with meanwhile(_follow(cdc, "publishing", cdc.debezium)):
-                await asyncio.to_thread(wait_until, lambda: cdc.state.warning, "a warning")
+                await asyncio.to_thread(
+                    wait_until, lambda: "publishing has" in str(cdc.state.warning), "a warning"
+                )
             assert "feed shop: publishing has stopped: " in capsys.readouterr().err
 
     run(tmp_path, work)

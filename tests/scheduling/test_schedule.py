@@ -80,10 +80,11 @@ def test_a_lasting_error_is_logged_and_raised(run, caplog):
         with pytest.raises(TopicNotFound):
             await schedule.run(engine)
         await engine.create_topic("t")
+        caplog.clear()
         async with Scheduler(engine, schedule):
             await engine.delete_topic("t")
             await asyncio.sleep(3)
-            assert "A schedule has stopped" in caplog.text
+            assert caplog.text.count("has stopped") == 1
 
     with pytest.raises(TopicNotFound):
         run(work)

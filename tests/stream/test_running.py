@@ -30,7 +30,7 @@ from aegis_cluster.stream import (
     StreamProcessor,
     TopologyChanged,
 )
-from aegis_cluster.stream.runtime import active_tasks, commits, shared_time
+from aegis_cluster.stream.runtime import active_tasks, commits
 from aegis_cluster.stream.stores import state_files
 from aegis_cluster.stream.stores.changelog import record_key, restore
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
@@ -322,7 +322,7 @@ def test_running_workers_keep_other_records_when_one_is_from_tomorrow(
 def test_a_worker_with_a_wrong_clock_gives_the_same_results(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong_ms: int
 ) -> None:
-    for module in (active_tasks, commits, shared_time):
+    for module in (active_tasks, commits):
         monkeypatch.setattr(module, "now_ms", lambda: now_ms() + wrong_ms)
 
     async def work(engine: StreamingEngine) -> None:

@@ -396,7 +396,7 @@ class ClusterClient:
             )
         return Unavailable(
             f"No node of the cluster answered in time at {', '.join(endpoints)}: {best} Is it"
-            " running?"
+            " running? Kafka and HTTP ports do not serve this client."
         )
 
     async def ask_around(self, knows: Callable[[MetadataReply], bool], deadline: float) -> None:

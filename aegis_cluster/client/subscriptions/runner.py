@@ -17,13 +17,14 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.failure import logged
 from aegis_cluster.basics.options import Options, integer, option, seconds
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
@@ -162,7 +163,7 @@ class Runner:
     async def run(self, consumer: SubscriptionSession, subscription: object) -> None:
         """Handle messages until `stop`, `abort` or an error of the subscription."""
         self._consumer = consumer
-        consumer.owes_letters = True
+        consumer.owes_letters, consumer.on_undecodable = True, self._engine.job_failed
         watch_unawaited_calls()
         if self._watcher is not None:
             self._watcher.started(self, subscription)
@@ -170,10 +171,12 @@ class Runner:
         keeping = background.spawn(keep_locks(background, consumer, self._locks_at))
         watch(keeping, self._break_down)
         try:
-            with self._isolation.joined(self):
-                await self._until_stopped()
-            if self._failure is not None:
-                raise self._failure
+            name = f"Worker {consumer.calls.name} of {self._label}"
+            with nullcontext() if self._watcher else logged(name, log):
+                with self._isolation.joined(self):
+                    await self._until_stopped()
+                if self._failure is not None:
+                    raise self._failure
         finally:
             try:
                 await self.abort()
@@ -427,8 +430,7 @@ class Runner:
         message, most = job.message, self._consumer.opened.rules.max_deliveries
         count, why = message.delivery_count, in_one_line(error)
         log.warning(FAILED, count, job, why, exc_info=error)
-        if observer := self._engine.observer:
-            observer.failed_jobs.append((str(job), error))
+        self._engine.job_failed(str(job), error)
         delay_s = retry_delay_s(self.retries, count, most)
         try:
             try:

@@ -147,6 +147,7 @@ class SubscriptionSession:
         """When the locks of unread messages were last extended."""
         self._room = asyncio.Event()
         """Set when the consumer may be able to take more messages."""
+        self.on_undecodable: Callable[[str, BaseException], None] = lambda *_: None
         self._tasks = Tasks(self._broke_down)
         self._polling: asyncio.Task[None] | None = None
         self._looking: asyncio.Task[None] | None = None
@@ -531,6 +532,7 @@ class SubscriptionSession:
                 good.append(lock)
             except CorruptRecord as error:
                 self.notices.undecodable(partition, lock.offset, error)
+                self.on_undecodable(f"{self.calls.topic}/{partition}@{lock.offset}", error)
                 reason = f"CorruptRecord: {error}"[:SUBSCRIPTION_REASON_CHARS_MAX]
                 self.settle_soon(Decision("nack", reason=reason, is_final=True), [lock])
         return good, messages
