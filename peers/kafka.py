@@ -218,7 +218,7 @@ class KafkaClient:
         consumer.assign(self._partitions(topic))
         try:
             while count > 0:
-                messages = consumer.consume(10_000, 1.0)
+                messages = consumer.consume(min(count, 10_000), 1.0)
                 size = 0
                 for message in messages:
                     size += len(message.value() or b"")
