@@ -50,7 +50,7 @@ async def _our_commits(system: Ours, source: str, sink: str, name: str) -> Commi
             async with producer.transaction(subscriber) as tx:
                 while left:
                     for message in (messages := await subscriber.poll(left)):
-                        await tx.send(sink, message.payload, key=message.key)
+                        tx.post(sink, message.payload, key=message.key)
                     left -= len(messages)
                 await tx.send_offsets(subscriber)
             yield
