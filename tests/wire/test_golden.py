@@ -17,7 +17,7 @@ from aegis_cluster.wire.frame import CHAIN_START, check_frame, frame_annotation,
 from aegis_cluster.wire.gap import check_received, decode_gap
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.payload import decode_key, decode_payload
-from aegis_cluster.wire.protocol import Api, decode_reply, decode_request
+from aegis_cluster.wire.protocol import Api, Reply, Request, decode_reply, decode_request
 from tests.wire import regenerate_golden as golden
 from tests.wire.golden import GOLDEN
 from tests.wire.samples import COMPRESSIONS, ROWS, both_codecs, rows_of
@@ -79,11 +79,11 @@ def parts_of(name: str) -> list[bytes]:
 def test_golden_requests_can_be_read() -> None:
     request = decode_request(parts_of("request-v1"))
     fields = ["orders", 3, None, True, b"\x01"]
-    assert request == (Api.PRODUCE, 1, 7, 900, fields, [b"part"])
+    assert request == Request(Api.PRODUCE, 1, 7, 900, fields, [b"part"])
 
 
 def test_golden_replies_can_be_read() -> None:
-    assert decode_reply(parts_of("reply-v1")) == (
+    assert decode_reply(parts_of("reply-v1")) == Reply(
         Api.PRODUCE,
         1,
         7,
