@@ -34,7 +34,7 @@ IN_CI: Final = {
     "compiled": "the compiled modules, with a C compiler",
     "unit": "all other tests within one process",
     "simulation": "seeds of each workload, and the whole application",
-    "mistakes": "each checker finds a planted mistake",
+    "mistakes": "each simulation finds a planted mistake",
     "processes": "real nodes, commands, pages and faults",
     "databases": "capture from PostgreSQL, MariaDB and MySQL; backups in MinIO",
     "clients": "Kafka clients in Java, Go, Node and C; the dashboard in a browser",
