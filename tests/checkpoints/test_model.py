@@ -57,7 +57,7 @@ def compare(*, clock_stands):
         if following is not None:
             again = answer(rng, now, start, following.offset, has_frames=clock_stands)
             assert judge(following, again)[0] == Continuity.CONTINUES, seed
-            assert not {*read} & {*now[following.offset :]}, seed
+            assert not any(frame in read for frame in now[following.offset :]), seed
             skipped = now[start : following.offset]
             assert all(frame.time_ms <= read[-1].time_ms for frame in skipped), seed
     return verdicts
