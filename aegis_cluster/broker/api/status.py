@@ -112,7 +112,7 @@ def _replica_status(partition: Partition) -> ReplicaReport:
         log_start=partition.log_start_offset,
         high_watermark=partition.high_watermark,
         last_stable=partition.last_stable_offset,
-        bytes=sum(segment.end for segment in partition.log.segments),
+        bytes=partition.log.size,
         voters=[member.node for member in replica.membership.voters],
         incarnations=[member.incarnation for member in replica.membership.voters],
         in_sync=_in_sync(partition),

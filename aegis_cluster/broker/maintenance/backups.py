@@ -266,7 +266,7 @@ def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
         voters=list(partition.replica.membership.voters),
         begin=end if partition.is_table else log.begin,
         end=end,
-        size=0 if partition.is_table else sum(segment.end for segment in log.segments),
+        size=0 if partition.is_table else log.size,
         clean_to=partition.settled.clean_to,
         expired_to=partition.settled.expired_to if is_settled else end.offset,
         doubtful_from=min([partition.last_stable_offset, *aborted]),

@@ -42,7 +42,7 @@ class Holdings:
 
     def _led(self, partition: Partition) -> Led:
         replica, table = partition.replica, self._env.table
-        size = sum(segment.end for segment in partition.log.segments)
+        size = partition.log.size
         if partition.log_id not in table.moves:
             return Led(partition.log_id, size, self._settled(partition), 0, "")
         voters = replica.membership.voters

@@ -329,7 +329,7 @@ class Fetches:
             return len(answer.data)
         log = self._env.partitions[log_id].log
         frames = log.last_index - log.first_index + 1
-        return max(answer.bytes_max, sum(segment.end for segment in log.segments) // frames)
+        return max(answer.bytes_max, log.size // frames)
 
     def _quota_has_room(self, quota: Budget) -> None:
         calls = list(self._over_quota.pop(quota, {}).items())

@@ -313,6 +313,11 @@ class PartitionLog:
         """Whether the log was replaced in memory but not yet in the files."""
         return self._pending_resets > 0
 
+    @property
+    def size(self) -> int:
+        """The bytes of all segments, with the frames that are still on their way there."""
+        return sum(segment.end for segment in self.segments) + self._tail.pinned_bytes
+
     def term_runs(self) -> list[tuple[LogIndex, Term]]:
         """Return (first index, term) of each run of frames with the same term, oldest first."""
         return list(self._marks.terms)

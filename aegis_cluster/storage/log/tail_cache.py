@@ -110,6 +110,10 @@ class Tail:
         """The index of the newest cached frame."""
         return self._metas[-1].at if self._metas else LogIndex(self._first - 1)
 
+    @property
+    def pinned_bytes(self) -> int:
+        return sum(map(len, self._frames[bisect_right(self._metas, self.pinned_above, key=_at) :]))
+
     def __len__(self) -> int:
         return len(self._frames) - self._head
 
