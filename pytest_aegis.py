@@ -32,6 +32,12 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     getattr(pluginmanager.rewrite_hook, "_must_rewrite", set()).discard("aegis_cluster")
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Load libraries before another fixture freezes time: C modules need the real `datetime`."""
+    if {"aegis", "kafka_broker_options"}.intersection(getattr(item, "fixturenames", ())):
+        importlib.import_module("aegis_cluster.testing.kafka_broker")
+
+
 def _running(name: str, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Run the function `name` of the module of that name. Closer options win: those of the fixture
     `kafka_broker_options`, of the module's marks, of the test's, and of its parameter."""
