@@ -99,7 +99,7 @@ class DeclaredColumns:
         """Disconnect from the database; the next `read` connects again."""
         thread, self._thread = self._thread, None
         if thread is not None:
-            thread.submit(self._disconnect)
+            asyncio.get_running_loop().run_in_executor(thread, self._disconnect)
             thread.shutdown(wait=False)
 
     def _disconnect(self) -> None:
