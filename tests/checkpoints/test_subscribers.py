@@ -147,18 +147,21 @@ def test_a_running_reader_does_not_pass_into_a_recovered_history(monkeypatch, is
 
     with cluster.running(0, 3):
         cluster.run(publish(cluster.engine, "kept"))
-        reader = cluster.world.program("reader").start(follow())
+        program = cluster.world.program("reader")
+        reader = program.start(follow())
         cluster.until("all have it", lambda: seen and cluster.is_whole())
         survivor, *lost = cluster.nodes
         survivor.kill()
         cluster.run(publish(cluster.engine, "lost"))
         cluster.until("it is read", lambda: "lost" in seen)
+        program.pause()  # until the new history reaches its offset
         for node in lost:
             node.destroy("it is lost")
         survivor.start()
         cluster.sleep(5)
         cluster.aegis("cluster recover --yes")
         cluster.run(publish(cluster.engine, "new", "new"))
+        program.resume()
         cluster.until("the reader ends", reader.done)
         assert isinstance(reader.exception(), OffsetOutOfRange) != is_planted
         assert ("new" in seen) == is_planted
