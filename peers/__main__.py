@@ -56,8 +56,7 @@ def measured_commit() -> str:
 @click.option(
     "--durability",
     type=click.Choice([*DURABILITIES, "both"]),
-    default=FSYNC,
-    help="With `memory`, no system syncs.",
+    help="With `memory`, no system syncs. By default `both`; with ROWS or --ratios, `fsync`.",
 )
 @click.option("--quick", is_flag=True, help="Warm nothing up; only shows whether all works.")
 @click.option(
@@ -81,7 +80,7 @@ def main(
     seconds: float,
     repeats: int | None,
     only: tuple[str, ...],
-    durability: str,
+    durability: str | None,
     quick: bool,
     output: Path,
     directory: Path,
@@ -100,6 +99,7 @@ def main(
     if writes_page and machine["commit"].endswith("-dirty"):
         raise click.UsageError("The page names the commit that it has measured; commit first.")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    durability = durability or (FSYNC if rows or ratios else "both")
     rows = rows or (("peers", "growth") if ratios else ("peers",))
     names = [name for name in NAMES if any(name in GROUPS.get(one, [one]) for one in rows)]
     once = cache(tell)
