@@ -4,14 +4,16 @@ The rule it protects: a key belongs to the same partition for ever, in every pro
 client. (`hash()` differs from process to process.) The function never changes, and golden vectors
 test it.
 
-Pure-Python murmur2 takes more than a microsecond, so hashes of short keys are cached. Limits on the
-number and length of keys bound the cache's memory.
+Pure-Python murmur2 takes more than a microsecond. So many keys are hashed side by side, and the
+hashes of single short keys are cached. Limits on their number and length bound the cache's memory.
 """
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import groupby
 from struct import Struct
 from typing import Final
 
@@ -20,6 +22,7 @@ from aegis_cluster.errors import Misuse
 CACHED_KEYS_MAX: Final = 16_384
 CACHED_KEY_BYTES_MAX: Final = 128
 
+_TOGETHER_MIN: Final = 16
 _SEED: Final = 0x9747B28C
 _MULTIPLIER: Final = 0x5BD1E995
 _MASK: Final = 0xFFFFFFFF
@@ -41,6 +44,26 @@ def murmur2(data: bytes) -> int:
     return h ^ h >> 15
 
 
+def _side_by_side(keys: list[bytes]) -> tuple[int, ...]:
+    """Return `murmur2` of keys of one length. Each has 64 bits of one long integer, which are
+    enough for its products."""
+    count, length = len(keys), len(keys[0])
+    padding, width = bytes(-length % 4), (length + 3) // 4
+    words, lanes = array("I", padding.join(keys) + padding), array("I", bytes(8 * count))
+    ones = int.from_bytes((1).to_bytes(8, "little") * count, "little")
+    mask, h = ones * _MASK, ones * (_SEED ^ length)
+    for at in range(width):
+        lanes[::2] = words[at::width]
+        k = int.from_bytes(lanes, "little")
+        if at < length // 4:
+            k = k * _MULTIPLIER & mask
+            h = (h * _MULTIPLIER ^ (k ^ k >> 24 & mask) * _MULTIPLIER) & mask
+        else:
+            h = (h ^ k) * _MULTIPLIER & mask
+    h = (h ^ h >> 13 & mask) * _MULTIPLIER & mask
+    return Struct(f"<{count}Q").unpack((h ^ h >> 15 & mask).to_bytes(8 * count, "little"))
+
+
 _remembered: Final = lru_cache(maxsize=CACHED_KEYS_MAX)(murmur2)
 
 
@@ -50,10 +73,16 @@ def key_hash(key: bytes) -> int:
 
 
 def partitions_for(keys: Sequence[bytes], partitions: int) -> list[int]:
-    """Return the partition of each key, as `partition_for` does, at a third of its cost."""
-    if max(map(len, keys), default=0) > CACHED_KEY_BYTES_MAX:
+    """Return the partition of each key, as `partition_for` does."""
+    if len(keys) < _TOGETHER_MIN:
         return [partition_for(key, partitions) for key in keys]
-    return [(hashed & 0x7FFFFFFF) % partitions for hashed in map(_remembered, keys)]
+    found = dict.fromkeys(keys, 0)
+    for _, group in groupby(sorted(found, key=len), len):
+        alike = list(group)
+        hashes = map(key_hash, alike) if len(alike) < _TOGETHER_MIN else _side_by_side(alike)
+        for key, hashed in zip(alike, hashes, strict=True):
+            found[key] = (hashed & 0x7FFFFFFF) % partitions
+    return list(map(found.__getitem__, keys))
 
 
 def partition_for(key: bytes, partitions: int) -> int:

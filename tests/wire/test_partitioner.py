@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 
 import pytest
 from hypothesis import given
@@ -15,6 +16,7 @@ from aegis_cluster.wire.partitioner import (
     _remembered,
     murmur2,
     partition_for,
+    partitions_for,
 )
 from tests.wire.golden import GOLDEN
 from tests.wire.samples import FIXED
@@ -66,3 +68,17 @@ def test_the_cache_is_bounded_in_count_and_takes_no_long_keys() -> None:
 def test_a_topic_without_partitions_is_misuse() -> None:
     with pytest.raises(Misuse):
         partition_for(b"key", 0)
+
+
+@pytest.mark.parametrize("count", [0, 15, 16, 300, 3_000])
+@pytest.mark.parametrize("partitions", [1, 7, 2**31])
+def test_many_keys_get_the_partitions_of_kafkas_client(count: int, partitions: int) -> None:
+    from aiokafka.partitioner import murmur2 as reference
+
+    rng = random.Random(count)
+    lengths = rng.choices([*range(14), 36, 301], k=count)
+    keys = [
+        rng.choice([rng.randbytes(n), rng.randbytes(n), bytes(n), b"\xff" * n]) for n in lengths
+    ]
+    want = [(reference(key) & 0x7FFFFFFF) % partitions for key in keys]
+    assert partitions_for(keys, partitions) == want

@@ -81,7 +81,7 @@ class Columns:
         for index, partition in enumerate(partitions_for(self.keys, partitions)):
             indexes[partition].append(index)
         return [
-            (partition, [start + index for index in mine], self.chosen(mine))
+            (partition, [start + index for index in mine] if start else mine, self.chosen(mine))
             for partition, mine in indexes.items()
         ]
 
