@@ -134,6 +134,7 @@ class LoopPosting(Posting):
                 " aegis_cluster.sync."
             ) from None
         posts = self._accumulator_now().posts
+        self._before_message()
         queue = posts.queue_for(topic, size, has_key=has_key, deadline=deadline, pause=pause)
         self._queues = posts.queues
         return queue
@@ -150,6 +151,9 @@ class LoopPosting(Posting):
                 return self._queue_for(topic, size, has_key=has_key, pause=SHARE_S)
             except BufferFull:
                 deadline = await self._accumulator_now().wait_for_room(deadline)
+
+    def _before_message(self) -> None:
+        """Start work that should run before the next message is packed."""
 
     def _accumulator_now(self) -> Accumulator:
         """The batches for new messages. Raises `Misuse` after the end."""

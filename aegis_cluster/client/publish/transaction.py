@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.columns import Columns
     from aegis_cluster.client.publish.many import Outcomes
     from aegis_cluster.client.publish.pending import Pending
-    from aegis_cluster.client.publish.posts import Queue
     from aegis_cluster.client.read.transactional import TransactionalPositions
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition
@@ -280,7 +279,7 @@ class Transaction(LoopPosting, LegacyMethods):
             self._shared = get_ident(), now + SHARED_S, deadline
         is_first = not self._has_messages
         if is_first:
-            self._join_ahead()
+            self._before_message()
         if delay is None and at is None:
             row = to_row(message, now_ms(), key, headers, timestamp)
             pending = await accumulator.send(topic, row, deadline)
@@ -293,7 +292,7 @@ class Transaction(LoopPosting, LegacyMethods):
                 self._owner.session, accumulator, topic, row, when, deadline
             )
         if is_first:  # not earlier, because messages of other tasks would overtake this one
-            await asyncio.sleep(0)  # sends the request of `_join_ahead`
+            await asyncio.sleep(0)  # sends the request of `_before_message`
         return pending
 
     async def send_many(
@@ -329,8 +328,7 @@ class Transaction(LoopPosting, LegacyMethods):
         self, topic: str, partition: int | None, timeout: Timeout
     ) -> Publication:
         accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
-        if not self._has_messages:
-            self._join_ahead()
+        self._before_message()
         info = await self._owner.cluster.topic(topic, deadline, Operation.WRITE)
         return Publication(accumulator, info, deadline, partition_in(info, partition))
 
@@ -356,7 +354,7 @@ class Transaction(LoopPosting, LegacyMethods):
         try:
             positions = reader.in_hand(unmoved=unmoved)
             if positions:
-                accumulator.close_batches()  # the messages are sent meanwhile
+                await self._send_buffered(accumulator)
                 cluster, group = self._owner.cluster, subscriber.group_id
                 partition = await coordinators.partition_of_group(cluster, group, deadline)
                 await self._use([partition])
@@ -386,14 +384,10 @@ class Transaction(LoopPosting, LegacyMethods):
     def _deadline(self, timeout: Timeout) -> float:
         return self._owner.session.deadline(timeout, self._owner.request_timeout)
 
-    def _queue_for(self, topic: str, size: int, *, has_key: bool, pause: float = 0.0) -> Queue:
-        queue = super()._queue_for(topic, size, has_key=has_key, pause=pause)
-        if not self._has_messages:
-            self._join_ahead()
-        return queue
-
-    def _join_ahead(self) -> None:
+    def _before_message(self) -> None:
         """Register the usual partitions while the program adds its first messages."""
+        if self._has_messages:
+            return
         self._has_messages = True
         owner, self._coming = self._owner, self._owner.usual - self._registered
         if not self._coming:
@@ -406,6 +400,11 @@ class Transaction(LoopPosting, LegacyMethods):
                 owner.usual = set()
 
         self._ahead.start(join())
+
+    async def _send_buffered(self, accumulator: Accumulator) -> None:
+        if self._ahead and not self._joined:
+            await asyncio.sleep(0)  # the coordinator then works while posted messages are packed
+        accumulator.close_batches()
 
     async def _use(self, partitions: list[TopicPartition]) -> None:
         """Register the partitions of messages or positions, if they are not registered yet."""
@@ -434,7 +433,7 @@ class Transaction(LoopPosting, LegacyMethods):
         accumulator = self._accumulator
         if accumulator is None or accumulator.buffer.failure is None:
             accumulator = self._accumulator_now()
-        accumulator.close_batches()
+        await self._send_buffered(accumulator)
         while waiting := accumulator.waiters():
             await asyncio.wait(waiting)
         self._is_committing = True

@@ -139,6 +139,8 @@ class Handled:
 
     def all_before(self, offset: int) -> None:
         """Mark all messages before this offset as handled."""
+        if offset >= self._next:
+            self._open.clear()
         self._open = {at: is_handled for at, is_handled in self._open.items() if at >= offset}
         self._back = {at for at in self._back if at >= offset}
         self._settle()
