@@ -19,6 +19,7 @@ import click
 from aegis_cluster import versions
 from aegis_cluster.basics.build import is_compiled
 from aegis_cluster.basics.printable import visible, visible_lines
+from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import (
     escape_unwritable,
     note,
@@ -61,7 +62,8 @@ class LazyGroup(click.Group):
         if cmd_name not in self.lazy:
             return None
         module, variable = self.lazy[cmd_name][0].split(":")
-        command = getattr(importlib.import_module(f"aegis_cluster.cli.{module}"), variable)
+        with interrupts.deferred():
+            command = getattr(importlib.import_module(f"aegis_cluster.cli.{module}"), variable)
         assert isinstance(command, click.Command)
         for inner in getattr(command, "commands", {}).values():
             inner.short_help = inner.get_short_help_str(sys.maxsize)  # or click cuts the sentence
@@ -174,7 +176,8 @@ def run(arguments: Sequence[str]) -> int:
         logging.lastResort.setFormatter(_Visible())
     escape_unwritable()
     try:
-        result = app.main(args=list(arguments), prog_name=PROGRAM, standalone_mode=False)
+        with interrupts.recovered():
+            result = app.main(args=list(arguments), prog_name=PROGRAM, standalone_mode=False)
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except OutputClosed:

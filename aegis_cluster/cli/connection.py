@@ -21,6 +21,7 @@ import click
 
 from aegis_cluster.basics import system
 from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import load_streaming_config, parse_duration
@@ -251,8 +252,9 @@ def require_nodes(bootstrap: str | None) -> None:
 
 def connect(bootstrap: str | None, timeout: float) -> StreamingEngine:
     """The engine of the cluster. `async with` opens it, and waits for `timeout` at most."""
-    from aegis_cluster import StreamingEngine
-    from aegis_cluster.client.connection.cluster import addresses_of
+    with interrupts.deferred():
+        from aegis_cluster import StreamingEngine
+        from aegis_cluster.client.connection.cluster import addresses_of
 
     config = settings()
     if (directory := _directory_in(bootstrap)) is not None:

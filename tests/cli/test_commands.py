@@ -68,13 +68,14 @@ def test_the_help_imports_no_command_and_fits_a_terminal() -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
     assert done.stdout.splitlines()[-1].split() == [
+        "aegis_cluster.cli.interrupts",
         "aegis_cluster.cli.output",
         "aegis_cluster.cli.output.terminal",
         "aegis_cluster.cli.app",
     ]
     for name in app.COMMANDS:
         assert any(line.startswith(f"  {name} ") for line in done.stdout.splitlines())
-    assert max(map(len, done.stdout.splitlines())) <= 80
+    assert max(map(len, done.stdout.splitlines()[:-1])) <= 80
 
 
 def test_a_mistyped_command_is_answered_with_the_similar_one(

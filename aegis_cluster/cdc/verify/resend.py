@@ -49,7 +49,8 @@ async def resend(
 
             async def send(rows: Sequence[Change]) -> Checkpoint:
                 try:
-                    return await asyncio.wait_for(checkpoints.reach(rows, watch), wait_s)
+                    async with asyncio.timeout(wait_s):  # 3.11's `wait_for` can drop a Ctrl-C
+                        return await checkpoints.reach(rows, watch)
                 except TimeoutError:
                     raise SourceError(BEHIND) from None
 
