@@ -14,6 +14,7 @@ import gc
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics import system
@@ -23,7 +24,7 @@ from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.errors import AegisError, Refused, StorageFailed
 from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.gateways import KAFKA_MODULE, Gateway
-from aegis_cluster.node.in_process import CONTROL_ENDPOINT, DATA_ENDPOINT, InProcessNode
+from aegis_cluster.node.in_process import CONTROL_ENDPOINT, DATA_ENDPOINT, REMOVED, InProcessNode
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -140,7 +141,8 @@ class EmbeddedNode:
 
     def _tell(self, error: BaseException) -> None:
         """End all waiting calls, because the node has failed. The shard's thread calls this."""
-        self._asyncio.call_soon_threadsafe(self._failed, error)
+        with suppress(RuntimeError):  # the event loop is closed
+            self._asyncio.call_soon_threadsafe(self._failed, error)
 
     def _failed(self, error: BaseException) -> None:
         if self._cluster is not None:
@@ -149,7 +151,8 @@ class EmbeddedNode:
 
 def node_failure(directory: Path | str, error: BaseException) -> AegisError:
     kind = StorageFailed if isinstance(error, StorageFailed) else Refused
+    kept = "" if str(error) == REMOVED else "; acknowledged messages are not lost"
     return kind(
         f"The node in {directory} has stopped: {str(error).rstrip('.')}. Close the engine and open"
-        " the directory again; acknowledged messages are not lost.",
+        f" the directory again{kept}.",
     )

@@ -28,7 +28,7 @@ from aegis_cluster.embedded import node_failure
 from aegis_cluster.errors import AegisError, CorruptLog, InvariantBroken, NotReady, StorageFailed
 from aegis_cluster.node.directory.identity import SHARED_NAME, make_directory, read_identity
 from aegis_cluster.node.embedded_gateways import OneNodeEndpoints
-from aegis_cluster.node.in_process import InProcessNode, absolute
+from aegis_cluster.node.in_process import REMOVED, InProcessNode, absolute
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.storage.files.disk import RealDisk, RealLock
 from aegis_cluster.wire.messages.records import AskMetadata
@@ -127,7 +127,7 @@ class SharedDirectory:
             with self._joined() as (users, server):
                 while not self._ends.is_set():
                     if not users.holds():  # a takeover would begin an empty directory
-                        raise StorageFailed("Its directory was removed or replaced")
+                        raise StorageFailed(REMOVED)
                     if server.acquire():
                         self._serve(users, server)
                     self._count_as_user(users)

@@ -29,7 +29,7 @@ from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.config import NodeAddress, NodeConfig, control_endpoint, load_node_config
-from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken, NotReady
+from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken, NotReady, StorageFailed
 from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.node.directory.address_file import has_other_nodes
@@ -67,6 +67,8 @@ FIRST_ADDRESS: Final = NodeAddress("127.0.0.1", 7100)
 """The address of a node without a node file. Nothing listens there."""
 CATCH_UP_MS: Final = 30_000
 """The time limit between recovery and serving. Usually this takes only a few syncs."""
+LOCK_CHECK_MS: Final = 100
+REMOVED: Final = "Its directory or its lock file was removed or replaced"
 
 T = TypeVar("T")
 
@@ -222,9 +224,23 @@ class InProcessNode:
                 _catch_up(loop, str(config.data))
                 self._loop = loop
                 self._started.set()
-                loop.run()
+                self._serve(loop)
             except (Exception, InvariantBroken) as error:  # noqa: BLE001 - top of a thread
                 self._broke_down(error)
+
+    def _serve(self, loop: ShardLoop) -> None:
+        """Run the loop while the directory is there; writes to removed files would succeed."""
+        check_ms = 0
+
+        def check_lock() -> bool:
+            nonlocal check_ms
+            if (now_ms := monotonic_ms()) >= check_ms:
+                check_ms = now_ms + LOCK_CHECK_MS
+                if self._lock is not None and not self._lock.holds():
+                    raise StorageFailed(REMOVED)
+            return False
+
+        loop.run(check_lock)
 
     def _broke_down(self, error: BaseException) -> None:
         self._failure = error

@@ -11,7 +11,7 @@ from aegis_cluster import ConfigError, Refused, StreamingEngine
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.leases import Leases
-from aegis_cluster.errors import CorruptLog, LeaseHeld, NotReady, StorageFailed
+from aegis_cluster.errors import AegisError, CorruptLog, LeaseHeld, NotReady, StorageFailed
 
 pytestmark = pytest.mark.slow
 
@@ -87,6 +87,26 @@ def test_a_removed_directory_is_not_begun_again(tmp_path, caplog):
     asyncio.run(work())
     assert not (tmp_path / "d" / "identity").exists()
     assert "removed or replaced. Close the engine" in caplog.text
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_writes_to_a_removed_directory_end(tmp_path, shared):
+    async def publish_on(engine):
+        async with asyncio.timeout(30):
+            while True:
+                await engine.publish("t", 1, timeout=600)
+
+    async def work():
+        async with StreamingEngine.open(tmp_path / "d", shared=shared) as engine:
+            await engine.create_topic("t")
+            await engine.publish("t", 0)
+            (tmp_path / "d").rename(tmp_path / "gone")
+            with pytest.raises(AegisError, match="removed or replaced") as raised:
+                await publish_on(engine)
+            assert "not lost" not in str(raised.value)
+
+    asyncio.run(work())
+    assert not (tmp_path / "d").exists()
 
 
 def test_without_sockets_one_process_still_opens_it(tmp_path, monkeypatch, caplog):

@@ -214,6 +214,14 @@ def test_only_one_process_can_lock_a_directory(tmp_path: Path) -> None:
     lock_directory(disk, str(tmp_path)).release()
 
 
+def test_removing_the_lock_file_admits_no_second_writer(tmp_path: Path) -> None:
+    lock = lock_directory(RealDisk(), str(tmp_path))
+    (tmp_path / "lock").unlink()
+    with pytest.raises(NotReady, match="is in use"):
+        lock_directory(RealDisk(), str(tmp_path))
+    lock.release()
+
+
 def test_the_process_that_holds_a_directory_is_named(tmp_path: Path) -> None:
     disk = RealDisk()
     some_word = psutil.Process().cmdline()[0]

@@ -131,7 +131,7 @@ class PartitionQueue:
             batch.done(self.failure)
 
     def end_waiting(self, gone: AegisError) -> None:
-        """End the waiting batches, because their topic was deleted."""
+        """End the waiting batches, because their topic or their embedded node is gone."""
         waiting, self.waiting = self.waiting, deque()
         for batch in waiting:
             batch.done(_unknown(gone.message) if batch.unanswered else gone)

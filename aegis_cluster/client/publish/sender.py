@@ -260,6 +260,9 @@ class Sender:
             if target.open is None and not target.queue.waiting:
                 if not target.queue.in_flight:  # those in flight may still expire
                     del self.busy[target.log_id]
+            elif self.cluster.failure is not None:  # no retry can succeed
+                target.close_batch()
+                target.queue.end_waiting(self.cluster.failure)
             elif not target.is_joined:
                 self.tasks.once("join", self._join)
             elif target.queue.needs_producer_id:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from aegis_cluster import versions
+from aegis_cluster.basics import system
 from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, read_book
@@ -39,7 +40,7 @@ from aegis_cluster.storage.files.checked_file import (
     shape_of,
     write_checked,
 )
-from aegis_cluster.storage.files.disk import make_dir_durable
+from aegis_cluster.storage.files.disk import RealLock, make_dir_durable
 from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 
 if TYPE_CHECKING:
@@ -277,14 +278,35 @@ def make_directory(disk: Disk, directory: str) -> None:
     make_dir_durable(disk, directory)
 
 
+class _DirectoryLock:
+    """Locks the lock file, which all releases look at, and the directory itself: users remove a
+    lock file that they take for stale, and a second writer would overwrite acknowledged records."""
+
+    def __init__(self, disk: Disk, directory: str) -> None:
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):  # NFS cannot lock directories
+                itself = RealLock(system.open_directory(directory), directory)
+                stack.callback(itself.release)
+                if not itself.acquire():
+                    raise NotReady(f"{directory} is locked")
+            self._file = disk.lock(f"{directory}/{LOCK_NAME}")
+            stack.callback(self._file.release)
+            self._both = stack.pop_all()
+
+    def holds(self) -> bool:
+        return self._file.holds()
+
+    def release(self) -> None:
+        self._both.close()
+
+
 def lock_directory(disk: Disk, directory: str) -> Lock:
     """Lock the data directory. Raises `NotReady`, which names the process that has it."""
-    path = f"{directory}/{LOCK_NAME}"
     try:
         for _ in tries_for(_LOCK_WAIT_S):  # a command that looks has it for a moment
             with contextlib.suppress(NotReady):
-                return disk.lock(path)
-        return disk.lock(path)
+                return _DirectoryLock(disk, directory)
+        return _DirectoryLock(disk, directory)
     except NotReady as error:
         holder = holder_of(directory, LOCK_NAME) or "another engine or node"
         raise NotReady(
