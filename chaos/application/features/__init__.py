@@ -6,7 +6,14 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.network.gateway_arguments import HTTP_LIBRARIES
-from chaos.application.features import capture, event_store, messaging, processors, schemas
+from chaos.application.features import (
+    background,
+    capture,
+    event_store,
+    messaging,
+    processors,
+    schemas,
+)
 
 if TYPE_CHECKING:
     from chaos.application.feature import Feature
@@ -34,6 +41,7 @@ FEATURES: Final[dict[str, type[Feature]]] = {
     "feed_totals": processors.FeedTotals,
     "live_tables": processors.LiveTables,
     "schemas": schemas.Schemas,
+    "background": background.Block,
 }
 if not all(map(find_spec, HTTP_LIBRARIES)):  # the extra `http`
     del FEATURES["schemas"]
