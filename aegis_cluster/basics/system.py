@@ -323,6 +323,11 @@ def monotonic_ns() -> int:
     return time.clock_gettime_ns(_MONOTONIC)
 
 
+def monotonic() -> float:
+    """`monotonic_ns` in seconds."""
+    return monotonic_ns() / 1e9
+
+
 def boot_id() -> str:
     """An id that changes with each start of the machine; "" if the system has none."""
     return _text_of("/proc/sys/kernel/random/boot_id").strip() or _sysctl("kern.bootsessionuuid")

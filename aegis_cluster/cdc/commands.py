@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.acl.feed_topics import control_topic_of
+from aegis_cluster.basics import system
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cdc.control_topic import (
@@ -149,9 +150,9 @@ class Control:
                     self._handle(message, is_new=self._is_new(message))
                 role = self._connector.state.role
                 pause_s = STATUS_S if role == "running" else WAITING_S
-                if role != sent_role or time.monotonic() >= told_at + pause_s:
+                if role != sent_role or system.monotonic() >= told_at + pause_s:
                     await self._publish_status()
-                    told_at, sent_role = time.monotonic(), role
+                    told_at, sent_role = system.monotonic(), role
                 if role == "running" and self._connector.tables is not tables:
                     tables = self._connector.tables
                     await self._publish_tables(tables)

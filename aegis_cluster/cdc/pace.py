@@ -7,8 +7,9 @@ This saves CPU time, which a busy database often shares with the connector.
 
 from __future__ import annotations
 
-import time
 from typing import Final
+
+from aegis_cluster.basics import system
 
 GATHER_S_MAX: Final = 0.4
 CALM, BUSY = 50, 1_000
@@ -23,7 +24,7 @@ class Pace:
 
     def __init__(self) -> None:
         self._rate = 0.0
-        self._read_at = time.monotonic()
+        self._read_at = system.monotonic()
 
     @property
     def gather_s(self) -> float:
@@ -32,7 +33,7 @@ class Pace:
 
     def read(self, count: int) -> None:
         """Update the rate. count: the number of changes since the last call."""
-        now = time.monotonic()
+        now = system.monotonic()
         passed_s, self._read_at = max(1e-6, now - self._read_at), now
         weight = min(1.0, passed_s / MEMORY_S)
         self._rate += weight * (count / passed_s - self._rate)

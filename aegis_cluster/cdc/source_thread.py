@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
@@ -188,10 +188,10 @@ class LogSource(SourceThread[L]):
     async def read(self) -> SourceBatch:
         """See `Source.read`."""
         database = self._opened()
-        until = time.monotonic() + IDLE_S
+        until = system.monotonic() + IDLE_S
         while True:
             batch = await self._run(database.read)
-            if batch is not None or time.monotonic() >= until:
+            if batch is not None or system.monotonic() >= until:
                 return batch or SourceBatch(more=database.is_busy)
 
     async def snapshot(self, table: str) -> None:

@@ -114,8 +114,8 @@ def test_the_log_of_changes_is_trimmed_when_the_database_is_quiet(
 ) -> None:
     """Many writers have no busy timeout, so they fail while another connection writes."""
     now = [100.0]
-    clock = SimpleNamespace(monotonic=lambda: now[0], time_ns=lambda: int(now[0] * 1e9))
-    monkeypatch.setattr("aegis_cluster.cdc.sqlite.source.time", clock)
+    clock = SimpleNamespace(monotonic=lambda: now[0])
+    monkeypatch.setattr("aegis_cluster.cdc.sqlite.source.system", clock)
     monkeypatch.setattr("aegis_cluster.cdc.sqlite.source.IDLE_S", 0)
 
     def logged() -> int:

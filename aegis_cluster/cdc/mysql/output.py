@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.basics import system
 from aegis_cluster.cdc.envelope import RowChange
 from aegis_cluster.cdc.mysql.progress import LogPosition, Tail
 from aegis_cluster.cdc.source import SourceBatch
@@ -89,7 +90,7 @@ class Output:
         progress.number += 1
         progress.at, progress.gtids = stream.needed, stream.gtids_needed
         progress.identity = stream.identities.get(progress.at.file, progress.identity)
-        self.marked, self.marked_at = progress.at, time.monotonic()
+        self.marked, self.marked_at = progress.at, system.monotonic()
         self._last = last = copy.copy(progress)
         last.asked, last.notes = [*last.asked], copy.copy(last.notes)
         last.notes.tail = None

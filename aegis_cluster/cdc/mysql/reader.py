@@ -139,7 +139,7 @@ class Reader:
         self._is_behind = False
         """Whether the server had sent more at the end of the last transaction."""
         self._changed_at = self._later = 0.0
-        self._watched_at = self._looked_at = time.monotonic()
+        self._watched_at = self._looked_at = system.monotonic()
         self._pauses = Pauses(LATER)
         self._waited_s = 0.0
         """The wait for heartbeats since `_stuck`. Those that were there already may be older."""
@@ -414,7 +414,7 @@ class Reader:
     def _read_later(self) -> None:
         self._snapshots.work = None
         self._snapshots.drop_piece()
-        self._later = time.monotonic() + self._pauses.next_s()
+        self._later = system.monotonic() + self._pauses.next_s()
         self._schema.look()
 
     def _send(self, changes: list[RowChange]) -> None:
@@ -430,7 +430,7 @@ class Reader:
             if stream.is_between:
                 self._overlap.passed(stream.gtid)
         elif changes:
-            self._changed_at = time.monotonic()
+            self._changed_at = system.monotonic()
             self._output.send(changes)
 
     def _streamed(self) -> list[RowChange]:
@@ -444,10 +444,10 @@ class Reader:
             elif stream.is_between and stop is not None and stream.at >= stop:
                 break
             else:
-                asked_at, event = time.monotonic(), self._log.next()
+                asked_at, event = system.monotonic(), self._log.next()
                 self._take(event)
                 if event.type in binlog.HEARTBEATS:
-                    self._waited_s += min(time.monotonic() - asked_at, HEARTBEAT_NS / 1e9)
+                    self._waited_s += min(system.monotonic() - asked_at, HEARTBEAT_NS / 1e9)
                     self._is_behind = False
                     self._watch(is_idle=stream.is_between)
                     break
@@ -468,12 +468,12 @@ class Reader:
         if self._stream.has_news or self._overlap or (not self._is_live and self._is_settled):
             return True
         self._is_behind = system.is_readable(self._dump._sock)
-        return not self._is_behind or time.monotonic() >= self._watched_at + 2 * WATCH_S
+        return not self._is_behind or system.monotonic() >= self._watched_at + 2 * WATCH_S
 
     def _watch(self, *, is_idle: bool) -> None:
         """Notice changes that the log will never have. is_idle: whether the server has just said
         that it has nothing more."""
-        now, stream = time.monotonic(), self._stream
+        now, stream = system.monotonic(), self._stream
         if now < self._watched_at + (WATCH_S if is_idle else 2 * WATCH_S) or stream.out:
             return
         self._watched_at = now
@@ -489,7 +489,7 @@ class Reader:
             raise LostLog("it has started a new one")
         if is_idle and end == stream.at and now >= self._looked_at + LOOK_S:
             self._schema.look()
-            self._looked_at = time.monotonic()
+            self._looked_at = system.monotonic()
 
     def _between(self) -> None:
         """Do the work that is possible only between two transactions, once the stream is past the
@@ -506,7 +506,7 @@ class Reader:
             request = self._requests.popleft()
             progress.asked.append(request.table)
             request.number, is_news = progress.number + 1, True
-        now = time.monotonic()
+        now = system.monotonic()
         due_at = min(output.marked_at + MARK_S, self._changed_at + QUIET_S)
         if is_news or (stream.needed > output.marked and now >= due_at):
             output.mark()

@@ -9,11 +9,11 @@ table that is stale before that is emptied and gets a snapshot.
 from __future__ import annotations
 
 import tempfile
-import time
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import IO, TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange, encode_row_key
 from aegis_cluster.cdc.mysql.progress import ALL_TABLES, Chunk
 from aegis_cluster.cdc.mysql.sent_rows import SentRows, packed, unpacked
@@ -139,7 +139,7 @@ class Snapshots:
         end of the log were read since. They may be stale again: cascades need not ever cease."""
         progress, needs = self._output.progress, self._schema.needs
         if end.stale is None:
-            end.stale, end.passed_at = {*self._unfinished}, time.monotonic()
+            end.stale, end.passed_at = {*self._unfinished}, system.monotonic()
         end.stale.intersection_update(self._unfinished)
         is_due = progress.asked or needs.read or needs.rebuilt or self._schema.doubted
         if is_due or progress.reading is not None or self.work is not None:
@@ -288,7 +288,7 @@ class Snapshots:
         """Begin to read a stale table that has rested, or else to learn the rows of a child."""
         if self._pass is not None and self._pass.sent.is_complete:
             return
-        tables, now = self._schema.captured, time.monotonic()
+        tables, now = self._schema.captured, system.monotonic()
         self._stale &= tables.keys()
         rested = [name for name in sorted(self._stale) if self._rests_until.get(name, 0) <= now]
         if rested:
@@ -450,7 +450,7 @@ class Snapshots:
     def _end(self, name: str) -> None:
         self._rows_next, self._done = min(ROWS_AT_FIRST, self._rows_max), 0
         if name in self._began:
-            now, began = time.monotonic(), self._began.pop(name)
+            now, began = system.monotonic(), self._began.pop(name)
             self.passes[name] = began
             self._rests_until[name] = now + max(REST_S, REST_FACTOR * (now - began))
         self._output.mark()

@@ -8,12 +8,11 @@ when the stream reaches that place. `reader` does the work in a thread.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics import arguments
+from aegis_cluster.basics import arguments, system
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, explained, library
 from aegis_cluster.cdc.mysql.probe import MySQLProbe
 from aegis_cluster.cdc.mysql.reader import Reader
@@ -80,7 +79,7 @@ class MySQLSource(LogSource[Reader]):
 
     async def lag(self) -> MySQLLag:
         """Return the feed's lag, and the time for which the server keeps its log."""
-        self._lag, self._lag_at = await self._run(self._opened().lag), time.monotonic()
+        self._lag, self._lag_at = await self._run(self._opened().lag), system.monotonic()
         return self._lag
 
     async def tend(self) -> str | None:
@@ -90,7 +89,7 @@ class MySQLSource(LogSource[Reader]):
             await self.lag()
         if self._lag is None:
             return None
-        behind = self._lag.seconds + time.monotonic() - self._lag_at
+        behind = self._lag.seconds + system.monotonic() - self._lag_at
         return concern(self._lag._replace(seconds=behind))
 
     def probe(self, opened: ExitStack) -> MySQLProbe:

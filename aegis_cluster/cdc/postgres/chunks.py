@@ -6,12 +6,12 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP
 from aegis_cluster.cdc.names import table_hint
@@ -184,12 +184,12 @@ class Snapshots:
             self._announce(Chunk(None, None))
             return
         if name not in publication.tables:
-            if time.monotonic() < self._alter_at:
+            if system.monotonic() < self._alter_at:
                 return
             table = self._catalogue.look().get(name)
             if table is not None and name not in publication.tables:
                 if not publication.add(table):
-                    self._alter_at = time.monotonic() + IN_USE.pause_s(0)
+                    self._alter_at = system.monotonic() + IN_USE.pause_s(0)
                     return
                 self._on_published(name)
         oid = publication.tables.get(name)
@@ -202,7 +202,7 @@ class Snapshots:
         """Whether a transaction is still open that had written to a table when its turn came. The
         slot does not send what it wrote before the table was published, so the snapshot has to see
         it."""
-        if time.monotonic() < self._alter_at:
+        if system.monotonic() < self._alter_at:
             return True
         rows = self._ask(
             "SELECT virtualtransaction FROM pg_locks WHERE mode = 'RowExclusiveLock' AND relation ="
@@ -212,7 +212,7 @@ class Snapshots:
         open_now = {xid for (xid,) in rows}
         self._writers = open_now if self._writers is None else self._writers & open_now
         if self._writers:
-            self._alter_at = time.monotonic() + IN_USE.pause_s(0)
+            self._alter_at = system.monotonic() + IN_USE.pause_s(0)
         return bool(self._writers)
 
     # ---- one table

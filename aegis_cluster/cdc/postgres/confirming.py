@@ -10,9 +10,9 @@ another program has moved the slot.
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.cdc.postgres import slot
 from aegis_cluster.limits import MIB
 
@@ -45,14 +45,14 @@ class Confirming:
         if lsn <= self._next_lsn or not self._output.has(self._number):
             return False
         beats = self._beats if self._is_idle(lsn) else 1
-        return is_awaited or time.monotonic() >= self._marked_at + beats * slot.HEARTBEAT_S
+        return is_awaited or system.monotonic() >= self._marked_at + beats * slot.HEARTBEAT_S
 
     def mark(self, lsn: int, *, more: bool) -> None:
         output = self._output
         self._beats = min(2 * self._beats, IDLE_BEATS_MAX) if self._is_idle(lsn) else 1
         self._lsn, self._next_lsn = self.lsn, lsn
         self._number = output.mark(lsn, more=more)
-        self._position, self._marked_at = output.position, time.monotonic()
+        self._position, self._marked_at = output.position, system.monotonic()
 
     def _is_idle(self, lsn: int) -> bool:
         return self._output.position == self._position and lsn < self._next_lsn + IDLE_BYTES

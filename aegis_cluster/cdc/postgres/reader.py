@@ -337,7 +337,7 @@ class Reader:
         The call is limited in time, since a server whose log others write to may send keepalives
         without end."""
         stream, size = self._stream, 0
-        until = time.monotonic() + WAIT_S
+        until = system.monotonic() + WAIT_S
         gather_s = 0.0 if self.is_busy or slot.is_awaited else self._pace.gather_s
         out = stream.out
         seen = held = len(out)
@@ -350,13 +350,17 @@ class Reader:
             taken = stream.take_from(slot.read(), self._rows_max, CHUNK_BYTES - size)
             size += taken
             if not taken:
-                if len(out) > seen and gather_s > LINGER_S and time.monotonic() < until + gather_s:
+                if (
+                    len(out) > seen
+                    and gather_s > LINGER_S
+                    and system.monotonic() < until + gather_s
+                ):
                     is_behind = slot.sent_ms - out[-1].ts_ms > BEHIND_MS
                     if is_behind or seen == held:
                         time.sleep(CATCH_UP_S if is_behind else gather_s)
                         seen = len(out)
                         continue
-                left_s = until - time.monotonic()
+                left_s = until - system.monotonic()
                 wait_s = min(LINGER_S, left_s) if len(out) > held else left_s
                 if self._output.batches or left_s <= 0 or not slot.wait(wait_s):
                     break

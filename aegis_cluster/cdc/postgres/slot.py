@@ -10,7 +10,6 @@ confirms, and the other one confirms and never reads.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -63,7 +62,7 @@ class SlotStream:
 
     def confirm(self, lsn: int) -> None:
         """Confirm the log up to an LSN if it is time. This also keeps the connection alive."""
-        now = time.monotonic()
+        now = system.monotonic()
         pause_s = QUIET_S if lsn <= self._confirmed_lsn else 0.0 if self.is_awaited else HEARTBEAT_S
         if now >= self._confirmed_at + pause_s:
             self._confirm(lsn)

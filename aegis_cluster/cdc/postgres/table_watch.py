@@ -7,11 +7,11 @@ time to time, and at the start with the one that the last connector saved.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.cdc.postgres.basis import OUTDATED
 from aegis_cluster.cdc.postgres.snapshot import ASKED_MAX, DONE, EMPTY, FORGET, READ, Asked
 from aegis_cluster.errors import SourceError, SourceUnavailable
@@ -137,7 +137,7 @@ class TableWatch:
         """Compare the tables with the catalogue if it is time. The feed gets requests for snapshots
         once the stream has passed all earlier changes."""
         output, publication = self._output, self._publication
-        is_due = time.monotonic() >= self.look_at and output.progress.stage == DONE
+        is_due = system.monotonic() >= self.look_at and output.progress.stage == DONE
         to_save = self._unsaved is not None and output.has(self._unsaved)
         if (is_due or to_save) and publication.number() != self._number:
             raise SourceUnavailable(f"The publication {publication.slot} was dropped.")
@@ -146,7 +146,7 @@ class TableWatch:
             self._unsaved = None
         if not is_due:
             return
-        begun = time.monotonic()
+        begun = system.monotonic()
         self.look_at = begun + LOOK_S
         known = self._catalogue.there
         tables = self._catalogue.look()
@@ -161,7 +161,7 @@ class TableWatch:
                 break
             if name in tables:
                 self._described.pop(tables[name].basis.oid, None)
-        self.is_sure, self._look_s = bool(self.look_at), time.monotonic() - begun
+        self.is_sure, self._look_s = bool(self.look_at), system.monotonic() - begun
         if self.basis != (publication.saved if self._unsaved is None else before):
             self._unsaved = output.progress.number
 

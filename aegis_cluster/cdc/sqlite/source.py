@@ -19,13 +19,13 @@ import contextlib
 import json
 import logging
 import sqlite3
-import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.cdc.consistency import Consistency
 from aegis_cluster.cdc.envelope import RowChange, changes_of_row
 from aegis_cluster.cdc.names import Tables, hint, without_case
@@ -116,12 +116,12 @@ class SQLiteSource(SourceThread["_Database"]):
     async def read(self) -> SourceBatch:
         """See `Source.read`."""
         database = self._opened()
-        until = time.monotonic() + IDLE_S
+        until = system.monotonic() + IDLE_S
         if self._is_current:
             await asyncio.sleep(POLL_S)  # changes during this pause are in one batch
         while True:
             batch = await self._run(database.read)
-            if batch is not None or not self._has_read or time.monotonic() >= until:
+            if batch is not None or not self._has_read or system.monotonic() >= until:
                 self._has_read = True
                 self._is_current = batch is None or not batch.more
                 return batch or SourceBatch(more=False)
@@ -266,7 +266,7 @@ class _Database:
         data_version = self._file.pragma("data_version")
         if data_version == self._data_version and not self._snapshots.pending:
             return None
-        self._changed_at = time.monotonic()
+        self._changed_at = system.monotonic()
         rows, is_all = self._log_rows()
         if self._file.pragma("schema_version") != self._file.schema_version:
             with self._file.transaction():
@@ -406,10 +406,10 @@ class _Database:
         finally:
             self._file.run(f"PRAGMA busy_timeout = {int(BUSY_S * 1000)}")
             self._file.run(f"PRAGMA synchronous = {durable}")
-        self._trim_at = time.monotonic() + TRIM_S
+        self._trim_at = system.monotonic() + TRIM_S
 
     def _is_time_to_trim(self) -> bool:
-        now = time.monotonic()
+        now = system.monotonic()
         is_much = (
             self._confirmed - self._trimmed >= TRIM_ROWS or self._untrimmed_bytes >= TRIM_BYTES
         )

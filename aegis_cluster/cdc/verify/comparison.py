@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from aegis_cluster.basics import system
 from aegis_cluster.cdc.feed_follower import LOOK_S
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.cdc.verify import spill
@@ -233,15 +233,15 @@ class Comparison:
                 return mirror.offsets(table)
 
         result = TableComparison(table.live.source.full_name, mirror.name)
-        until = time.monotonic() + self.config.wait_s
+        until = system.monotonic() + self.config.wait_s
         while (offsets := await self.worker.run(look)) is not None:
             ends = enumerate(start.offsets)
             behind = sum(max(0, end - offsets.get(partition, 0)) for partition, end in ends)
             if not behind:
                 return result
             if behind != mirror.behind:
-                mirror.behind, mirror.moved_at = behind, time.monotonic()
-            if time.monotonic() > min(until, mirror.moved_at + SILENT_S):
+                mirror.behind, mirror.moved_at = behind, system.monotonic()
+            if system.monotonic() > min(until, mirror.moved_at + SILENT_S):
                 result.reason = f"The mirror does not run, or is slow: it lacks {behind:,} records."
                 return result
             self.on_progress(VerifyProgress(f"waiting for {mirror.name}"))

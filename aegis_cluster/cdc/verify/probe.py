@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.cdc.source import CHUNK_ROWS_MAX
 from aegis_cluster.errors import Misuse
@@ -89,18 +89,20 @@ class Worker:
         """Yield the pieces that the thread reads, with pauses that keep to a rate. Raises
         `Unreadable` if it gets only None for too long."""
         await self.run(self.opened.callback, pieces.close)
-        pauses, read_at = Pauses(_AGAIN), time.monotonic()
+        pauses, read_at = Pauses(_AGAIN), system.monotonic()
         while (piece := await self.run(next, pieces, _END)) is not _END:
             if piece is None:
-                if time.monotonic() > read_at + BLOCKED_S:
+                if system.monotonic() > read_at + BLOCKED_S:
                     await self.run(pieces.close)
                     raise Unreadable(f"It was locked for {BLOCKED_S:g} s.")
                 await pauses.wait()
                 continue
             yield piece
-            await asyncio.sleep(max(0.0, read_at + len(piece) / rows_per_second - time.monotonic()))
+            await asyncio.sleep(
+                max(0.0, read_at + len(piece) / rows_per_second - system.monotonic())
+            )
             pauses.reset()
-            read_at = time.monotonic()
+            read_at = system.monotonic()
 
     async def aclose(self) -> None:
         """Close what the thread has opened, even if this call is cancelled."""
@@ -154,9 +156,9 @@ class LiveTables:
 
     async def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
         """See `Probe.sees`. insist: also try again for `BLOCKED_S`."""
-        pauses, until = Pauses(_AGAIN), time.monotonic() + BLOCKED_S
+        pauses, until = Pauses(_AGAIN), system.monotonic() + BLOCKED_S
         while not await self._worker.run(lambda: self._probe.sees(table, given, insist=insist)):
-            if not insist or time.monotonic() > until:
+            if not insist or system.monotonic() > until:
                 return False
             await pauses.wait()
         return True

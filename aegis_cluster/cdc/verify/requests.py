@@ -8,7 +8,6 @@ connector that has taken over, and the reply to a repeated request shows that it
 from __future__ import annotations
 
 import contextlib
-import time
 import uuid
 import zlib
 from collections.abc import Mapping
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.cdc.control_topic import POLL_S, known_topic_of, make_topic
@@ -126,17 +126,17 @@ class ConnectorLink:
     async def ask(self, request: Request) -> Any:
         """Return the result of a request. Raises the errors of `checkpoint`."""
         pauses, connector, self._is_silent = Pauses(_AGAIN), self._connector, False
-        until = time.monotonic() + SILENT_S
+        until = system.monotonic() + SILENT_S
         while connector is not None and connector.state.role in ("running", "starting"):
             if connector.state.role == "running":
                 try:
                     return await carry_out(request, connector, self._source)
                 except SourceUnavailable as error:
-                    if time.monotonic() > until + self._wait_s:
+                    if system.monotonic() > until + self._wait_s:
                         raise Unanswered(str(error)) from error
                 except SourceError as error:
                     raise Unanswered(str(error)) from error
-            elif time.monotonic() > until + self._wait_s:
+            elif system.monotonic() > until + self._wait_s:
                 raise Unanswered(f"The connector cannot start: {connector.state.error}")
             await pauses.wait()
         if self._engine.is_exclusive:
@@ -149,16 +149,16 @@ class ConnectorLink:
         topic = await make_topic(engine, self._source.name)
         async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
             moving = engine.cluster.delays.moving
-            heard_at, repeat_at = moving(time.monotonic()), 0.0
-            while time.monotonic() < heard_at() + SILENT_S:
-                if time.monotonic() >= repeat_at:
+            heard_at, repeat_at = moving(system.monotonic()), 0.0
+            while system.monotonic() < heard_at() + SILENT_S:
+                if system.monotonic() >= repeat_at:
                     await _publish(engine, topic, f"ask/{name}", request)
-                    repeat_at = time.monotonic() + REPEAT_S
+                    repeat_at = system.monotonic() + REPEAT_S
                 for message in await subscriber.poll(timeout=POLL_S):
                     answer = message.payload
                     if message.key != f"answer/{name}" or not isinstance(answer, dict):
                         continue
-                    heard_at, self._is_silent = moving(time.monotonic()), False
+                    heard_at, self._is_silent = moving(system.monotonic()), False
                     if answer.get("settings") != self._digest:
                         raise ConfigError(
                             "The connector that runs has other settings for tables (columns, masks,"
@@ -209,14 +209,14 @@ class Responder:
                     if is_ours and message.payload and self._connector.state.role == "running":
                         await self._take(name, message.payload)
                 for name, (task, asked_at) in list(self._working.items()):
-                    if time.monotonic() > asked_at + 2 * SILENT_S:  # nobody waits for it
+                    if system.monotonic() > asked_at + 2 * SILENT_S:  # nobody waits for it
                         task.cancel()
                         del self._working[name]
 
     async def _take(self, name: str, payload: Any) -> None:
         task, _ = self._working.get(name, (None, 0.0))
         task = task or self._tasks.start(self._work(name, payload))
-        self._working[name] = task, time.monotonic()
+        self._working[name] = task, system.monotonic()
         await self._answer(name, task.result() if task.done() else {})
 
     async def _work(self, name: str, payload: Any) -> dict[str, Any]:
