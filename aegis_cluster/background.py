@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 RESTARTS: Final = Backoff(0.5, 30.0)
 RECOVERED_S: Final = 5.0
 """A part that has run for this time after a restart is healthy again."""
+CLEANUP_S: Final = 5.0
+"""The least time before a function is cancelled again."""
 
 log = logging.getLogger(__name__)
 
@@ -238,10 +240,19 @@ class _Part:
             if started.stop is not None and not work.done():
                 started.stop()
                 await asyncio.wait([work], timeout=self._deadline - work.get_loop().time())
+            elif self.call is not None:
+                await self._cancel(work)
         if not work.cancelled():
             work.result()
             if self.failure.reason and self.call is not None:  # a function has succeeded
                 self.failure.clear()
+
+    async def _cancel(self, work: asyncio.Task[object]) -> None:
+        """End a function, also one that has swallowed a cancellation."""
+        while work.cancel():
+            left_s = self._deadline - work.get_loop().time()
+            if not (await asyncio.wait([work], timeout=max(left_s, CLEANUP_S)))[0]:
+                log.warning("%s goes on although it was cancelled.", self.failure.name)
 
 
 def flattened(parts: Iterable[object]) -> Iterator[Any]:

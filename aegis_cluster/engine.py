@@ -416,7 +416,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         """Whether the engine can work now, for a probe: it is open, the cluster has a majority, and
         all partitions of these topics have a leader. Otherwise the result is false, and has the
         `reason`. timeout: default: 2 seconds. Raises only `Misuse`, for a wrong argument."""
-        from aegis_cluster.client.health import check_cluster, health_of
+        from aegis_cluster.client.cluster_health import check_cluster
+        from aegis_cluster.client.health import health_of
 
         names = topic_names(topics) if topics else []
         return await health_of(lambda s: check_cluster(self.cluster, names, s), timeout)

@@ -28,7 +28,9 @@ FEATURES = {
     "consumer groups": "broker/groups/test_coordinator engine/test_commits_of_members",
     "queues": "broker/subscriptions/test_coordinator engine/test_acknowledging_blocking",
     "workers": "worker/test_run",
-    "background work, and tests of applications": "background/test_block background/test_sandbox",
+    "background work, and tests of applications": (
+        "background/test_block background/test_crashes background/test_sandbox"
+    ),
     "periodic jobs": "scheduling/test_schedule",
     "delayed messages": "engine/test_later",
     "transactions": "broker/transactions/test_decisions broker/test_transactions_in_a_partition",

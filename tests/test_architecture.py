@@ -43,7 +43,7 @@ NODES = (
 CLIENTS = (
     "client.tracing",
     "client.connection", "client.admin", "client.home_loop", "client.session", "client.message",
-    "client.topics", "client.read", "client.health", "client.publish", "client.subscriptions",
+    "client.topics", "client.health", "client.read", "client.publish", "client.subscriptions",
     "client", "kafka", "schemas", "query", "backup", "embedded", "shared_directory",
     "engine_calls", "channel",
     "engine", "worker", "event",

@@ -6,6 +6,7 @@ raised at the end of the block unless a call has raised it before.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -27,6 +28,7 @@ class Failure:
         self.error: BaseException | None = None
         self.reason = ""
         self.on_change: Callable[[Failure], object] = lambda _: None
+        self.happened = asyncio.Event()
         self._log = log
         self.unseen = {} if unseen is None else unseen
 
@@ -36,11 +38,22 @@ class Failure:
         reason = f"{self.name} has stopped: {error if is_ours else repr(error)}"
         if not vars(error).get("_is_logged"):  # by the work within this one
             vars(error)["_is_logged"] = True
-            trace = None if is_ours else error
+            trace = vars(error).get("_crash") if is_ours else error
             self._log.error("%s", reason, exc_info=trace, extra={"is_raised": True})
         if self.error is None:
             self.error, self.reason, self.unseen[self] = error, reason, None
+            self.happened.set()
             self.on_change(self)
+
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Report the error of a call that runs for ever, whose task nobody may await."""
+        self.clear()
+        try:
+            yield
+        except Exception as error:
+            self.report(error)
+            raise
 
     def check(self) -> None:
         """Raise the error, if there is one."""
@@ -52,21 +65,23 @@ class Failure:
         """Note that the application knows of the error."""
         self.unseen.pop(self, None)
 
+    def raised(self, error: BaseException) -> None:
+        """Note that a call raises an error, which may be this one."""
+        if error is self.error:
+            self.dismiss()
+
     def clear(self) -> None:
         """Forget the error, because the work runs again."""
         self.dismiss()
         self.error, self.reason = None, ""
+        self.happened.clear()
         self.on_change(self)
 
 
-@contextmanager
-def logged(name: str, log: logging.Logger) -> Iterator[None]:
-    """Log the error of a call that runs for ever, since nobody may await its task until the end."""
-    try:
-        yield
-    except Exception as error:
-        Failure(name, log).report(error)
-        raise
+def caused_by(crash: BaseException, error: AegisError) -> AegisError:
+    """Return the error that stands for a crash, whose traceback a `Failure` then logs."""
+    error.__cause__ = vars(error)["_crash"] = crash
+    return error
 
 
 @contextmanager

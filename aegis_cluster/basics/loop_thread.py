@@ -64,7 +64,7 @@ class _Loop(asyncio.SelectorEventLoop):
     """An event loop that watches sockets on every system, and outlives the main thread."""
 
     def time(self) -> float:
-        return system.monotonic_ns() / 1e9
+        return system.monotonic()
 
     def run_in_executor(  # type: ignore[override]  # the same, with simpler types
         self, executor: Any, func: Callable[..., T], *args: Any
@@ -122,10 +122,17 @@ class LoopThread:
         """Call `stop` without blocking the event loop of the caller."""
         await in_thread(self.stop)
 
+    def _run_until_stopped(self) -> None:
+        """After `sys.exit()` in a task, go on: its caller gets the exception, and others would
+        wait for ever."""
+        while True:
+            with suppress(SystemExit):
+                return self.loop.run_forever()
+
     def _run(self) -> None:
         greenlets.adopt()
         try:
-            self.loop.run_forever()
+            self._run_until_stopped()
             self.loop.run_until_complete(self._last())
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
             with suppress(RuntimeError):  # no new thread can start while the interpreter ends

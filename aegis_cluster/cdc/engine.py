@@ -308,6 +308,9 @@ class CDCEngine:
         target: a `SQLiteTarget` or a `PostgresTarget`. tables: as in `subscribe`. skip: the ids of
         changes to continue without if the target rejects them, as in `CDCEngine`.
         """
+        if not hasattr(target, "prepare"):  # projections have targets of the same names
+            hint = "give a SQLiteTarget or PostgresTarget of aegis_cluster.cdc"
+            raise Misuse(f"target is {target!r:.80}; {hint}.")
         mirror = Mirror(self._engine, self.feed, target, table_names(tables), skip_ids(skip))
         self._mirrors.add(mirror)
         return self._watched(mirror, f"mirror {getattr(target, 'name', '')} {tables}")
@@ -355,7 +358,15 @@ class CDCEngine:
     @asynccontextmanager
     async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
         async with self:
-            yield Started(self.stopped, self.healthy)
+            yield Started(self._until_failure, self.healthy)
+
+    async def _until_failure(self) -> None:
+        """Also end with the crash of a helper, which only a restart brings back."""
+        if self._connector is not None:
+            async with meanwhile(self.stopped(), self._connector.helpers.happened.wait()) as tasks:
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            self._failure.check()
+            self._connector.helpers.check()
 
     async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         assert self._connector is not None

@@ -44,7 +44,7 @@ class FeedFollower:
         self._engine, self._feed = engine, feed
         self._failure = Failure(repr(self).strip("<>"), log)
         self._trouble = ""
-        self._tasks = Tasks()
+        self._tasks = Tasks(self._failure.report)
         self._running: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Self
 
+from aegis_cluster.basics.failure import end_block
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
@@ -108,8 +109,9 @@ class ChangeSubscription:
         await self._subscriber.__aenter__()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
+        end_block(kind, self._subscriber._failure)
 
     async def close(self) -> None:
         """Stop reading. A waiting iteration ends."""

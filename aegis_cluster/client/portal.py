@@ -447,6 +447,18 @@ def health_through(owner: Blocking[Any], ask: Callable[[], Coroutine[Any, Any, H
     return portal.run(ask())
 
 
+def probing(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, Health]],
+) -> Method[P, Health]:
+    """Turn a `healthy` into one that blocks; see `health_through`."""
+
+    @functools.wraps(method)
+    def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> Health:
+        return health_through(self, lambda: method(self._inner, *args, **kwargs))
+
+    return call
+
+
 async def result_of(work: Callable[[], Any]) -> Any:
     """Call a function and return its result, awaited if necessary."""
     result = work()

@@ -16,6 +16,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
+from aegis_cluster.basics.failure import end_block
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig
@@ -116,8 +117,9 @@ class EventConsumer:
         await self.subscription.__aenter__()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
+        end_block(kind, self.subscription._failure)
 
     def __aiter__(self) -> Self:
         return self

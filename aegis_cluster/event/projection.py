@@ -24,14 +24,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.failure import logged
+from aegis_cluster.basics.failure import Failure
 from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.retries import RESTART, outlast
@@ -205,6 +205,8 @@ class ProjectionRunner:
         self._news = asyncio.Event()
         """Set at the next commit, and then replaced by a new event."""
         self._outage = ""
+        self._failure = Failure(repr(self).strip("<>"), log)
+        self._is_open = False
         self.applied = 0
         """The number of events that were applied since the runner was opened or rebuilt."""
 
@@ -219,9 +221,11 @@ class ProjectionRunner:
         except BaseException:
             self._target.close()
             raise
+        self._is_open = True
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._is_open = False
         await self._once(self._target.close)
 
     async def _once(self, work: Callable[[], T]) -> T:
@@ -296,16 +300,17 @@ class ProjectionRunner:
 
     async def run(self) -> None:
         """Apply stored and new events, until the engine is closed or the call is cancelled."""
-        with self._store.engine.session.work.having(self), logged(repr(self).strip("<>"), log):
+        with self._store.engine.session.work.having(self), self._failure.reporting():
             await self._follow(None, {}, live=True)
 
     @asynccontextmanager
     async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
-        async with self:
-            yield Started(self.run, self._healthy)
+        async with nullcontext() if self._is_open else self:
+            yield Started(self.run, self.healthy)
 
-    async def _healthy(self, *, timeout: Timeout) -> Health:
-        return Health.of(self._outage)
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        """Whether the last `run` has not failed, and the target answers."""
+        return Health.of(self._failure.reason or self._outage)
 
     async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if self._postgres is not None and self._postgres.is_rebuilding:

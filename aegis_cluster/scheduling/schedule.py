@@ -14,7 +14,7 @@ from cronsim import CronSimError
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure, end_block, logged
+from aegis_cluster.basics.failure import Failure, end_block
 from aegis_cluster.basics.options import Options, one_of, option, refusal, seconds, text
 from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.client.connection.acl_advice import advising
@@ -181,7 +181,8 @@ class _Ticker:
         return not is_due
 
     async def run(self) -> None:
-        telling = nullcontext() if WATCHER.get() else logged(repr(self).strip("<>"), log)
+        failure = Failure(repr(self).strip("<>"), log)
+        telling = nullcontext() if WATCHER.get() else failure.reporting()
         with self._session.work.having(self), telling:
             await self._run()
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import background, worker
 from aegis_cluster.basics import process_end
-from aegis_cluster.client.portal import Blocking, Job, blocking, closing
+from aegis_cluster.client.portal import Blocking, Job, Portal, closing, probing
 from aegis_cluster.errors import Misuse
 from aegis_cluster.sync.engine import StreamingEngine
 from aegis_cluster.sync.engine import parts as parts_of
@@ -32,18 +32,16 @@ class Background(Job[background.Background]):
     """See `aegis_cluster.Background`. Async functions run on the engine's event loop, and get its
     asyncio form."""
 
-    healthy = blocking(background.Background.healthy)
+    healthy = probing(background.Background.healthy)
     close = closing(background.Background.close)
 
     def __init__(
         self, engine: StreamingEngine, *parts: object, restart: bool = False, grace: Seconds = "20s"
     ) -> None:
         portal, inner = parts_of(engine)
-        given = list(background.flattened(parts))
-        for part in given:
-            if isinstance(part, Blocking) and part._portal._loop is not portal._loop:
-                raise Misuse(f"{part!r} belongs to another engine; run it in a Background there.")
-        made = background.Background(inner, *map(_inner_of, given), restart=restart, grace=grace)
+        made = background.Background(
+            inner, inner_parts(portal, parts), restart=restart, grace=grace
+        )
         super().__init__(portal, made)
         self._again = lambda: Background(engine, *parts, restart=restart, grace=grace)
 
@@ -68,6 +66,15 @@ class Background(Job[background.Background]):
         from aegis_cluster.sync.processors import Running  # only processors need its imports
 
         return Running(self._portal.branch(), found)
+
+
+def inner_parts(portal: Portal, parts: tuple[object, ...]) -> list[object]:
+    """The asyncio forms of parts that are to run on the event loop of this portal."""
+    given = list(background.flattened(parts))
+    for part in given:
+        if isinstance(part, Blocking) and part._portal._loop is not portal._loop:
+            raise Misuse(f"{part!r} belongs to another engine; run it in a Background there.")
+    return list(map(_inner_of, given))
 
 
 def _inner_of(part: object) -> object:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster import cdc
-from aegis_cluster.client.portal import Job, Steps, blocking, closing, lasting
+from aegis_cluster.client.portal import Job, Steps, blocking, closing, lasting, probing
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Mirror(Job[cdc.Mirror]):
     caught_up = blocking(cdc.Mirror.caught_up)
     stopped = blocking(cdc.Mirror.stopped)
     wait = blocking(cdc.Mirror.wait)
-    healthy = blocking(cdc.Mirror.healthy)
+    healthy = probing(cdc.Mirror.healthy)
     close = closing(cdc.Mirror.close)
 
     @property
@@ -54,7 +54,7 @@ class OutboxRouter(Job[cdc.OutboxRouter]):
 
     stopped = blocking(cdc.OutboxRouter.stopped)
     wait = blocking(cdc.OutboxRouter.wait)
-    healthy = blocking(cdc.OutboxRouter.healthy)
+    healthy = probing(cdc.OutboxRouter.healthy)
     close = closing(cdc.OutboxRouter.close)
 
     @property
@@ -68,7 +68,7 @@ class DebeziumPublisher(Job[cdc.DebeziumPublisher]):
 
     stopped = blocking(cdc.DebeziumPublisher.stopped)
     wait = blocking(cdc.DebeziumPublisher.wait)
-    healthy = blocking(cdc.DebeziumPublisher.healthy)
+    healthy = probing(cdc.DebeziumPublisher.healthy)
     close = closing(cdc.DebeziumPublisher.close)
 
     @property
@@ -85,7 +85,7 @@ class CDCEngine(Job[cdc.CDCEngine]):
     skipped = blocking(cdc.CDCEngine.skipped)
     stopped = blocking(cdc.CDCEngine.stopped)
     wait = blocking(cdc.CDCEngine.wait)
-    healthy = blocking(cdc.CDCEngine.healthy)
+    healthy = probing(cdc.CDCEngine.healthy)
     close = closing(cdc.CDCEngine.close)
     subscribe = lasting(ChangeSubscription, cdc.CDCEngine.subscribe)
     apply_to = lasting(Mirror, cdc.CDCEngine.apply_to)

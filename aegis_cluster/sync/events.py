@@ -19,6 +19,7 @@ from aegis_cluster.client.portal import (
     lasting,
     one_of,
     plain,
+    probing,
     reads,
     stepping,
 )
@@ -141,6 +142,7 @@ class ProjectionRunner(Job[event.ProjectionRunner]):
 
     catch_up = blocking(event.ProjectionRunner.catch_up)
     run = blocking(event.ProjectionRunner.run)
+    healthy = probing(event.ProjectionRunner.healthy)
     rebuild = blocking(event.ProjectionRunner.rebuild)
     accept_loss = blocking(event.ProjectionRunner.accept_loss)
     query = plain(event.ProjectionRunner.query)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster import stream
-from aegis_cluster.client.portal import NO_PORTAL, Blocking, blocking, closing, plain
+from aegis_cluster.client.portal import NO_PORTAL, Blocking, blocking, closing, plain, probing
 from aegis_cluster.stream import running
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
@@ -23,7 +23,7 @@ class Running(Blocking[running.Running]):
     stop = closing(running.Running.stop)
     finish = blocking(running.Running.finish)
     wait = blocking(running.Running.wait)
-    healthy = blocking(running.Running.healthy)
+    healthy = probing(running.Running.healthy)
     pause = blocking(running.Running.pause)
     resume = plain(running.Running.resume)
     query = blocking(running.Running.query)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from aegis_cluster.client.portal import Job, blocking, closing
+from aegis_cluster.client.portal import Job, closing, probing
 from aegis_cluster.scheduling import schedule
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
@@ -10,7 +10,7 @@ from aegis_cluster.sync.engine import StreamingEngine, parts
 class Scheduler(Job[schedule.Scheduler]):
     """See `aegis_cluster.Scheduler`; it publishes in the background of a `with` block."""
 
-    healthy = blocking(schedule.Scheduler.healthy)
+    healthy = probing(schedule.Scheduler.healthy)
     close = closing(schedule.Scheduler.close)
 
     def __init__(self, engine: StreamingEngine, *schedules: schedule.Schedule) -> None:

@@ -16,6 +16,7 @@ from aegis_cluster.client.portal import (
     blocking,
     one_of,
     plain,
+    probing,
     reads,
 )
 from aegis_cluster.client.read import consumer_group, subscriber
@@ -77,6 +78,7 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
                 portal.drop()
         _READING[self._present] = group, weakref.ref(self), weakref.ref(self._inner)
 
+    healthy = probing(subscriber.Subscriber.healthy)
     lag = blocking(subscriber.Subscriber.lag)
     seek = blocking(subscriber.Subscriber.seek)
     seek_checkpoint = blocking(subscriber.Subscriber.seek_checkpoint)

@@ -1,6 +1,7 @@
 """`Background` on three simulated nodes."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -116,3 +117,17 @@ def test_the_engine_raises_the_failure_of_work_without_a_block(place, tmp_path, 
 
     with pytest.raises(ProcessingFailed):
         place.run_with_engine(main)
+
+
+def test_a_function_that_swallows_its_cancellation_is_named_and_ended(place, caplog):
+    async def stubborn():
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await asyncio.Event().wait()
+
+    async def main(engine):
+        async with Background(engine, stubborn, grace=1):
+            await asyncio.sleep(1)
+
+    place.run_with_engine(main)
+    assert "stubborn() goes on although it was cancelled." in caplog.messages

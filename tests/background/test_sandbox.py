@@ -3,11 +3,13 @@
 import asyncio
 import os
 import sqlite3
+import sys
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
 import pytest
+from freezegun import freeze_time
 
 from aegis_cluster import (
     Background,
@@ -20,7 +22,8 @@ from aegis_cluster import (
     Worker,
     sync,
 )
-from aegis_cluster.cdc import SQLiteSource, SQLiteTarget
+from aegis_cluster.cdc import CDCEngine, SQLiteSource, SQLiteTarget
+from aegis_cluster.cdc.commands import Control
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import CorruptRecord
@@ -208,6 +211,66 @@ def test_work_without_an_end_times_out_but_the_tests_own_consumer_does_not(aegis
         aegis.run_until_idle()
     with pytest.raises(RequestTimeout, match="still busy"):
         aegis.run_until_idle(Worker("jobs", "w", lambda _: engine.publish("jobs", 1)), timeout=0.3)
+
+
+def test_an_asyncio_application_works_while_the_clock_is_frozen(aegis, engine, shop):
+    async def main():
+        async def remind(job):
+            await engine.publish("mails", job.payload, delay="3d")
+
+        async with StreamingEngine.connect() as engine:
+            cdc = CDCEngine(engine, SQLiteSource(shop))
+            async with Background(engine, cdc, cdc.outbox(), Worker("jobs", "w", remind)):
+                post(shop, "jobs", "tea")
+                await aegis.advance_async("3d")
+
+    with freeze_time("2020-01-01"):
+        asyncio.run(main())
+    assert payloads(engine, "mails") == ["tea"]
+
+
+def test_an_open_projection_of_the_applications_engine_runs_and_stays_open(aegis, tmp_path):
+    class Shares(StateProjection):
+        name = "shares"
+
+        def fold(self, state, event):
+            return {"share": 1 / event.data}
+
+    with sync.StreamingEngine.connect() as engine:
+        store = sync.EventStore(engine, partitions=1)
+        with sync.ProjectionRunner(store, Shares(), tmp_path / "views.db") as shares:
+            store.append("ann", Event("Joined", 2))
+            aegis.run_until_idle(shares)
+            store.append("bob", Event("Joined", 4))
+            assert shares.catch_up() == 1
+            store.append("cy", Event("Joined", 0))
+            with pytest.raises(ZeroDivisionError):
+                shares.run()
+            assert "ZeroDivisionError" in shares.healthy().reason
+    assert shares.healthy().reason == "The engine is not open."
+
+
+def test_an_exit_in_the_background_reaches_the_end_of_a_lazy_engines_block(engine):
+    def application():
+        with sync.LazyEngine() as lazy:
+            running = sync.StreamProcessor(lazy, "ends").source("jobs").sink(sys.exit).start()
+            lazy.publish("jobs", 3)
+            lazy._portal.run(running._inner._member.failure.happened.wait())
+
+    with pytest.raises(SystemExit, match="3"):
+        application()
+
+
+def test_the_crash_of_a_connectors_helper_fails_its_part(engine, shop, monkeypatch):
+    monkeypatch.setattr(Control, "_run", lambda _: 1 / 0)
+    cdc = sync.CDCEngine(engine, SQLiteSource(shop))
+    with sync.Background(engine, cdc) as background, pytest.raises(ZeroDivisionError):
+        background.wait()
+
+
+def test_a_mirror_names_the_targets_that_it_takes(engine, shop):
+    with pytest.raises(Misuse, match=r"aegis_cluster\.cdc"):
+        sync.CDCEngine(engine, SQLiteSource(shop)).apply_to("copy.db")
 
 
 def test_a_lazy_engine_follows_the_sandboxes():

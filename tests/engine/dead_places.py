@@ -41,7 +41,7 @@ LOCAL: Final = {
     "StreamingEngine.channel", "StreamingEngine.producer", "StreamingEngine.deadline",
     "StreamingEngine.group", "StreamingEngine.persistent_subscription", "Producer.close",
     "Producer.post", "Producer.transaction", "Subscriber.close", "Subscriber.pause",
-    "Subscriber.resume",
+    "Subscriber.resume", "Subscriber.healthy",
     "Subscriber.position", "Subscriber.ack", "Subscriber.nack", "Channel.persistent_subscription",
     "StreamingEngine.start",  # enters the engine, whose timeout is that of `open` or `connect`
     "Subscriber.batches",  # waits for messages as long as there are none, like the iterator

@@ -6,12 +6,14 @@ and does not wait until nothing more comes.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from aegis_cluster.basics.failure import unlogged
 from aegis_cluster.cli.connection import on_cluster
 from aegis_cluster.cli.output.message_lines import as_fields, as_json, format_options
 from aegis_cluster.cli.output.terminal import note, write
@@ -112,7 +114,7 @@ async def consume(
         shown = [each for each in shown if await is_match(conditions, payloads, each.stored, each)]
         return [each if decode else each.stored for each in shown]
 
-    with both_readings(start):
+    with both_readings(start), unlogged(logging.getLogger("aegis_cluster.client.read.subscriber")):
         async with engine.subscribe(topic, config) as subscriber:
             if partition is not None:
                 await subscriber.seek(partition, start)

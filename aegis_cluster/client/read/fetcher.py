@@ -19,12 +19,13 @@ import itertools
 import logging
 from bisect import bisect_left
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.cluster import CONNECT_S
@@ -164,6 +165,7 @@ class Fetcher:
         """The partition that has caused the failure; None: it concerns several."""
         self._closed = False
         self._warning = RepeatedWarning(log)
+        self.on_crash: Callable[[AegisError], None] = lambda _: None
         self._tasks = Tasks(self._broke_down)
         self._sessions = FetchSessions(self, cluster.link, self._tasks, isolation, ANSWER_S)
         self._news = asyncio.Event()
@@ -624,7 +626,8 @@ class Fetcher:
 
     def _broke_down(self, error: BaseException) -> None:
         """Report the error of a failed task. Otherwise the reader would wait for ever."""
-        self._fail(OutcomeUnknown(f"The reader broke down: {error!r}."))
+        self._fail(why := caused_by(error, OutcomeUnknown(f"The reader broke down: {error!r}.")))
+        self.on_crash(why)
 
 
 async def fetch_once(

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.basics.tasks import meanwhile, watch
 from aegis_cluster.basics.waiting import is_set_within
@@ -204,7 +205,8 @@ class GroupSession:
             self._loop.call_soon_threadsafe(self._deliver, session, news)
 
     def _broke_down(self, session: str, error: BaseException) -> None:
-        self._deliver(session, OutcomeUnknown(f"The heartbeats broke down: {error!r}."))
+        why = OutcomeUnknown(f"The heartbeats broke down: {error!r}.")
+        self._deliver(session, caused_by(error, why))
 
     def _deliver(self, session: str, news: News) -> None:
         if session == self._session:  # otherwise the member has joined again since

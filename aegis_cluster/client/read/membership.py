@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.basics.waiting import held, is_set_within
 from aegis_cluster.client.connection.coordinators import commit_positions, positions_of
@@ -91,7 +92,10 @@ class Membership:
         reading: Reading,
         on_assigned: Callback,
         on_revoked: Callback,
+        on_failure: Callable[[AegisError], None] = lambda _: None,
     ) -> None:
+        """on_failure: gets an error that ends the membership, unless `join` raises it."""
+        self._on_failure = on_failure
         self._on_assigned = on_assigned
         self._on_revoked = on_revoked
         self._cluster = cluster
@@ -164,10 +168,16 @@ class Membership:
 
     def _broke_down(self, error: BaseException) -> None:
         """End the membership if a task fails, so that the reader does not wait for ever."""
-        self._failure = self._failure or _broken(error)
-        self._joined.set()
+        self._fail(_broken(error))
         self._progress.set()
         self._reading.stop(sorted(self._handled))
+
+    def _fail(self, error: AegisError) -> None:
+        if self._failure is None:
+            self._failure = error
+            if self._joined.is_set() and not self._closed:
+                self._on_failure(error)
+        self._joined.set()
 
     @property
     def has_failed(self) -> bool:
@@ -406,8 +416,7 @@ class Membership:
         elif isinstance(news, MemberFenced):
             self._fenced = True
         else:
-            self._failure = news
-            self._joined.set()
+            self._fail(news)
             self._reading.stop(())
         self._heard.set()
 
@@ -760,8 +769,8 @@ class Membership:
             await is_set_within(self._assigned, left_s)
 
 
-def _broken(error: BaseException) -> Misuse:
-    return Misuse(f"The membership has ended because of an error: {error!r}.")
+def _broken(error: BaseException) -> AegisError:
+    return caused_by(error, Misuse(f"The membership has ended because of an error: {error!r}."))
 
 
 def _holds(info: TopicInfo, partition: TopicPartition, logs: Mapping[str, int]) -> bool:

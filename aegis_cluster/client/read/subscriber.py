@@ -28,12 +28,14 @@ from typing import TYPE_CHECKING, ClassVar, Final, Generic, Self, TypeVar
 
 from aegis_cluster.acl.model import Operation
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.failure import Failure, end_block
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import forgotten
 from aegis_cluster.client.read.buffer import ReadBuffer, Run
@@ -125,6 +127,8 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         self._has_warned = False
         """Whether the log already has a warning that the group's position does not move."""
         self._warning = RepeatedWarning(log)
+        group = f" in group {config.group_id}" if config.group_id else ""
+        self._failure = Failure(repr(self).strip("<>") + group, log, engine.failures)
         self._has_runs = False
         """Whether messages can be delivered in runs; see `_Steps`."""
 
@@ -142,6 +146,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
 
     async def __aexit__(self, _: object, error: BaseException | None, *__: object) -> None:
         await self._end(has_begun=True, is_well=error is None)
+        end_block(error, self._failure)
 
     async def close(self) -> None:
         """Stop reading, and end a call that waits for messages. In a group, this commits the
@@ -154,6 +159,8 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         whether the block ends without an exception."""
         if is_well:
             self._end_well()
+        else:
+            self._failure.dismiss()
         self._closed = True
         self._buffer.end_run()
         self._session.users.discard(self)
@@ -175,6 +182,11 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     def is_closed(self) -> bool:
         """Whether the subscriber was closed, so that it delivers no more messages."""
         return self._closed
+
+    async def healthy(self) -> Health:
+        """Whether it is open, and its heartbeats, callbacks and fetching have not broken down."""
+        closed = "The subscriber is closed." if self._closed else ""
+        return Health.of(self._failure.reason or closed)
 
     # ---- messages
 
@@ -428,7 +440,9 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         """Update the state of the group before the next message is delivered. Raises the error that
         has ended the membership. Returns False if no message may be delivered yet, because the
         cluster is away, or an excluded member has to join again."""
-        membership.check()
+        if membership.has_failed:
+            self._failure.dismiss()
+            membership.check()
         try:
             if self._transactional.is_on:
                 self._buffer.asked_by = caller()
@@ -568,7 +582,11 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
             if self._closed:  # the subscriber or its engine was closed meanwhile
                 return False
             raise
-        has_news = await self._buffer.fill(deadline)
+        try:
+            has_news = await self._buffer.fill(deadline)
+        except AegisError as error:
+            self._failure.raised(error)
+            raise
         return has_news or (not self._closed and (deadline is None or self._now() < deadline))
 
     # ---- starting
@@ -614,6 +632,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         if self._closed:  # meanwhile
             await fetcher.close()
             return
+        fetcher.on_crash = self._failure.report
         self._topics.watch(fetcher)
         self._has_runs = self._filter is None
 
@@ -630,6 +649,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         self._acks_by_asking = ack_mode is AckMode.AUTO and not self._transactional.is_on
         self._has_runs = self._acks_by_asking and not self._buffer.claims and self._filter is None
         self._buffer.fetcher = Fetcher(self._session.cluster, required=(), isolation=config.sees)
+        self._buffer.fetcher.on_crash = self._failure.report
         self._membership = self._buffer.membership = membership = Membership(
             cluster=self._session.cluster,
             background=self._session.background,
@@ -648,6 +668,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
             reading=self._buffer,
             on_assigned=self._call_assigned,
             on_revoked=self._call_revoked,
+            on_failure=self._failure.report,
         )
         await membership.join(deadline)
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 
 from aegis_cluster.acl.model import Operation
 from aegis_cluster.basics import arguments, process_end
+from aegis_cluster.basics.failure import Failure, end_block
 from aegis_cluster.basics.options import check_names, given, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import advising
@@ -51,7 +52,13 @@ from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, most_at_once
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
-from aegis_cluster.errors import AegisError, ConfigError, Misuse, SubscriptionNotFound
+from aegis_cluster.errors import (
+    AegisError,
+    ConfigError,
+    Misuse,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, NACK_DELAY_MS_MAX
 from aegis_cluster.wire.messages.subscriptions import DeleteSubscription, ResetSubscription, Start
@@ -207,6 +214,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._is_stopped_early = False
         self._ended = ""
         """Why the last `run` has ended."""
+        self._failure = Failure(f"Worker {name} of {topic}", log, engine.failures)
 
     def __repr__(self) -> str:
         return f"<PersistentSubscription {self.name} of {self.topic}>"
@@ -217,8 +225,9 @@ class PersistentSubscription(Generic[ModelT]):
         await self._start(self._session.deadline(None))
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
+        end_block(kind, self._failure)
 
     def __aiter__(self) -> Self:
         return self
@@ -269,7 +278,18 @@ class PersistentSubscription(Generic[ModelT]):
                     return []
                 raise
         deadline = None if timeout is None else self._session.deadline(timeout)
-        return await consumer.next(count, deadline)
+        try:
+            return await consumer.next(count, deadline)
+        except AegisError as error:
+            self._failure.raised(error)
+            raise
+
+    def _broke_down(self, error: AegisError) -> None:
+        """A deletion is no failure of a consumer that may ask for nothing more."""
+        if self._runner is not None and not self._runner.is_stopping:
+            self._runner.break_down(error)
+        elif not isinstance(error, SubscriptionNotFound | TopicNotFound):
+            self._failure.report(error)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -308,6 +328,8 @@ class PersistentSubscription(Generic[ModelT]):
             typed=self._typed,
             write_dead_letters=write_dead_letters,
         )
+        self._failure.clear()
+        consumer.on_failure = self._broke_down
         consumer.start()
         return consumer
 
@@ -399,13 +421,16 @@ class PersistentSubscription(Generic[ModelT]):
             )
         if self._runner is not None:
             raise Misuse("The subscription runs a handler already; raise its concurrency instead.")
-        runner = self._runner = Runner(self._session, handler, config, for_thread)
+        runner = self._runner = Runner(
+            self._session, handler, config, for_thread, self._failure.report
+        )
         try:
             if self._is_stopped_early:
                 runner.stop()
             await runner.run(await self._start(self._session.deadline(None)), self)
             self._ended = "The worker has stopped."
         except BaseException as error:
+            self._failure.raised(error)
             self._ended = f"The worker has ended with {in_one_line(error)}"
             raise
         finally:
@@ -426,7 +451,10 @@ class PersistentSubscription(Generic[ModelT]):
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether this consumer can work now: its coordinator and all partitions answer, and its
         `run` has not ended and has no stuck handler. timeout: default: 2 seconds."""
-        trouble = self._ended if self._runner is None else self._runner.trouble
+        if self._runner is None:
+            trouble = self._ended or self._failure.reason
+        else:
+            trouble = self._failure.reason or self._runner.trouble
         if trouble or self._closed:
             return Health(ok=False, reason=trouble or "The subscription is closed.")
         return await health_of(lambda seconds: self.describe(timeout=seconds), timeout)
@@ -503,7 +531,9 @@ class PersistentSubscription(Generic[ModelT]):
         consumer = self._consumer
         if consumer is None:
             raise Misuse("The subscription is not open, so it cannot settle messages.")
-        if self._runner is not None and decision != EXTEND:
+        if self._runner is None:
+            self._failure.dismiss()  # this call raises it
+        elif decision != EXTEND:
             self._runner.settled(locks)
         return consumer.settling.settle(decision, locks, self._session.deadline(timeout))
 

@@ -17,14 +17,13 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.basics.backoff import Backoff
-from aegis_cluster.basics.failure import logged
 from aegis_cluster.basics.options import Options, integer, option, seconds
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
@@ -116,7 +115,7 @@ WATCHER: Final[ContextVar[Watcher | None]] = ContextVar("watcher", default=None)
 
 class Runner:
     """Runs a handler on the messages of one consumer. for_thread: returns a message with blocking
-    calls."""
+    calls. report: gets the error that ends the worker."""
 
     def __init__(
         self,
@@ -124,7 +123,9 @@ class Runner:
         handler: Callable[[Any], Any],
         config: RunConfig,
         for_thread: Callable[[Any], Any],
+        report: Callable[[BaseException], None] = lambda _: None,
     ) -> None:
+        self._report = report
         self._engine = engine
         self._handler = handler
         self._for_thread = for_thread
@@ -155,8 +156,8 @@ class Runner:
         self._failure: BaseException | None = None
         self._warning = RepeatedWarning(log)
         self._alarm = Alarm(self._loop, self._enforce_limits)
-        self._handlers = Tasks(self._break_down)
-        self._settling = Tasks(self._break_down)
+        self._handlers = Tasks(self.break_down)
+        self._settling = Tasks(self.break_down)
 
     # ---- for the subscription
 
@@ -169,14 +170,12 @@ class Runner:
             self._watcher.started(self, subscription)
         background = self._engine.background
         keeping = background.spawn(keep_locks(background, consumer, self._locks_at))
-        watch(keeping, self._break_down)
+        watch(keeping, self.break_down)
         try:
-            name = f"Worker {consumer.calls.name} of {self._label}"
-            with nullcontext() if self._watcher else logged(name, log):
-                with self._isolation.joined(self):
-                    await self._until_stopped()
-                if self._failure is not None:
-                    raise self._failure
+            with self._isolation.joined(self):
+                await self._until_stopped()
+            if self._failure is not None:
+                raise self._failure
         finally:
             try:
                 await self.abort()
@@ -184,20 +183,32 @@ class Runner:
                 keeping.cancel()
 
     async def _until_stopped(self) -> None:
-        async with meanwhile(self._stopping.wait(), self._feed()) as tasks:
-            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        async with meanwhile(
+            self._stopping.wait(), self._feed(), on_failure=self.break_down
+        ) as tasks:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if self._isolation.owner is self:
                 await self._until_idle()  # its suspect stays alone
         self._stopping.set()
         self.pause()
         await self._until_idle()
-        for task in ended:
-            task.result()
 
     def stop(self) -> None:
         """Take no further messages. Any thread or signal handler may call this."""
         with suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self._stopping.set)
+
+    def break_down(self, error: BaseException) -> None:
+        """Report an error now. `run` raises it after the running jobs, which may take long."""
+        if self._failure is None:
+            self._failure = error
+            if self._watcher is None or self._held:  # otherwise the watcher is about to log it
+                self._report(error)
+        self._stopping.set()
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._stopping.is_set()
 
     async def abort(self) -> None:
         """Interrupt the handlers, and give their messages back without counting the attempt."""
@@ -489,7 +500,7 @@ class Runner:
         if self._watcher is not None:
             self._watcher.stuck(job, error)
         elif len(self._stuck) >= STUCK_MAX:
-            self._break_down(Unavailable(f"{self._stuck_in_words()} Start the process again."))
+            self.break_down(Unavailable(f"{self._stuck_in_words()} Start the process again."))
 
     def _has_successor(self, job: Job) -> bool:
         """Whether the failure of a job would let a retry begin, or the next job of its key."""
@@ -524,10 +535,6 @@ class Runner:
         first, *others = self._stuck
         more = f", like {len(others)} more" if others else ""
         return f"The handler of the job {first} does not end after its time_limit{more}."
-
-    def _break_down(self, error: BaseException) -> None:
-        self._failure = self._failure or error
-        self._stopping.set()
 
 
 def _interrupt(job: Job) -> None:

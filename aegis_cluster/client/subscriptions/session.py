@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, Portion
@@ -148,6 +149,7 @@ class SubscriptionSession:
         self._room = asyncio.Event()
         """Set when the consumer may be able to take more messages."""
         self.on_undecodable: Callable[[str, BaseException], None] = lambda *_: None
+        self.on_failure: Callable[[AegisError], None] = lambda _: None
         self._tasks = Tasks(self._broke_down)
         self._polling: asyncio.Task[None] | None = None
         self._looking: asyncio.Task[None] | None = None
@@ -580,7 +582,9 @@ class SubscriptionSession:
     def _broke_down(self, error: BaseException) -> None:
         """Report the error of a failed task. Otherwise the program would wait for ever."""
         if not isinstance(error, AegisError):
-            error = OutcomeUnknown(f"The subscription broke down: {error!r}.")
+            error = caused_by(error, OutcomeUnknown(f"The subscription broke down: {error!r}."))
+        if self._failure is None and not self._closed:
+            self.on_failure(error)
         self._failure = self._failure or error
         self.settling.end(error)
         self._news.set()

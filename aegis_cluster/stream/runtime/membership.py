@@ -127,6 +127,7 @@ class Membership:
             delivery_mode="exactly_once",
             session_timeout=self._session_timeout(),
         )
+        subscriber._failure = Failure(f"The consumer of {self._group}", LOG)  # `run` handles it
         subscriber._buffer.fields = needed_fields(topology)
         subscriber.on_assigned, subscriber.on_revoked = self._assigned, self._revoked
         self._subscriber, producer = subscriber, self._committer.connect(subscriber)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
@@ -88,7 +89,7 @@ class Worker:
         self._end: EndOfInput | None = None
         self._paused = False
         self._ticks = 0
-        self._background = Tasks()
+        self._background = Tasks(self._member.fail)
         self._main: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -98,7 +99,7 @@ class Worker:
 
     async def _start(self) -> None:
         """Join the group. Raises the error that stopped the worker meanwhile."""
-        self._main = self._background.start_awaited(self._run())
+        self._main = self._background.start(self._run())
         self._main.add_done_callback(lambda _: self._member.started.set())  # it may never join
         try:
             await self._member.started.wait()
@@ -126,7 +127,7 @@ class Worker:
     async def wait(self) -> None:
         """Wait until the processor has stopped. Raises the error that stopped it."""
         if self._main is not None:
-            await asyncio.shield(self._main)
+            await asyncio.wait([self._main])
         self._member.failure.check()
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
@@ -161,8 +162,7 @@ class Worker:
         try:
             return await self._desk.ask(query, tasks, limit)
         except Exception as error:
-            if error is self._member.failure.error:
-                self._member.failure.dismiss()
+            self._member.failure.raised(error)
             raise
 
     def _answer(self, query: Query) -> Answer:
@@ -229,6 +229,10 @@ class Worker:
         try:
             with self._tasks.engine.session.work.having(self):
                 await self._member.run(self._work)
+        except asyncio.CancelledError as error:
+            if self._main is None or self._main.cancelling():
+                raise
+            raise caused_by(error, Misuse("A step has awaited a cancelled task.")) from error
         finally:
             self._committer.notices.tell_all()
             self._table_sinks.close()

@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
+from unittest.mock import patch
 
 from aegis_cluster import sync
-from aegis_cluster.background import Background
-from aegis_cluster.basics import arguments
+from aegis_cluster.background import Background, flattened
+from aegis_cluster.basics import arguments, system
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE
+from aegis_cluster.client.portal import Blocking
 from aegis_cluster.client.publish.delayed import When
 from aegis_cluster.client.session import OBSERVERS, Observer
 from aegis_cluster.config import KafkaSettings
@@ -22,12 +24,15 @@ from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Misuse
 from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.in_process import InProcessNode
+from aegis_cluster.sync.background import inner_parts
 from aegis_cluster.sync.lazy_engine import disconnect_all
 from aegis_cluster.testing.sandbox.driver import Driver
 from aegis_cluster.testing.served_directory import served
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
+
+Drive = Callable[[], Coroutine[Any, Any, list[BaseException]]]
 
 TIMEOUT: Final = "60s"
 
@@ -51,6 +56,8 @@ class Sandbox:
         if self._stack is not None:
             raise Misuse("This Sandbox runs already.")
         with ExitStack() as stack:
+            # freezegun would stop the timers of the application's event loops, and all their work.
+            stack.enter_context(patch("asyncio.BaseEventLoop.time", lambda _: system.monotonic()))
             self._start_node(stack)
             self._observer = Observer(self._node.call(lambda it: it.context.cluster_id).result())
             OBSERVERS.append(self._observer)
@@ -113,6 +120,9 @@ class Sandbox:
                     "This call would block the application's event loop. Await"
                     " run_until_idle_async() or advance_async() instead."
                 )
+        for part in flattened(parts):
+            if isinstance(part, Blocking) and part._portal._loop is not self.engine._portal._loop:
+                return part._portal.run(self._beside(inner_parts(part._portal, parts), drive))
         with sync.Background(self.engine, *parts, grace=0):
             return self.engine._portal.run(drive())
 
@@ -131,18 +141,20 @@ class Sandbox:
         timeout: Seconds = TIMEOUT,
     ) -> list[BaseException]:
         """`advance` for asyncio. The parts run on the caller's event loop."""
-        drive = self._prepared(time, jump, allow_failures, timeout)
+        return await self._beside(parts, self._prepared(time, jump, allow_failures, timeout))
+
+    async def _beside(self, parts: Sequence[object], drive: Drive) -> list[BaseException]:
+        """Drive while the parts run on this event loop."""
         async with AsyncExitStack() as stack:
             if parts:
                 engine = await stack.enter_async_context(StreamingEngine.connect(self.bootstrap))
                 await stack.enter_async_context(Background(engine, *parts, grace=0))
             return await drive()
 
-    def _prepared(
-        self, time: Seconds, jump: bool, allow_failures: bool, timeout: Seconds
-    ) -> Callable[[], Coroutine[Any, Any, list[BaseException]]]:
+    def _prepared(self, time: Seconds, jump: bool, allow_failures: bool, timeout: Seconds) -> Drive:
         if self._stack is None:
             raise Misuse("The sandbox is not running; use `with Sandbox() as aegis:`.")
+        arguments.seconds(time, "time")  # `When` would call it a delay
         driver = Driver(self._node, self._observer, arguments.seconds(timeout), allow_failures)
         return partial(driver.advance, When.of(time, None).delay_ms, jumps=jump)
 
