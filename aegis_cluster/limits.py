@@ -343,6 +343,8 @@ STREAM_CYCLE_RECORDS_MAX: Final = 20_000
 """Records that are processed between two commits, without those that windows absorb."""
 STREAM_TERMS_MAX: Final = 20_000
 """Numbers that a step collects before it adds them to the states of their windows."""
+STREAM_BATCH_TERMS_MAX: Final = 500_000
+"""The same within one batch, whose records may each be in thousands of hopping windows."""
 STREAM_PAGE_ROWS: Final = 1_000
 """Rows of a live table that a step reads or passes on at once."""
 STREAM_RELEASE_RECORDS: Final = 2_000

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import tracemalloc
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
@@ -172,6 +173,7 @@ def one_at_a_time(patch):
 @pytest.mark.parametrize("first", range(0, 2_000, 200))
 def test_batches_give_what_single_records_give(first, monkeypatch):
     monkeypatch.setattr(window_steps, "STREAM_TERMS_MAX", 60)
+    monkeypatch.setattr(window_steps, "STREAM_BATCH_TERMS_MAX", 20)
     for seed in range(first, first + 200):
         together = asyncio.run(history(seed))
         with monkeypatch.context() as patch:
@@ -190,6 +192,27 @@ def test_a_sum_decodes_its_fields_and_takes_up_each_state_once(keys, absorbed):
     asyncio.run(task.process(batch))
     assert own_copy(batch.values[0]) == {"at": 1, "n": 0.5}
     assert task.absorbed(100) == absorbed
+
+
+@pytest.mark.parametrize("before", [0, 1])
+def test_memory_does_not_grow_with_records_times_windows(before, monkeypatch):
+    monkeypatch.setattr(window_steps, "STREAM_BATCH_TERMS_MAX", 20_000)
+    app = StreamProcessor(None, "app")
+    app.source("in").window(Hopping("200s", "1s")).aggregate(Count()).sink("out")
+    task = Task(app.topology, "in", 0, MemoryStore())
+    columns = RecordColumns.of([Record(at, 10**9, b"a", b"", []) for at in range(1_000)])
+    block = message_batch.Block(task.source, columns)
+    if before:
+        asyncio.run(task.process(block.take_rest(before)))
+    tracemalloc.start()
+    try:
+        asyncio.run(task.process(block.take_rest()))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 200 * 1_000 * 8
+    asyncio.run(task.close())
+    assert [n for sent in task.take().sent for n in sent.batch.values] == [1_000] * 200
 
 
 @pytest.mark.parametrize("field", ["n", 'a"b', "a.b", "é", "", "getters"])

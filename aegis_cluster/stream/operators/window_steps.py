@@ -19,7 +19,7 @@ from inspect import isawaitable, iscoroutinefunction
 from math import gcd
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.limits import STREAM_TERMS_MAX
+from aegis_cluster.limits import STREAM_BATCH_TERMS_MAX, STREAM_TERMS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.operators.steps import Step
@@ -304,6 +304,8 @@ class AlignedStep(WindowingStep):
             return False
         if not self._panes.get(pane) or self._touched is not None or None in terms:
             return False
+        if len(batch) * len(self._panes[pane]) > STREAM_BATCH_TERMS_MAX:
+            return False
         for entries in [list(map(window.__getitem__, names)) for window in self._panes[pane]]:
             deque(map(list.append, entries, terms), maxlen=0)
         self._mark = max(self._mark, mark)
@@ -313,7 +315,11 @@ class AlignedStep(WindowingStep):
         """Collect terms. Yields the records that have none, are late, or make results due."""
         opened, panes, pane_ms, touched = self._open, self._panes, self._pane_ms, self._touched
         rows = zip(range(len(batch)), names, terms, batch.times, batch.marks, strict=True)
+        held = 0
         for row, name, term, time, mark in rows:
+            if held > STREAM_BATCH_TERMS_MAX:
+                self._fold_until(NEVER)
+                held, self._terms = 0, held  # so that the next batch folds the rest
             if term is None or mark >= opened.next_due or mark >= self._early_at:
                 yield row
                 continue
@@ -324,6 +330,7 @@ class AlignedStep(WindowingStep):
                 if len(windows) == 1:
                     windows[0][name].append(term)
                 else:
+                    held += len(windows)
                     for entry in _entries(windows, name):
                         entry.append(term)
             except Exception:  # noqa: BLE001 - it is in no window, and `_add` finds out why
