@@ -16,6 +16,7 @@ from aegis_cluster.cdc import CDCEngine, DebeziumConfig, MySQLSource, PostgresSo
 from aegis_cluster.testing import mysql_server
 from aegis_cluster.testing.postgres_server import postgres
 from tests.needs import needs_mysql, needs_postgres
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,7 +64,7 @@ async def ours(
     rows = sum(bool(one) and one["op"] == "r" for records in theirs.values() for _, one in records)
     config = DebeziumConfig(prefix=next(iter(theirs)).split(".")[0], schemas=True, truncates=True)
     async with (
-        asyncio.timeout(50),
+        asyncio.timeout(PATIENCE_S),
         StreamingEngine.open(path) as engine,
         CDCEngine(engine, source) as cdc,
         cdc.debezium(config) as publisher,
@@ -109,7 +110,6 @@ def compare(path: Path, name: str, server: Any, source: Source) -> None:
 @needs_postgres()
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.timeout(60)
 def test_postgres_records_equal_those_of_debezium(tmp_path: Path) -> None:
     with postgres(timezone="UTC", lc_monetary="C") as server:
         compare(tmp_path, "postgres", server, PostgresSource(server.dsn))
@@ -118,7 +118,6 @@ def test_postgres_records_equal_those_of_debezium(tmp_path: Path) -> None:
 @pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.timeout(60)
 @needs_mysql()
 def test_mysql_records_equal_those_of_debezium(tmp_path: Path) -> None:
     with mysql_server.mysql("9", default_time_zone="+00:00") as server:

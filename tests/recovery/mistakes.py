@@ -58,7 +58,7 @@ def offsets_are_given_again(monkeypatch):
 
 
 def a_replica_that_returns_trusts_its_commits(monkeypatch):
-    monkeypatch.setattr(Replica, "_may_differ", False)
+    monkeypatch.setattr(Replica, "_may_differ", lambda _: False)
 
 
 def nobody_ends_hanging_transactions(monkeypatch):
