@@ -137,7 +137,7 @@ def small_limits(plan: Plan) -> AbstractContextManager[None]:
             (subscription_table, "SUBSCRIPTIONS_DELETED_KEPT", 1),
             (limits, "CONNECTIONS_MAX", 12 + 2 * len(plan.residents)),
             (limits, "TIMELINE_TERMS_MAX", 1),
-            (raft_log, "TAIL_ENTRIES_MIN", 8),
+            (raft_log, "TAIL_ENTRIES_MIN", 4),
             (record_reader, "REMEMBERED_BYTES_MAX", 1_000),
             (leaders, "LINKS_PER_SHARD", 2),
             (membership, "NAMES_KEPT", 2),
