@@ -23,6 +23,8 @@ PRAGMA journal_mode = WAL; PRAGMA journal_size_limit = {MIB};
 """
 """With these, a deletion does not write the pages that it frees, so it needs hardly any room."""
 SHRINK_PAGES: Final = 64
+CHECKPOINT_PAGES: Final = 512
+"""Only a checkpoint shortens the file, and SQLite counts written pages, not freed ones."""
 
 
 class IndexDamaged(Exception):
@@ -42,6 +44,7 @@ class IndexFile:
         self._path = path
         self._pragmas, self._tables, self._version = pragmas, tables, version
         self._connection: sqlite3.Connection | None = None
+        self._freed_pages = 0
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[sqlite3.Connection]:
@@ -62,13 +65,15 @@ class IndexFile:
     def shrink(self, *, at_once: bool) -> None:
         """Give free pages back to the disk, in transactions that need little room themselves.
 
-        at_once: do not leave it to SQLite's next checkpoint to shorten the file.
+        at_once: shorten the file now, however little was freed.
         """
         with self.opened() as db:
             (free,) = db.execute("PRAGMA freelist_count").fetchone()
             for _ in range(free // SHRINK_PAGES):
                 db.executescript(f"PRAGMA incremental_vacuum({SHRINK_PAGES})")
-        if at_once:
+                self._freed_pages += SHRINK_PAGES
+        if at_once or self._freed_pages >= CHECKPOINT_PAGES:
+            self._freed_pages = 0
             self._empty_wal()
 
     def _empty_wal(self) -> None:
