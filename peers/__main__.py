@@ -114,7 +114,8 @@ def main(
         result["machine"] = machine
         results.setdefault(durability, {})[name] = result
         page.write_report(results, output)
-        if writes_page and durability == FSYNC:
+        is_whole = name not in sides or result["turns"].keys() == sides[name].keys()
+        if writes_page and durability == FSYNC and is_whole:
             page.write(page.kept() | {name: result})
         tell("\n" + page.report({durability: {name: result}}))
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 LOADED_S: Final = 150.0
 """The least load of a new Kafka. While Java compiles, its rate rises in steps."""
-WARM_S_MAX: Final = 420.0
+WARM_S_MAX: Final = 900.0
 RISE: Final = 1.05
 """A rate that has grown by less than this factor has stopped rising."""
 REQUEST_S: Final = 240.0
