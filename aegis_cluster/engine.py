@@ -254,9 +254,9 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def __aenter__(self) -> Self:
         if self.session.is_open:
             raise Misuse("The engine is open already.")
-        self.session.home = HomeLoop(self.close)
+        self.session.home = HomeLoop(self.close, self.session.is_sending)
         try:
-            await self.session.home.enter()
+            self.session.home.enter()
             if self._directory is None:
                 await self._connect()
             else:
@@ -298,8 +298,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def _connect_again(self) -> None:
         """Open the engine of a forked process. If no node answers at once, the call that needs the
         engine tries on, within its own timeout."""
-        self.session.home = HomeLoop(self.close)
-        await self.session.home.enter()
+        self.session.home = HomeLoop(self.close, self.session.is_sending)
+        self.session.home.enter()
         if self._directory is None:
             self.session.use(self._client(), self._client)
         else:

@@ -2,27 +2,59 @@
 
 If a program does not close the engine, the end of its event loop closes it. `asyncio.run` closes
 every asynchronous generator that has not ended, and one waits here while the engine is open.
+The event loop also closes that generator when the engine is garbage.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable
+import sys
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import suppress
+from typing import Final
 
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.errors import Misuse
+
+POLL_S: Final = 0.02
 
 
 class HomeLoop:
     """The running event loop, to which an engine and its parts belong."""
 
-    def __init__(self, close: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, close: Callable[[], Coroutine[None, None, None]], is_sending: Callable[[], bool]
+    ) -> None:
         """close: closes the engine; called at the end of the event loop, unless `leave` was called
-        before."""
+        before. is_sending: tells whether messages wait for their outcome."""
+        self._stands: AsyncGenerator[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._close = close
-        self._stands: AsyncGenerator[None] | None = None
+        self._is_sending = is_sending
+        self._is_revived = False
+        self._tasks = Tasks()
+
+    def __del__(self) -> None:
+        """Keep a dropped engine until its messages are stored. The event loop would close it in a
+        task, which the end of `asyncio.run` cancels."""
+        with suppress(RuntimeError):  # the event loop is closed
+            if self._stands is not None and not self.is_inherited and self._is_sending():
+                self._is_revived = True
+                self._loop.call_soon_threadsafe(self._revive)
+
+    def _revive(self) -> None:
+        self.enter()
+        self._close_when_stored()
+
+    def _close_when_stored(self) -> None:
+        if self._stands is None:
+            return
+        if self._is_sending():
+            self._loop.call_later(POLL_S, self._close_when_stored)
+        else:
+            self._tasks.start(self._close())
 
     @property
     def is_closed(self) -> bool:
@@ -33,10 +65,11 @@ class HomeLoop:
         """Whether this process was forked from the one that has opened the engine."""
         return self._process != os.getpid()
 
-    async def enter(self) -> None:
+    def enter(self) -> None:
         """Have the engine closed at the end of the event loop."""
         self._stands = self._until_the_end()
-        await anext(self._stands)
+        with suppress(StopIteration):  # it has reached its `yield`
+            self._stands.asend(None).send(None)
 
     async def leave(self) -> None:
         """Note that the program closes the engine itself. Raises `Misuse` on another event loop,
@@ -50,9 +83,14 @@ class HomeLoop:
             await stands.aclose()
 
     async def _until_the_end(self) -> AsyncGenerator[None]:
+        was_revived = self._is_revived
         try:
             yield
         finally:
-            if self._stands is not None:
+            if self._stands is not None and was_revived == self._is_revived:
                 self._stands = None
+                if getattr(self._loop, "_asyncgens_shutdown_called", False):
+                    # The loop now warns of new generators, and a warning may be an error. It
+                    # restores its hooks when it stops.
+                    sys.set_asyncgen_hooks(firstiter=None)
                 await self._close()

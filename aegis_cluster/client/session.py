@@ -64,6 +64,8 @@ class Sending(Protocol):
 
     def _abandon(self) -> None: ...
 
+    def _is_sending(self) -> bool: ...
+
 
 class Work(Protocol):
     """Work that goes on by itself, and for which a test can wait."""
@@ -166,6 +168,9 @@ class Session:
         """Connect to the cluster, with the arguments of `use`. Raises `Unavailable`."""
         self.use(cluster, connect)
         await cluster.connect(cluster.deadline(self.request_timeout))
+
+    def is_sending(self) -> bool:
+        return any(producer._is_sending() for producer in self.producers)
 
     @property
     def is_open(self) -> bool:

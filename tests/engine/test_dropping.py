@@ -50,6 +50,27 @@ def test_a_dropped_engine_of_asyncio_frees_its_directory(tmp_path):
     asyncio.run(notebook())
 
 
+@pytest.mark.parametrize("turns", [0, 1, 2, 5, None])
+def test_a_dropped_engine_of_asyncio_stores_its_messages_whenever_its_loop_ends(
+    tmp_path, caplog, turns
+):
+    async def program():
+        engine = await StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S).start()
+        await engine.create_topic("t")
+        engine.producer().post("t", 1)
+        del engine
+        await asyncio.sleep(0)
+        gc.collect()
+        if turns is None:
+            assert await asyncio.to_thread(stored, tmp_path) == [1]
+        for _ in range(turns or 0):
+            await asyncio.sleep(0)
+
+    asyncio.run(program())
+    assert stored(tmp_path) == [1]
+    assert not caplog.messages
+
+
 def test_an_engine_stays_open_for_its_objects_and_their_messages(tmp_path):
     channel = started(tmp_path).channel("t")
     channel.publish(0)

@@ -210,7 +210,7 @@ def test_every_end_stores_posted_messages_or_counts_them(
     command = [sys.executable, "-Wignore", tmp_path / "program.py", cluster_address, topic, end]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE_S)
     assert ended.returncode == code, ended.stderr
-    assert said in ended.stderr if said else not ended.stderr
+    assert said in ended.stderr if said else not ended.stderr, ended.stderr
     assert payloads(engine, topic) == ([] if said else ALL)
 
 

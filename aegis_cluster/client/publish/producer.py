@@ -334,6 +334,9 @@ class Producer(LoopPosting, LegacyMethods):
 
     # ---- for the engine
 
+    def _is_sending(self) -> bool:
+        return self._accumulator is not None and self._accumulator.buffer.used > 0
+
     def _for_engine(self) -> Self:
         """Make this new producer the one of `engine.publish`, whose callers wait."""
         self._is_awaited = True
