@@ -179,7 +179,7 @@ class EngineCalls:
         `Unavailable`."""
         from aegis_cluster.client.topic_description import TopicDescription
 
-        await self.cluster.refresh([arguments.name(name)], self.deadline(timeout))
+        await self.cluster.find([arguments.name(name)], self.deadline(timeout))
         info = self.cluster.metadata.topic(name)
         nodes = self.cluster.metadata.nodes
         replicas = {

@@ -313,7 +313,7 @@ class ClusterClient:
         to: what the caller needs on the topic, for the advice of that error.
         """
         if type(name) is not str or name not in self.metadata.topics:
-            await self.refresh([arguments.name(name)], deadline)
+            await self.find([arguments.name(name)], deadline)
             if name in self.metadata.hidden:
                 await self.check_acls([Need(to, Kind.TOPIC, name)], deadline)
         else:
@@ -329,9 +329,28 @@ class ClusterClient:
     async def look_up(self, topics: Iterable[str], deadline: float) -> None:
         """Request those of these topics that are not known, all at once. Raises `Unavailable`."""
         if unknown := sorted({name for name in topics if name not in self.metadata.topics}):
-            await self.refresh(unknown, deadline)
+            await self.find(unknown, deadline)
         else:
             self.renew_aside(self._loop.time())
+
+    async def find(self, topics: list[str], deadline: float) -> None:
+        """As `refresh`, for topics that should exist. A node may lack one that another client has
+        just created, so the controller has the last word, if it answers soon."""
+        await self.refresh(topics, deadline)
+        known = self.metadata
+        if len(known.nodes) < 2 or all(
+            one in known.topics or one in known.hidden for one in topics
+        ):
+            return
+        index, until = known.index, self.now() + min(AROUND_S, (deadline - self.now()) / 2)
+        try:
+            newest = await self.ask(
+                await self.controller_endpoint(until), AskMetadata(0, [], True), until
+            )
+        except AegisError:
+            return
+        if newest.index > index:
+            await self.refresh(topics, deadline, newest.index)
 
     async def look_again(self, topic: str, deadline: float) -> None:
         """Learn of new partitions, before a call that has to cover a whole topic. If no node tells

@@ -255,7 +255,7 @@ async def list_waiting(
     cluster: ClusterClient, topic: str, limit: int, deadline: float
 ) -> list[WaitingMessage]:
     """Return the next messages to arrive in a topic. Raises `TopicNotFound`."""
-    await cluster.refresh([topic, LATER_TOPIC], deadline)
+    await cluster.find([topic, LATER_TOPIC], deadline)
     cluster.metadata.topic(topic)
     listed: list[WaitingMessage] = []
     after = None

@@ -338,7 +338,7 @@ class PersistentSubscription(Generic[ModelT]):
         cluster = self._session.cluster
         config = self._config or self._default
         await cluster.topic(self.topic, deadline, Operation.READ)
-        await cluster.refresh([self.topic], deadline)  # it may have been altered, or made anew
+        await cluster.find([self.topic], deadline)  # it may have been altered, or made anew
         info = cluster.metadata.topic(self.topic)
         ends = await offsets_at(cluster, self.topic, deadline, time_ms=config.start.time_ms)
         starts = []
