@@ -23,6 +23,12 @@ def test_everything_goes_on(case):
     assert run_seed(1, case) == []
 
 
+@pytest.mark.release
+@pytest.mark.simulation
+def test_a_hanging_transaction_ends_soon_without_links_to_its_coordinator():
+    assert run_seed(939) == []
+
+
 @pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("moves", ["after", "during"])

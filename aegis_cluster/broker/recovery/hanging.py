@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.groups.table import GroupFold
@@ -26,6 +27,8 @@ from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.transactions import AskFates, Fate, Fates, Identity
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.protocol import Reply
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
     """Transactions, each with the serial of its producer's last marker in the log."""
 
 EVERY_MS: Final = 2_000
+RETRY_MS: Final = 200
+"""The first request to a shard only opens the link to it, and readers wait meanwhile."""
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +50,13 @@ class Hanging:
         self._env = env
         self._leaders = Leaders(env)
         self._open: dict[LogId, Open] = {}
-        env.parts.register(jobs=[(EVERY_MS, self.look)])
+        self._retries: list[Callable[[], None]] = []
+        env.parts.register(jobs=[(EVERY_MS, self.look), (RETRY_MS, self._retry)])
+
+    def _retry(self) -> None:
+        retries, self._retries = self._retries, []
+        for retry in retries:
+            retry()
 
     def look(self) -> None:
         env, before, self._open = self._env, self._open, {}
@@ -61,11 +72,14 @@ class Hanging:
         topic = self._env.table.topics.get(TRANSACTIONS_TOPIC)
         waiting = {} if topic is None else {log: number for number, log, _ in topic.partitions}
         fates: dict[Identity, Fate] = {}
+        until_ms = self._env.now_ms + EVERY_MS
 
         def ask(coordinator: LogId) -> None:
             def answered(reply: Reply | AegisError) -> None:
                 if isinstance(reply, AegisError):
                     self._leaders.failed(coordinator, reply)
+                    if self._env.now_ms < until_ms:
+                        self._retries.append(partial(ask, coordinator))
                     return
                 with suppress(PeerViolation):
                     fates.update({fate.identity: fate for fate in read(Fates, reply.fields).fates})
