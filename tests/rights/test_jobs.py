@@ -94,7 +94,11 @@ def test_no_job_fails_while_a_quota_outlasts_its_timeouts(live, direction, resta
 def test_the_advice_of_errors_is_enough_also_on_another_machine(live, features, monkeypatch):
     monkeypatch.setattr(advice, "STOPS_MAX", 4)  # one for each topic or id that its code names
     # The error of a handler fails its job, and does not stop the worker.
-    commands = "acl add --user queue --producer --topic parcels", "acl enable"
+    commands = (
+        "acl add --user queue --producer --topic parcels",
+        "acl add --user background --producer --topic shipped",
+        "acl enable",
+    )
     *stops, last = live(features, commands, lambda _: None)
     assert last.endswith("new_machine")
     assert sum(" rekeyed_totals stops" in line for line in stops) == 1
@@ -108,6 +112,7 @@ def test_the_commands_of_an_audit_are_enough_also_on_another_machine(live, featu
         commands = {row["command"] for row in missing(app)} - {None}
         for command in sorted(commands):
             app.cluster.aegis(command.removeprefix("aegis "))
+        assert "aegis acl add --user feed --connector shop" in commands
         assert {row["command"] for row in missing(app)} <= {None}
         app.cluster.aegis("acl enable")
 

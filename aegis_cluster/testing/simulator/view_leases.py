@@ -10,6 +10,7 @@ import asyncio
 import random
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.errors import OutcomeUnknown
 from aegis_cluster.node.view.leases import LeaseTable
 from aegis_cluster.testing.simulator.scheduler import MS
@@ -32,8 +33,10 @@ class ViewLeases:
         self._scheduler = scheduler
         self._table = LeaseTable()
 
-    async def ask(self, _leases: Leases, action: str, lease: Lease, timeout: float) -> LeaseState:
+    async def ask(self, leases: Leases, action: str, lease: Lease, timeout: float) -> LeaseState:
         """Replaces `Leases.ask`."""
+        cluster, need = leases._cluster, Need(Operation.READ, Kind.GROUP, lease.name)
+        await cluster.check_acls([need], cluster.deadline(timeout))
         await asyncio.sleep(random.random() * WAY_S)
         table, now_ms = self._table, self._scheduler.now_us // MS
         name, holder, token, ttl_ms = lease.name, lease.holder, lease.token, int(lease.ttl * 1000)
