@@ -19,7 +19,7 @@ from aegis_cluster.basics.tasks import meanwhile, together
 from aegis_cluster.client.admin.quotas import set_quotas
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.testing import simulated
-from aegis_cluster.wire.messages.quotas import DEFAULT, Change, Direction, Entity
+from aegis_cluster.wire.messages.quotas import DEFAULT, AskUsages, Change, Direction, Entity
 
 if TYPE_CHECKING:
     from aegis_cluster.testing.world import World
@@ -53,6 +53,8 @@ class Run:
         self.kills = rng.random() < 0.25
         self.seconds = 0.0
         self.other_s = 0.0
+        self.forgiven_s = 0.0
+        """What the user owed when the controller was killed, with its ledger."""
         count = RATE * SECONDS // self.size // len(self.doors)
         self._values = [rng.randbytes(self.size) for _ in range(count)]
 
@@ -71,7 +73,7 @@ class Run:
             except Exception as error:  # noqa: BLE001 - every error is a finding
                 return [repr(error)]
         problems = []
-        if not 0.8 <= SECONDS / self.seconds <= 1.2:
+        if not (SECONDS - self.forgiven_s) / 1.2 <= self.seconds <= SECONDS / 0.8:
             problems.append(f"the user got {SECONDS / self.seconds:.2f} of its quota")
         if self.other_s > OTHER_S_MAX and not self.kills:
             problems.append("the other user was slowed")
@@ -96,6 +98,9 @@ class Run:
     async def _kill(self, world: World, admin: StreamingEngine) -> None:
         if self.kills:
             await asyncio.sleep(SECONDS / 3)
+            ledger = await admin.cluster.ask_controller(AskUsages(), admin.deadline(None))
+            booked = sum(one.size for one in ledger.usages if one.budget.rate == RATE)
+            self.forgiven_s = max(0.0, booked / RATE - SECONDS / 3)
             node = world.nodes[admin.cluster.metadata.controller - 1]
             node.kill()
             await asyncio.sleep(2)
