@@ -7,8 +7,9 @@ needs to be told only the changes. All others get a row for each partition.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
 ALL_ROWS_S: Final = 1.0
 """librdkafka gets all rows this often. It reports the end of a partition again after a seek or a
 pause, which its requests need not show."""
+REPEATED_ERROR_S: Final = 0.02
+"""The delay of a response that only repeats errors, because aiokafka retries without a pause."""
 
 
 async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> FetchResponse:
@@ -147,6 +150,8 @@ async def _read(
         await room.wait_for_records(deadline - now())
     request.max_bytes = min(request.max_bytes, room.for_records())
     await reading.read(request, deadline, access)
+    if _only_repeats_errors(reading.changed):
+        await asyncio.sleep(min(REPEATED_ERROR_S, deadline - now()))
     cursors, most = sorted(reading.changed, key=attrgetter("rank")), room.for_records()
     if sum(len(batch) for cursor in cursors for batch in cursor.batches) <= most:
         return _answers(request, cursors)
@@ -155,6 +160,12 @@ async def _read(
         batches = cast("Sequence[memoryview]", answer.records or ())
         answer.records = b"".join(batches) if most else b""
     return answers
+
+
+def _only_repeats_errors(cursors: Collection[Cursor]) -> bool:
+    if any(cursor.batches for cursor in cursors):
+        return False
+    return any(cursor.code and cursor.told and cursor.told[0] for cursor in cursors)
 
 
 def _answers(request: FetchRequest, cursors: Iterable[Cursor]) -> dict[Cursor, PartitionData]:

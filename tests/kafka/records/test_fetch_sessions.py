@@ -71,6 +71,15 @@ def test_a_session_is_told_only_what_has_changed(wire, version):
     assert told(consumer.ask()) == {4: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
 
 
+def test_a_repeated_error_is_delayed_but_not_beyond_the_wait(broker, wire, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.kafka.records.fetch.REPEATED_ERROR_S", 3_600)
+    request = fetch("t", 0, first=4, min_bytes=1, max_wait_ms=300)
+    for seconds in (0, 0.3):
+        begun = broker.world.now
+        assert told(wire.ask(request, 11)) == {4: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
+        assert broker.world.now - begun == pytest.approx(seconds, abs=0.05)
+
+
 def test_forgotten_partitions_are_not_read_and_the_last_ends_the_session(wire):
     def forget(*numbers):
         return FetchRequest(forgotten_topics_data=[ForgottenTopic("t", partitions=numbers)])
