@@ -329,7 +329,9 @@ def test_only_one_thread_at_a_time_may_read(tmp_path: Path) -> None:
                 wait_until(one._one_reader._lock.locked, "the other thread reads")
                 with pytest.raises(Misuse, match="Another thread reads"):
                     read()
-                engine.publish("t", Message(payload=1))
-                store.append("s-2", Event("Begun", 1))
+                if one is subscriber:
+                    engine.publish("t", Message(payload=1))
+                else:
+                    store.append("s-2", Event("Begun", 1))
                 waiting.join(PATIENCE_S)
                 assert not waiting.is_alive()
