@@ -29,6 +29,12 @@ def test_a_hanging_transaction_ends_soon_without_links_to_its_coordinator():
     assert run_seed(939) == []
 
 
+@pytest.mark.release
+@pytest.mark.simulation
+def test_the_offsets_of_readers_outlast_a_crash_of_the_only_survivor():
+    assert run_seed(3259) == []
+
+
 @pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("moves", ["after", "during"])

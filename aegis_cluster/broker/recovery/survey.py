@@ -110,7 +110,9 @@ def _surveyed(partition: Partition) -> Surveyed:
 
 
 def _positions(partition: Partition) -> Iterator[tuple[LogId, int]]:
-    """Yield how far the groups or subscriptions of a partition have come in other logs."""
+    """Yield how far a partition's readers have come, and its groups or queues in other logs."""
+    if partition.wanted_offset:  # a crash before the takeover would lose it
+        yield partition.log_id, partition.wanted_offset
     if not isinstance(partition.state.fold, GroupFold | SubscriptionFold):
         return
     fold = _with_tail(partition) if is_intact(partition) else partition.state.fold
