@@ -32,7 +32,7 @@ SIDES: Final = {
     "compiled-keys": Side("Aegis Cluster with keys, compiled", OURS, COMPILED, is_encrypted=True),
     TLS: Side("Kafka with TLS", KAFKA, is_encrypted=True),
     RELEASE: Side("Release 0.3", OURS, RELEASED),
-    "release-gateway": Side("Release 0.3", GATEWAY, RELEASED),
+    "release-gateway": Side("Release 0.3 with confluent-kafka", GATEWAY, RELEASED),
     "postgres": Side("PostgreSQL with standbys", "events"),
     "celery": Side("Celery on Redis", "jobs.turns"),
 }
