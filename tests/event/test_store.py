@@ -24,6 +24,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.event import AggregateRoot, Event, EventStore, ExpectedVersion
 from aegis_cluster.event import link as client_events
 from tests.places import in_simulated_time
+from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -246,7 +247,7 @@ def test_append_many_is_atomic_across_partitions(store_run: Run, engine_director
 
     store_run(work)
     store_run(look)
-    (engine_directory / "index" / "streams-0.sqlite").unlink()
+    index_of(store_run, engine_directory).unlink()
     store_run(look)
 
 
@@ -495,6 +496,13 @@ def test_plain_topics_and_event_stores_refuse_each_others_records(store_run: Run
     store_run(work)
 
 
+def index_of(store_run: Run, directory: Path) -> Path:
+    """Wait for the index file, which is written in the background."""
+    index = directory / "index" / "streams-0.sqlite"
+    store_run(lambda _: asyncio.to_thread(wait_until, index.exists, "there is an index"))
+    return index
+
+
 def test_a_lost_or_damaged_index_is_rebuilt(store_run: Run, engine_directory: Path) -> None:
     async def fill(store: EventStore) -> None:
         for number in range(20):
@@ -507,9 +515,7 @@ def test_a_lost_or_damaged_index_is_rebuilt(store_run: Run, engine_directory: Pa
             assert [event.data["amount"] for event in found] == list(range(number, 20, 4))
 
     store_run(fill)
-    index = engine_directory / "index" / "streams-0.sqlite"
-    assert index.exists()
-    index.write_bytes(b"no database at all" * 500)
+    index_of(store_run, engine_directory).write_bytes(b"no database at all" * 500)
     store_run(look)
-    index.unlink()
+    index_of(store_run, engine_directory).unlink()
     store_run(look)
