@@ -49,6 +49,8 @@ def _columns(header: BatchHeader, data: bytes, size: int, errors: str) -> Record
     values: list[bytes | None] = []
     times: list[Any] = []
     headers: list[Headers] = []
+    shared: Headers = []  # one list for all records in a row that have the same headers
+    packed = b""
     time_ms: Any = header.first_timestamp  # one object for all records of a millisecond
     at, last_delay = BATCH_HEADER_BYTES, 0
     for index in range(header.count):
@@ -59,12 +61,17 @@ def _columns(header: BatchHeader, data: bytes, size: int, errors: str) -> Record
         delta, at = _number(data, at)
         key, at = _bytes(data, at)
         value, at = _bytes(data, at)
+        count_at = at
         count, at = _number(data, at)
         if count or headers:
             while len(headers) < index:
                 headers.append([])
-            own, at = _headers(data, at, count, errors)
-            headers.append(own)
+            if packed and data[count_at:end] == packed:
+                at = count_at + len(packed)
+            else:
+                shared, at = _headers(data, at, count, errors)
+                packed = data[count_at:at]
+            headers.append(shared)
         if at != end or delta != index or attributes or count < 0:
             return None
         if delay != last_delay:
