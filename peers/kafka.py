@@ -230,13 +230,20 @@ class KafkaClient:
 
     async def committed(self, topic: str) -> AsyncIterator[tuple[str, Any, Any]]:
         """Yield the key, value and headers of each record."""
-        with contextlib.closing(confluent_kafka.Consumer({**self.at, **CONSUMER})) as consumer:
-            consumer.assign(self._partitions(topic))
-            messages = consumer.consume(1, 30)
-            while messages:
+        settings = {**self.at, **CONSUMER, "enable.partition.eof": True}
+        with contextlib.closing(confluent_kafka.Consumer(settings)) as consumer:
+            consumer.assign(partitions := self._partitions(topic))
+            unread = {one.partition for one in partitions}
+            # The last second is for a commit whose markers are still being written.
+            while messages := consumer.consume(10_000, 0) or consumer.consume(
+                1, 30 if unread else 1
+            ):
                 for message in messages:
-                    yield (message.key() or b"").decode(), message.value(), message.headers()
-                messages = consumer.consume(10_000, 0) or consumer.consume(1, 1)
+                    if message.error():
+                        unread.discard(message.partition())
+                    else:
+                        unread.add(message.partition())
+                        yield (message.key() or b"").decode(), message.value(), message.headers()
 
     def _partitions(self, topic: str) -> list[Any]:
         numbers = self._producer.list_topics(topic, START_S).topics[topic].partitions
