@@ -366,6 +366,14 @@ def test_usual_batches_are_scanned_as_the_codec_reads_them(first: int) -> None:
     assert scanned(batch) == decode_batch(batch, codec=record_codec())
 
 
+def test_scanned_records_in_a_row_share_equal_headers() -> None:
+    one, other = [("a", b"1")], [("a", b"2")]
+    headers = [[], one, one, other, [], [], one + other, one, [("a", None)], [("a", b"")]]
+    records = scanned(encode_batch([(5, None, b"v", each) for each in headers]))
+    assert [record.headers for record in records] == headers
+    assert records[1].headers is records[2].headers
+
+
 HOSTILE = [b"\xff" * 10, b"\xff" * 9 + b"\x01", b"\xfe" + b"\xff" * 8 + b"\x01", b"\x80", b"\x81"]
 
 
