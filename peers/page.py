@@ -129,7 +129,7 @@ def _runs(rows: Rows, names: Iterable[str]) -> str:
         at = rows[name]["machine"]
         runs[
             f"Commit {at['commit']}, {at['at'][:10]}, {at['cores']} cores of an {at['processor']},"
-            f" Python {at['python']}{rows[name].get('remark', '')}"
+            f" Python {at['python']}"
         ].append(name)
     items = []
     for run, its in runs.items():
