@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import records
 from aegis_cluster.kafka.messages import transactions as messages
+from aegis_cluster.kafka.transactions import producers
 from aegis_cluster.kafka.transactions.first_batches import FirstBatches
 from aegis_cluster.limits import TRANSACTION_TIMEOUT_MS_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch
@@ -120,6 +122,21 @@ def test_five_batches_in_flight_are_stored_once(client):
     assert client.produce(batch(client.identity, 6))[0] == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
     assert client.produce(batch((client.identity[0], 1), 0)) == (0, 5)
     assert client.produce(batch(client.identity, 5))[0] == ErrorCode.INVALID_PRODUCER_EPOCH
+
+
+def test_a_new_producer_may_retry_if_another_request_overtook_its_own(client, monkeypatch):
+    ask = producers.ask_coordinator
+
+    async def lose_the_first_reply(cluster, request, deadline):
+        await ask(cluster, request, deadline)
+        await ask(cluster, replace(request, token="late, from another gateway"), deadline)
+        return await ask(cluster, request, deadline)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(producers, "ask_coordinator", lose_the_first_reply)
+        assert client.init() == ErrorCode.CONCURRENT_TRANSACTIONS
+    opened(client)
+    assert client.end() == 0
 
 
 def test_an_unknown_producer_begins_with_any_sequence(client):

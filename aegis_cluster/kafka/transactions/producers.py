@@ -63,6 +63,8 @@ async def init_producer_id(
             return _refused(ErrorCode.UNSUPPORTED_VERSION)
         begun = await ask_coordinator(cluster, _begin(name, caller, request), deadline)
     except ProducerFenced:
+        if request.producer_id < 0:  # overtaken, perhaps by its own attempt at another gateway
+            return _refused(ErrorCode.CONCURRENT_TRANSACTIONS)
         is_new = caller.version >= FENCED_SINCE
         return _refused(ErrorCode.PRODUCER_FENCED if is_new else ErrorCode.INVALID_PRODUCER_EPOCH)
     except AegisError as error:
