@@ -153,6 +153,11 @@ class GrowingSimulation(Simulation):
         other = self._choices.choice([other for other in self._staying if other is not node])
         node.move_to(f"127.0.0.{self._hosts}", [other.address])
 
+    def _wait_for_clients(self, leaving: SimulatedNode) -> None:
+        """Keep the last of the first addresses until idle clients have asked for the nodes."""
+        if [node for node in self._staying if bootstrap_of([node]) in self._first] == [leaving]:
+            self.scheduler.run(self.scheduler.now_us + LINGER_US)
+
     # ---- steps
 
     def _add(self) -> None:
@@ -218,6 +223,7 @@ class GrowingSimulation(Simulation):
         """An empty directory at a new address, formatted without the cluster's help."""
         self._until("the cluster does not settle", self._is_settled)
         node = self._choices.choice(self._staying)
+        self._wait_for_clients(node)
         node.wipe()
         self._other_address(node)
         self._until("a replaced node does not get its replicas", self._is_settled)
@@ -245,8 +251,7 @@ class GrowingSimulation(Simulation):
 
         self._command(f"{node.name} is not told to leave", ask, may_die=True)
         self._until(f"{node.name} does not leave", is_removed)
-        if node is self.nodes[2]:  # the last that idle clients know
-            self.scheduler.run(self.scheduler.now_us + LINGER_US)
+        self._wait_for_clients(node)
         node.held_down = True
         node.kill("it has left")
 
