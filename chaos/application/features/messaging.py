@@ -92,6 +92,10 @@ class Queue(Feature):
     def reset(self) -> None:
         self.aegis("subscription reset orders packers --to earliest")
 
+    def stop(self) -> None:
+        super().stop()
+        self.lost = "raise"  # the operator has accepted one loss, and must hear of the next
+
 
 class Transactions(Feature):
     """Books each order in two topics, exactly once. Every third transaction is aborted."""
