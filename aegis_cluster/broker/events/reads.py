@@ -41,6 +41,8 @@ class Reads:
         self._partition = partition
         self._fold = partition.state.of(EventFold)
         self._frames = Frames(partition.log, bytes_max)
+        self._kept_from = partition.log.first_kept_index
+        """Earlier frames have expired, even if their files still wait for a snapshot or backup."""
         self._recent = recent
         self._answer = answer
         self._results: list[list[Any]] = []
@@ -90,20 +92,20 @@ class Reads:
             self._missed.append((wanted, result))
             self._index = max(self._index, state.index)
         else:
-            _fill(result, wanted, found)
+            _fill(result, wanted, found, self._kept_from)
         return result
 
     def _found(self, all_found: list[StreamFrames]) -> None:
         for (wanted, result), found in zip(self._missed, all_found, strict=True):
-            _fill(result, wanted, found)
+            _fill(result, wanted, found, self._kept_from)
             if self._recent is not None:
                 self._recent.add(found.spans)
         self._answer(self._results, b"".join(self._frames.taken.values()))
 
 
-def _fill(result: list[Any], wanted: Wanted, found: StreamFrames) -> None:
+def _fill(result: list[Any], wanted: Wanted, found: StreamFrames, kept_from: int) -> None:
     spans = found.spans
-    result[_SPANS] = [[span.first, span.count, span.offset] for span in spans]
+    result[_SPANS] = [[one.first, one.count, one.offset] for one in spans if one.frame >= kept_from]
     if found.complete:
         return
     if wanted.backwards:
@@ -140,11 +142,11 @@ def list_streams(
         return index.names(log.log_id, asked.prefix, asked.after, asked.limit)
 
     def answer(names: list[str]) -> None:
-        rows = []
+        rows, kept_from = [], log.first_kept_index
         for name in names:
             last, before, deleted = _head(fold, name)
             state = fold.stream(name)
-            if state is not None and state.index >= log.first_index and not deleted:
+            if state is not None and state.index >= kept_from and not deleted:
                 rows.append([name, last, before])
         exchange.reply([rows, names[-1] if len(names) == asked.limit else None, fold.stamp])
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.events.table import EventFold
-from aegis_cluster.broker.maintenance import compaction, scavenging
+from aegis_cluster.broker.maintenance import compaction, retention, scavenging
 from aegis_cluster.errors import WrongExpectedVersion
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.limits import RAFT_TICK_MS
@@ -172,6 +172,28 @@ def test_removed_events_leave_neither_frames_nor_entries_of_the_index() -> None:
     assert store.append(["old", ANY, ids(1)]) == [[0, 0]], "the id of a removed event is known"
     assert store.append(["aged", 19, ids(904)]) == [[20, 20]]
     assert len(store.read("aged")[1]) == 1
+
+
+def test_expired_events_are_hidden_while_their_files_wait_for_a_backup(monkeypatch) -> None:
+    store = Store(1, limits=replace(SMALL, segment_bytes=2_000))
+    for number in range(40):
+        store.append(["new" if number else "old", ANY, ids(number + 1)])
+    partition = store.client.host.partition(store.log_id)
+    log = partition.log
+
+    def shown():
+        listed = store.client.ask(Api.EVENT_LIST, [store.log_id, "", "", 10]).fields[0]
+        return [row[0] for row in listed], store.read("old")[1], store.read("new")[1]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(retention.Retention, "_waits_for_backup", lambda _: True)
+        partition.set_log_start(39)
+        store.cluster.until(lambda: log.log_start_offset == 39, "the start is committed")
+        names, old, new = shown()
+        assert (names, old, log.first_index) == (["new"], [], 1)
+        assert 0 < len(new) < 12
+    store.cluster.until(lambda: log.first_index > 30, "segments are deleted")
+    assert shown() == (names, old, new)
 
 
 def test_events_that_retention_deletes_leave_the_index() -> None:
