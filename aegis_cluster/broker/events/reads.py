@@ -10,7 +10,7 @@ from aegis_cluster.broker.events.indexer import Frames, Wanted, find_all, frames
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.index_file import IndexDamaged
 from aegis_cluster.broker.network.exchange import refusal
-from aegis_cluster.errors import AegisError, OffsetOutOfRange, StreamHeld
+from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, StreamHeld
 from aegis_cluster.wire.event_frames import NO_STREAM, SETTINGS_PREFIX
 
 if TYPE_CHECKING:
@@ -41,8 +41,8 @@ class Reads:
         self._partition = partition
         self._fold = partition.state.of(EventFold)
         self._frames = Frames(partition.log, bytes_max)
-        self._kept_from = partition.log.first_kept_index
-        """Earlier frames have expired, even if their files still wait for a snapshot or backup."""
+        self._kept_from = partition.log_start_offset
+        """Earlier events have expired, even if their files still wait for a snapshot or backup."""
         self._recent = recent
         self._answer = answer
         self._results: list[list[Any]] = []
@@ -105,7 +105,9 @@ class Reads:
 
 def _fill(result: list[Any], wanted: Wanted, found: StreamFrames, kept_from: int) -> None:
     spans = found.spans
-    result[_SPANS] = [[one.first, one.count, one.offset] for one in spans if one.frame >= kept_from]
+    result[_SPANS] = [
+        [one.first, one.count, one.offset] for one in spans if one.offset >= kept_from
+    ]
     if found.complete:
         return
     if wanted.backwards:
@@ -137,12 +139,18 @@ def list_streams(
 ) -> None:
     """Answer with the next names in the index, without streams that show no event."""
     fold, log = partition.state.of(EventFold), partition.log
+    start = partition.log_start_offset
+    try:
+        kept_from = log.index_of_offset(start) if start > log.begin.offset else log.first_index
+    except Corruption as error:
+        exchange.refuse(partition.unreadable(error))
+        return
 
     def find(index: StreamIndex) -> list[str]:
         return index.names(log.log_id, asked.prefix, asked.after, asked.limit)
 
     def answer(names: list[str]) -> None:
-        rows, kept_from = [], log.first_kept_index
+        rows = []
         for name in names:
             last, before, deleted = _head(fold, name)
             state = fold.stream(name)

@@ -299,12 +299,6 @@ class PartitionLog:
         return max([self.begin.offset, *decided])
 
     @property
-    def first_kept_index(self) -> LogIndex:
-        """The first frame once the segments below the log's start are deleted."""
-        number = bisect_right(self.segments, self.log_start_offset, key=_base_offset) - 1
-        return self.segments[number].base_index if number > 0 else self.first_index
-
-    @property
     def log_starts(self) -> tuple[tuple[LogIndex, RecordOffset], ...]:
         """The index and offset of the last committed LOG_START frame and of all later ones."""
         return tuple(self._marks.log_starts)

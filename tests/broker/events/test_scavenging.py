@@ -191,7 +191,7 @@ def test_expired_events_are_hidden_while_their_files_wait_for_a_backup(monkeypat
         store.cluster.until(lambda: log.log_start_offset == 39, "the start is committed")
         names, old, new = shown()
         assert (names, old, log.first_index) == (["new"], [], 1)
-        assert 0 < len(new) < 12
+        assert len(new) == 1
     store.cluster.until(lambda: log.first_index > 30, "segments are deleted")
     assert shown() == (names, old, new)
 
@@ -206,4 +206,5 @@ def test_events_that_retention_deletes_leave_the_index() -> None:
     log = host.partition(store.log_id).log
     store.cluster.until(lambda: log.first_index > 30, "segments are deleted")
     store.append(["stream", ANY, ids(100)])
-    assert len(store.read("stream")[1]) == rows(host) < 12
+    assert len(store.read("stream")[1]) == 2
+    assert rows(host) == records(host, store.log_id) < 12
