@@ -130,8 +130,6 @@ class Simulation:
 
     node_kind = SimulatedNode
     workload_kinds = WORKLOADS
-    has_stamps = True
-    """Whether the releases of all nodes give events their stamps."""
 
     def __init__(self, seed: int, plan: Plan | None = None) -> None:
         self.seed = seed
@@ -643,7 +641,7 @@ class Simulation:
             compacted = log_id in self.watch.compacted
             problems = check_logs(whole_logs(self.nodes, log_id, compacted=compacted))
             problems += self.watch.check_tables(self.nodes, log_id)
-            self.report.check(problems + check_folds(self.nodes, log_id, self.has_stamps))
+            self.report.check(problems + check_folds(self.nodes, log_id))
         if self.event_writer is not None:
             self._check_events(self.event_writer)
 

@@ -20,7 +20,6 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster._moved import MOVED
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.cluster import controller as decisions
 from aegis_cluster.cluster.controller import assign_replicas
@@ -92,7 +91,7 @@ class RolledProcess(SimulatedProcess):
         )
 
     def compact_later(self, job: Any, done: Any) -> None:
-        compact = module(self.node.release, "broker.upkeep.compaction").compact_here
+        compact = module(self.node.release, "broker.maintenance.compaction").compact_here
         store = self._running.store
         self.read_later(lambda: compact(store, job), done)
 
@@ -122,7 +121,6 @@ class RolledSimulation(Simulation):
     would be today's also beside an older shard."""
 
     node_kind = RolledNode
-    has_stamps = versions.EVENT_STAMPS.since <= versions.PREVIOUS
     nodes: list[RolledNode]  # type: ignore[assignment]
 
     def __init__(self, seed: int, plan: Plan | None = None) -> None:
@@ -220,8 +218,7 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     """Replace the same constants in the older program."""
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "assign_replicas", _assign_replicas)]
     for place, name, value in knobs(plan):
-        path = next((was for was, now in MOVED.items() if now == place.__name__), place.__name__)
-        old = module(OLD, path.removeprefix("aegis_cluster."))
+        old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)
 

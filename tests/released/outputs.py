@@ -21,7 +21,7 @@ from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.node_files import bootstrap_of, load_nodes
 from click.testing import CliRunner
 
-from aegis_cluster import sync
+from aegis_cluster import Schedule, sync
 from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ProducerFenced, TransactionAborted
@@ -33,6 +33,9 @@ FILES = {
     "orders.jsonl": '{"id": "a", "n": 1}\n{"id": "b", "n": 2}\n',
     "shop.toml": '[cdc]\nsource = "sqlite:shop.db"\n',
     "views.py": "from tests.released.program import Balances\nbalances = Balances()\n",
+    "totals.py": "from aegis_cluster.stream import Count, StreamProcessor\n"
+    "app = StreamProcessor(None, 'totals')\n"
+    "app.source('jobs').aggregate(Count()).sink('drafts')\n",
 }
 SESSION = """
 cluster up --nodes 1 --base-port PORT --json
@@ -140,6 +143,18 @@ GET /ui/api/queues/jobs/workers/dead
 GET /ui/api/later
 GET /ui/api/later/jobs
 GET /ui/api/explain/topic/jobs
+GET /ui/api/groups/counters/reset?to=earliest
+POST /ui/api/groups/counters/reset {"moves":MOVES}
+GET /ui/api/queues/jobs/workers/running
+GET /ui/api/schedules
+POST /ui/api/topics {"name":"made"}
+PATCH /ui/api/topics/made {"retention":"1h"}
+DELETE /ui/api/topics/made
+event list account- --topic bank --json
+schedule list --json
+schedule delete reports nightly --json
+schedule delete reports nightly --json --timeout 30s
+subscription update jobs workers --max-deliveries 7 --json
 later cancel RECEIPT --json
 POST /ui/api/later/jobs/cancel {"id":"RECEIPT"}
 subscription replay jobs workers --json
@@ -150,6 +165,12 @@ txn abort open --json
 cdc stop --json
 """
 AFTER_THE_PROGRAM = """
+stream plan totals:app --json
+stream run totals:app --until-end
+stream plan totals:app --json --timeout 30s
+stream reset totals --dry-run --json
+stream reset totals --yes --json
+stream delete totals --yes --json
 user add bob --json
 user token add bob --expires 90d --note alerts --json
 user token list --json
@@ -163,6 +184,7 @@ acl test --user bob --operation write --topic jobs --json
 acl test --user bob --operation read --topic jobs --json
 quota set --user bob --write 1MB/s --read 1MB/s --json
 quota list --json
+user show bob --json
 quota remove --user bob --json
 backup create backups --json
 backup create backups --full --json
@@ -273,7 +295,7 @@ def program():
     with closing(sqlite3.connect("shop.db")) as database:
         database.executescript("CREATE TABLE users (id PRIMARY KEY); INSERT INTO users VALUES (1)")
     with sync.StreamingEngine.connect(bootstrap_of(load_nodes(Path.cwd()))) as engine:
-        for topic in ("jobs", "dead", "drafts"):
+        for topic in ("jobs", "dead", "drafts", "reports"):
             engine.create_topic(topic)
         with engine.persistent_subscription("jobs", "workers", dead_letter="dead") as jobs:
             for _ in range(2):
@@ -281,6 +303,8 @@ def program():
             jobs.poll(1, timeout=PATIENCE_S)[0].park("for a person")
             jobs.poll(1, timeout=PATIENCE_S)[0].nack(retry=False, reason=ValueError("wrong"))
             wait_until(jobs.dead_letters, "the dead letter is written")
+        with sync.Scheduler(engine, Schedule("reports", "nightly", "full", cron="* * * * * *")):
+            wait_until(lambda: engine.history("reports", 1), "a tick is published")
         with (
             sync.CDCEngine(engine, SQLiteSource("shop.db")),
             suppress(ProducerFenced, TransactionAborted),  # by `txn abort`
@@ -305,6 +329,8 @@ def play(lines: str, values: dict[str, str]):
         code, output = answer_to(line, values)
         if line.startswith("user token add"):
             values["TOKEN"] = output["id"]
+        if line.endswith("/reset?to=earliest"):
+            values["MOVES"] = json.dumps(output["moves"], separators=(",", ":"))
         told = None if output is None else shape(output)
         yield line, {"code": None if line == OF_THE_MACHINE else code, "json": told}
 

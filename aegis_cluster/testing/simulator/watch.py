@@ -10,11 +10,10 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from aegis_cluster.broker.events.table import STAMP_ROW
 from aegis_cluster.broker.replica.partition import JOINING
 from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
 from aegis_cluster.errors import AegisError
@@ -429,7 +428,7 @@ def whole_logs(
     return logs
 
 
-def folded(partition: Partition, with_stamp: bool) -> tuple[object, ...]:
+def folded(partition: Partition) -> tuple[object, ...]:
     """The state that a replica has built from its log: the producers (id, epoch, and first, last
     and offset of each batch), open transactions, aborted ranges, the streams of events, the
     position of a feed, and the state of an internal topic."""
@@ -439,8 +438,6 @@ def folded(partition: Partition, with_stamp: bool) -> tuple[object, ...]:
         for producer, state in producers._table.items()
     ]
     noted = [piece for table in partition.state.noted.values() for piece in table.slices()]
-    if not with_stamp:
-        noted = [kept for piece in noted if (kept := without_stamp(piece))]
     fold = partition.state.fold
     own = [] if fold is None else list(fold.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
@@ -448,18 +445,7 @@ def folded(partition: Partition, with_stamp: bool) -> tuple[object, ...]:
     return table, producers.open_transactions, producers._aborted, states
 
 
-def without_stamp(piece: list[Any]) -> list[Any]:
-    """A piece of a snapshot without an event store's stamp, which releases up to 0.3 only carry
-    along; empty if that is all."""
-    if piece[0] != "settings":
-        return piece
-    rows = [row for row in piece[1] if row[0] != STAMP_ROW]
-    return rows and [piece[0], rows]
-
-
-def check_folds(
-    nodes: Iterable[SimulatedNode], log_id: LogId, with_stamp: bool = True
-) -> list[str]:
+def check_folds(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
     """Check that replicas with the same applied index have built the same state, with or without
     snapshots."""
     known: dict[int, tuple[int, object]] = {}
@@ -468,7 +454,7 @@ def check_folds(
         partition = node.partition(log_id)
         if partition is None or partition.replica.damaged:
             continue
-        state = folded(partition, with_stamp)
+        state = folded(partition)
         other, theirs = known.setdefault(partition.applied, (node.number, state))
         if theirs != state:
             problems.append(
