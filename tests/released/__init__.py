@@ -2,8 +2,6 @@
 
 from pathlib import Path
 
-import pytest
-
 FOLDER = Path(__file__).parents[1] / "data" / "released"
 RELEASES = sorted(FOLDER.glob("*/"))
 """A folder for each."""
@@ -14,6 +12,8 @@ def every(*names: str, older=()):
 
     older: marks for all releases but the last.
     """
+    import pytest  # the environment of `tasks` has none
+
     files = [
         pytest.param(
             release / name,

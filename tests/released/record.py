@@ -1,6 +1,6 @@
 """Lets a release from the project's history write the files that its folder lacks.
 
-python -m tests.released.record 0.3.0
+python -m tests.released.record 0.4.0
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ from aegis_cluster import versions
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from chaos.rolling.programs import Program, released
 from tests.integration.golden import pack
+from tests.needs import DJANGO6_PYTHON
 from tests.released import FOLDER, doors, stopped
 
 
-def run(program: Program, module: str, *arguments: object, **options) -> str:
+def run(program: Program, module: str, *arguments: object, python=sys.executable, **options) -> str:
     """Run a module with the code of a release; return its output."""
-    command = [sys.executable, "-P", "-m", module, *map(str, arguments)]
+    command = [python, "-P", "-m", module, *map(str, arguments)]
     return subprocess.check_output(command, env=program.environment, text=True, **options)
 
 
@@ -47,6 +48,10 @@ def cluster(program: Program, folder: Path) -> None:
         program.aegis(folder, "cluster", "down")
 
 
+def with_django(program: Program, verb: str, folder: Path) -> str:
+    return run(program, "tests.released.tasks", verb, folder, python=DJANGO6_PYTHON)
+
+
 def module_of(name: str, *words: str):
     return lambda program, folder: run(program, f"tests.released.{name}", *words, folder)
 
@@ -65,6 +70,9 @@ ARCHIVES = {
     "never-finalized.tar.gz": never_finalized,
     "cluster.tar.gz": cluster,
     "shop.tar.gz": module_of("shop"),
+    "reports.tar.gz": module_of("reports", "sqlite"),
+    "postgres.tar.gz": module_of("reports", "postgres"),
+    "django.tar.gz": lambda program, folder: with_django(program, "store", folder),
 }
 SINCE = {
     "routes.json": 2,
@@ -72,6 +80,9 @@ SINCE = {
     "never-finalized.tar.gz": 2,
     "shop.tar.gz": 3,
     "three-nodes.json": 3,
+    "reports.tar.gz": 4,
+    "postgres.tar.gz": 4,
+    "django.tar.gz": 4,
 }
 """The first release that has a file, unless all have it."""
 
