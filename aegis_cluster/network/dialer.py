@@ -17,8 +17,9 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from aegis_cluster.limits import FETCH_BYTES_MAX, FRAME_BYTES_MAX
+from aegis_cluster.network import closing
 from aegis_cluster.network.host_name import HostName
-from aegis_cluster.network.tcp_info import Pulse
+from aegis_cluster.network.tcp_info import Connection, Pulse
 from aegis_cluster.network.zeromq import HANDSHAKE_MS, HEARTBEAT_MS, has_input, new_socket
 from aegis_cluster.security.handshakes import FAILED_EVENTS, UNREACHABLE, Handshakes
 
@@ -75,6 +76,7 @@ class LinkSocket:
         """Detects a dead connection; None while there is no connection."""
         self.due = 0.0
         """The time at which `events` checks the pulse."""
+        self._connections: dict[int, Connection] = {}
         self.socket.connect(address)
 
     def events(self, now: float) -> Iterator[int]:
@@ -82,6 +84,7 @@ class LinkSocket:
         is of no use after the last two."""
         while not self.monitor.closed and has_input(self.monitor):
             news = recv_monitor_message(self.monitor)
+            closing.follow(self._connections, news["event"], news["value"])
             if news["event"] == zmq.EVENT_CONNECTED:
                 self.pulse = Pulse(news["value"], self.silent_ms)
                 self.due = now + HANDSHAKE_MS / 1_000
@@ -99,6 +102,7 @@ class LinkSocket:
         """Close the socket, and drop what waits in it."""
         if not self.socket.closed:
             self.pulse = None
+            closing.end_connections(self.monitor, self._connections)
             self.socket.disable_monitor()
             self.monitor.close(0)
             self.socket.close(0)

@@ -7,13 +7,13 @@ messages are dropped.
 
 The rule it protects: memory is limited in bytes whatever other machines send, and they cannot end
 the process. ZeroMQ's own limit is not enough. It counts messages, so that a message with any number
-of parts passes. And libzmq 4.3.5 aborts (`!_io_error`) at the next heartbeat or ping if a
-connection breaks after ZeroMQ has stopped reading from it. So every socket that accepts connections
-from others has RCVHWM 0 and a `ReadAhead`.
+of parts passes, and reaching it can abort the process (`zeromq`). So every socket that accepts
+connections from others has RCVHWM 0 and a `ReadAhead`.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -26,6 +26,7 @@ from aegis_cluster.limits import (
     READ_AHEAD_BYTES_TOTAL_MAX,
     READ_AHEAD_LOOK_MS,
 )
+from aegis_cluster.network.closing import end_connections
 from aegis_cluster.network.tcp_info import Connection
 from aegis_cluster.network.zmtp import PART_OVERHEAD_BYTES
 
@@ -60,6 +61,8 @@ class _Connection:
     looked_s: float
     heard_s: float
     """The time of the last check that found new bytes."""
+    taken_s: float
+    """The time of the last check that found a message taken; at first, that of connecting."""
     revived_s: float = float("-inf")
     """The time of the last check that found new bytes after a silence."""
     received: int = 0
@@ -86,8 +89,17 @@ class ReadAhead:
     """Checks the connections of one ROUTER that is bound to a `tcp://` address. Only the thread
     that owns the socket may use it."""
 
-    def __init__(self, router: zmq.Socket[bytes], *, encrypted: bool, now_s: float) -> None:
+    def __init__(
+        self,
+        router: zmq.Socket[bytes],
+        *,
+        encrypted: bool,
+        now_s: float,
+        unused_s: float = math.inf,
+    ) -> None:
+        """unused_s: a connection is closed after this time without a message."""
         self._router = router
+        self._unused_s = unused_s
         self._frame_bytes = _CURVE_BYTES if encrypted else 0
         self._connections: dict[int, _Connection] = {}
         self._cut: dict[bytes, float] = {}
@@ -160,7 +172,7 @@ class ReadAhead:
             return  # closed already
         if not self.serves():
             self.surplus[descriptor] = self._now_s + _SURPLUS_S
-        self._connections[descriptor] = _Connection(handle, self._now_s, self._now_s)
+        self._connections[descriptor] = _Connection(handle, self._now_s, self._now_s, self._now_s)
 
     def _forget(self, descriptor: int) -> None:
         self.surplus.pop(descriptor, None)
@@ -225,6 +237,10 @@ class ReadAhead:
         self._look_due_s = now_s + max(READ_AHEAD_LOOK_MS, len(self._connections) / 4) / 1_000
         total = 0
         for descriptor, connection in list(self._connections.items()):
+            if connection.parts:
+                connection.taken_s = now_s
+            elif now_s - connection.taken_s > self._unused_s:
+                connection.handle.shut()
             if self._measure(connection, now_s):
                 total += connection.ahead
             else:
@@ -241,6 +257,7 @@ class ReadAhead:
         except OSError:
             return False
         if traffic is None:
+            connection.parts = connection.part_bytes = 0
             return True
         received = traffic.received
         if received != connection.received:
@@ -273,7 +290,8 @@ class ReadAhead:
         )
 
     def close(self) -> None:
-        """Stop watching the router. Call this before the router is closed."""
+        """End the router's connections, and stop watching it. Call this before it is closed."""
+        end_connections(self.monitor, {n: each.handle for n, each in self._connections.items()})
         for descriptor in list(self._connections):
             self._forget(descriptor)
         self._router.disable_monitor()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import time
 from collections.abc import Iterator
@@ -32,6 +33,7 @@ class Connection:
     def __init__(self, descriptor: int) -> None:
         """Raises `OSError` if the connection is closed already."""
         self._descriptor = descriptor
+        self._pid = os.getpid()
         self._received, self._heard_s = 0, time.monotonic()
         """The count of bytes and its last change, for a kernel that does not tell the time."""
         with self._borrowed() as handle:
@@ -69,13 +71,14 @@ class Connection:
         except OSError:
             return False
 
-    def shut(self) -> bool:
-        """Shut the connection down. Returns False if it was closed already."""
-        if not self.is_itself():
+    def shut(self, *, only_input: bool = False) -> bool:
+        """Shut the connection down. Returns False if it was closed already, or if it belongs to the
+        process from which this one was forked."""
+        if os.getpid() != self._pid or not self.is_itself():
             return False
         try:
             with self._borrowed() as handle:
-                handle.shutdown(socket.SHUT_RDWR)
+                handle.shutdown(socket.SHUT_RD if only_input else socket.SHUT_RDWR)
         except OSError:
             return False
         return True

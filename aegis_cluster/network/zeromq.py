@@ -1,4 +1,12 @@
-"""Creates the ZeroMQ sockets of this package, with the settings that all of them share."""
+"""Creates the ZeroMQ sockets of this package, with the settings that all of them share.
+
+The rule it protects: a connection can always hand over what it reads. Otherwise libzmq 4.3.5 stops
+its input, and if the connection then breaks, the next heartbeat aborts the process (`!_io_error` in
+`stream_engine_base.cpp`). Handing over fails if the pipe to the socket is full or has ended:
+- It is full at RCVHWM, so there is none; `flood_guard` limits the memory.
+- ROUTER_HANDOVER ends it when another connection has the same routing id, so that is never set.
+- Closing the socket ends it, so the connections are ended first (`closing`).
+"""
 
 from __future__ import annotations
 
@@ -10,7 +18,6 @@ from aegis_cluster.config import host_of
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import KIB, LINKS_PER_CLIENT_MAX
 from aegis_cluster.network import tcp_info
-from aegis_cluster.security.key_owner import CLIENTS_DOMAIN
 
 if TYPE_CHECKING:
     from aegis_cluster.security.keys import NodeKeys
@@ -57,7 +64,7 @@ def new_socket(
         (zmq.LINGER, 0),
         (zmq.MAXMSGSIZE, part_bytes_max + FRAMING_BYTES),
         (zmq.SNDHWM, _HIGH_WATER_MESSAGES),
-        # Connections within a process can't break, so a message limit is safe; see `flood_guard`.
+        # Connections within a process can't break, so a message limit is safe.
         (zmq.RCVHWM, _HIGH_WATER_MESSAGES if endpoint.startswith("inproc://") else 0),
         (zmq.HEARTBEAT_IVL, heartbeat_ms),
         (zmq.HEARTBEAT_TIMEOUT, FRAME_MS),
@@ -84,11 +91,11 @@ def listen(
 
     keys: accept only connections whose key the `Authenticator` accepts for this domain; None:
     accept all connections, without encryption.
+
+    A connection with the routing id of another one is never read, even after that has closed.
     """
     socket = new_socket(context, zmq.ROUTER, endpoint, part_bytes_max, heartbeat_ms)
     socket.set(zmq.ROUTER_MANDATORY, 1)
-    # A client that took the name of another's connection would get its replies.
-    socket.set(zmq.ROUTER_HANDOVER, int(keys is None or domain != CLIENTS_DOMAIN))
     socket.set(zmq.TCP_MAXRT, stall_ms)
     if keys is not None:
         socket.set(zmq.CURVE_SERVER, 1)

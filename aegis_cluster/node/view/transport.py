@@ -40,6 +40,10 @@ if TYPE_CHECKING:
 PING_S: Final = 0.25
 DEAD_S: Final = 1.0
 """A link is down if no frame arrives for this long."""
+UNUSED_S: Final = 2.5
+"""The ROUTER closes a connection without a frame for this long. A node's next connection has the
+same routing id, and is not read if it arrives while the last one is open. That is rare, because the
+node waits longer than this, and then both are closed in turn."""
 _KEEP_S: Final = 0.02
 """The links are not checked again for each of the replies to an append."""
 _DRAIN_FRAMES: Final = 500
@@ -87,7 +91,7 @@ class _ViewSocket(LinkSocket):
     part_bytes_max = frames.FRAME_BYTES_MAX
     silent_ms = 3_000
     heartbeat_ms = 1_000
-    """RepeatedWarning, because the view has pings of its own."""
+    """Rare, because the view has pings of its own."""
 
 
 @dataclass(slots=True)
@@ -147,8 +151,9 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             self._router = listen(
                 context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
             )
-            encrypted = keys is not None
-            self._ahead = ReadAhead(self._router, encrypted=encrypted, now_s=time.monotonic())
+            self._ahead = ReadAhead(
+                self._router, encrypted=keys is not None, now_s=time.monotonic(), unused_s=UNUSED_S
+            )
         self.dropped = 0
         """The number of dropped frames and closed connections."""
         for node in list(others):  # a copy, because the library changes the set

@@ -252,6 +252,21 @@ def test_a_view_is_down_while_the_library_raises_errors(
     views.until(views.is_whole, "all is well again")
 
 
+def test_a_node_is_heard_again_although_its_old_connection_was_still_open(views: Views) -> None:
+    """After a cut, a voter may not know yet that the connection with that routing id is dead."""
+    leader, own = views.leader(), views.replica(4).transport
+    link = own._links[str(leader)]
+    old = link.dialer.socket
+    link.dialer.socket = None
+    try:
+        link.dialer.dial(TIME.monotonic())
+        views.until(lambda: not link.is_up, "the new connection is not read")
+        old.close()
+        views.until(lambda: link.is_up, "the one after it is")
+    finally:
+        old.close()
+
+
 def test_malformed_and_foreign_messages_change_nothing(views: Views) -> None:
     leader = views.leader()
     reign = views.described()[leader]["reign"]
