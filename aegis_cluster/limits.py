@@ -253,6 +253,10 @@ SHARDS_PER_NODE_MAX: Final = 32
 NODE_ID_MAX: Final = 999_999
 NODES_LOCAL_MAX: Final = 32
 """Nodes that `cluster up` starts on one machine."""
+SHARD_STUCK_MS: Final = 2_000
+"""A shard whose loop has not turned for this long is reported as stuck."""
+SHARD_START_STUCK_MS: Final = 60_000
+"""The same before it serves, because it first replays its logs."""
 RESTART_BACKOFF_MS_MIN: Final = 100
 RESTART_BACKOFF_MS_MAX: Final = 5_000
 RESTART_CALM_MS: Final = 30_000

@@ -237,7 +237,8 @@ class Siege:
         for node in load_nodes(self._path):
             run = read_run_file(node.config.data)
             if run is not None:
-                found += psutil.Process(run.mark.pid).children()
+                children = psutil.Process(run.mark.pid).children()
+                found += [child for child in children if "--shard" in child.cmdline()]
         return found
 
     def _log_bytes(self) -> int:

@@ -68,14 +68,21 @@ class Directory:
         return load_nodes(self.path)
 
     def processes(self, name: str) -> list[psutil.Process]:
-        """Return the supervisor and the shards of a node."""
+        """Return the supervisor of a node and its children, the shards first."""
         (node,) = (node for node in self.nodes() if node.name == name)
         run = read_run_file(node.config.data)
         assert run is not None
         supervisor = psutil.Process(run.mark.pid)
-        return [supervisor, *supervisor.children()]
+        return [supervisor, *sorted(supervisor.children(), key=_is_no_shard)]
 
     def consume(self, topic: str, *options: str) -> list[dict[str, Any]]:
         arguments = ("--from", "earliest", "--to-end", "--format", "json", *options)
         lines = self.run("consume", topic, *arguments).splitlines()
         return [json.loads(line) for line in lines]
+
+
+def _is_no_shard(process: psutil.Process) -> bool:
+    try:
+        return "--shard" not in process.cmdline()
+    except psutil.Error:
+        return True

@@ -186,7 +186,8 @@ EVERYWHERE = {
     "select": "select",
     "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN Signals default_int_handler getsignal raise_signal"
     " set_wakeup_fd signal",
-    "socket": "AF_INET AF_INET6 AF_UNSPEC IPPROTO_TCP SHUT_RDWR SHUT_WR SOCK_STREAM SOL_SOCKET"
+    "socket": "AF_INET AF_INET6 AF_UNSPEC IPPROTO_TCP SHUT_RD SHUT_RDWR SHUT_WR SOCK_STREAM"
+    " SOL_SOCKET"
     " SO_ERROR SO_KEEPALIVE SO_LINGER SO_RCVBUF SO_REUSEADDR SO_SNDBUF TCP_NODELAY AddressFamily"
     " create_connection create_server gaierror getaddrinfo gethostname socket socketpair"
     " has_dualstack_ipv6",
@@ -195,7 +196,8 @@ SYSTEM_METHODS = {"add_reader", "add_signal_handler", "recvmsg", "sendmsg"}
 SYSTEM_NAMES = ("sys.platform", "time.CLOCK_", "time.clock_", "time.tzset")
 SYSTEM_PATHS = ("/proc/", "/sys/", "/dev/")
 ALLOWED_SYSTEM_NAMES = {
-    "aegis_cluster/basics/inbox.py": {"os.set_blocking"},  # for the pipes of nodes
+    "aegis_cluster/basics/child_log.py": {"os.set_blocking"},  # for the pipes of nodes
+    "aegis_cluster/basics/inbox.py": {"os.set_blocking"},
     "aegis_cluster/testing/simulator/surroundings.py": {"time.CLOCK_REALTIME"},  # it replaces them
 }
 

@@ -102,9 +102,11 @@ async def start_async(command: Sequence[str], **options: Any) -> asyncio.subproc
 
 
 def start_server(command: Sequence[str], descriptors: Sequence[int]) -> Process:
-    """Start a shard or gateway, which inherits these descriptors. `follow` has to be called."""
+    """Start a process of a node, which inherits these descriptors. `follow` has to be called. If a
+    signal such as SIGSEGV or SIGABRT ends it, it prints where its threads were."""
     streams = {"stdin": subprocess.DEVNULL, "stderr": subprocess.STDOUT}
-    return start(command, pass_fds=descriptors, env={**LARGE_BUFFERS, **os.environ}, **streams)
+    variables = {**LARGE_BUFFERS, **os.environ, "PYTHONFAULTHANDLER": "1"}
+    return start(command, pass_fds=descriptors, env=variables, **streams)
 
 
 def start_pool(count: int) -> ProcessPoolExecutor:

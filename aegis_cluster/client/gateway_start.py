@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import socket
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.network.gateway_arguments import read_arguments
@@ -68,7 +67,7 @@ def gateway_start(argument: str) -> GatewayStart:
     Its log goes to standard error, which the parent reads.
     """
     given = read_arguments(argument)
-    logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(levelname)s %(message)s")
+    log_to_parent()
     return GatewayStart(socket.socket(fileno=given.listener), given)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.stuck import stuck_reason
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.access import Declared, Open
 from aegis_cluster.http.cache import Cached
@@ -55,13 +56,14 @@ class HealthRoutes:
     async def _against_health(self) -> list[str]:
         cluster = self._session.cluster
         deadline = cluster.deadline_in(ANSWER_S)
-        return not_answering(await self._node.status(cluster, deadline, brief=True))
+        shards = await self._node.status(cluster, deadline, brief=True)
+        return not_answering(shards, self._node.stuck_ms())
 
     async def _against_use(self) -> list[str]:
         cluster, own = self._session.cluster, self._node.shards[0]
         deadline = cluster.deadline_in(ANSWER_S)
         shards = await self._node.status(cluster, deadline, brief=True)
-        if silent := not_answering(shards):
+        if silent := not_answering(shards, self._node.stuck_ms()):
             return silent
         try:
             nodes = (await cluster.ask(own, AskMetadata(0, [], stale_ok=True), deadline)).nodes
@@ -75,11 +77,11 @@ class HealthRoutes:
         return []
 
 
-def not_answering(shards: Sequence[Status | None]) -> list[str]:
+def not_answering(shards: Sequence[Status | None], stuck_ms: Sequence[int]) -> list[str]:
     """The reasons against health."""
     return [
-        f"Shard {number} of this node does not answer."
-        for number, shard in enumerate(shards)
+        f"Shard {number} of this node {stuck_reason(ms) if ms else 'does not answer.'}"
+        for number, (shard, ms) in enumerate(zip(shards, stuck_ms, strict=True))
         if shard is None
     ]
 

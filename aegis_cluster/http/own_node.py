@@ -10,6 +10,7 @@ from aegis_cluster.client.admin.status import ask_shard
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import NodeId
+    from aegis_cluster.network.shard_board import ShardBoard
     from aegis_cluster.wire.messages.records import Status
 
 
@@ -18,12 +19,20 @@ class OwnNode(NamedTuple):
 
     id: NodeId
     shards: tuple[str, ...]
+    board: ShardBoard | None = None
+
+    def stuck_ms(self) -> list[int]:
+        """For how long each shard is stuck; 0 for one that is not."""
+        board = self.board
+        return [board.stuck_ms(number) if board else 0 for number in range(len(self.shards))]
 
     async def status(
         self, cluster: ClusterClient, deadline: float, *, brief: bool = False
     ) -> list[Status | None]:
         """The status of every shard; None for one that does not answer. brief: without replicas."""
         logs = () if brief else None
-        return await asyncio.gather(
-            *(ask_shard(cluster, shard, deadline, logs) for shard in self.shards)
-        )
+
+        async def ask(shard: str, stuck_ms: int) -> Status | None:
+            return None if stuck_ms else await ask_shard(cluster, shard, deadline, logs)
+
+        return await asyncio.gather(*map(ask, self.shards, self.stuck_ms()))

@@ -24,6 +24,7 @@ from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
+from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.schemas.examiner import Examiner
 from aegis_cluster.schemas.workers import Workers
 
@@ -101,7 +102,8 @@ class HttpGateway:
         self.gate = Gate(session)
         self._has_users = given.users
         self._proxy = Proxy(given.public_url, given.allowed_origins, given.trusted_proxies)
-        self._routes = routes(session, OwnNode(given.node, given.shards), examiner)
+        board = ShardBoard(given.board) if given.board else None
+        self._routes = routes(session, OwnNode(given.node, given.shards, board), examiner)
         self._close: list[Callable[[], Awaitable[None]]] = [self.gate.close]
         if given.serves_data:  # only then is the engine loaded
             from aegis_cluster.http.data.engines import Engines

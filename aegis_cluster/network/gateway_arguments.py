@@ -36,6 +36,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The cluster of that node. Another one may answer at the other endpoints."""
     shards: tuple[str, ...] = ()
     """Control endpoints of the shards of its own node."""
+    board: int = 0
+    """The descriptor of that node's `ShardBoard`; 0: it has none."""
     listener: int = 0
     """The descriptor of the listening socket. The parent keeps it, so clients wait while the
     gateway starts again, and no other program can take the port meanwhile."""

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.ids import NodeId
 from aegis_cluster.network.gateway_arguments import GatewayArguments
-from aegis_cluster.node.gateways import GatewayProcess, end_all
+from aegis_cluster.node.gateways import GatewayProcess
+from aegis_cluster.node.side_process import end_all
 
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort, KafkaSettings

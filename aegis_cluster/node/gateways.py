@@ -1,13 +1,8 @@
 """Runs the gateways of a node: one process for each other protocol that its clients speak.
 
 The idea: this process opens the listening sockets and passes them on. So a port that is taken is
-found before anything starts, and clients that connect while a gateway starts again only wait. One
-thread for each gateway starts it, copies its output to the log, and starts it again when it ends.
-
-The rules it protects:
-- A gateway never outlives this process (`orphans`), also after `kill -9`.
-- A gateway that crashes does not affect the shards. One with wrong settings ends the node at its
-  first start, as a shard does, because a loop of restarts would hide the reason.
+found before anything starts, and clients that connect while a gateway starts again only wait. Each
+is a `SideProcess`.
 """
 
 from __future__ import annotations
@@ -15,9 +10,7 @@ from __future__ import annotations
 import errno
 import socket
 import stat
-import threading
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -27,9 +20,9 @@ from aegis_cluster.basics import children
 from aegis_cluster.config import HostPort, control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import ShardId
-from aegis_cluster.network.gateway_arguments import EXIT_CONFIG, GatewayArguments, Listening
+from aegis_cluster.network.gateway_arguments import GatewayArguments, Listening
 from aegis_cluster.node.polling import tries_for
-from aegis_cluster.node.supervision import exit_reason, new_restarts
+from aegis_cluster.node.side_process import SideProcess
 from aegis_cluster.security.keys import load_pair
 
 if TYPE_CHECKING:
@@ -39,7 +32,6 @@ BACKLOG: Final = 1_024
 """Clients that may wait until the gateway accepts them."""
 BIND_S: Final = 2.0
 """The longest wait for a port of a process that is ending."""
-STOP_S: Final = 1.0
 
 
 class Gateway(NamedTuple):
@@ -113,7 +105,7 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
             yield f"Everybody can read the TLS key {config.tls.key}. Run `chmod 600` on it."
 
 
-def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
+def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> GatewayArguments:
     """Return what all gateways of a node are told."""
     others = [control_endpoint(*peer) for peer in config.others]
     plain = GatewayArguments(
@@ -121,6 +113,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
         nodes=(config.endpoint, *others),
         cluster_id=cluster_id,
         shards=tuple(config.control_endpoint(ShardId(shard)) for shard in range(config.shards)),
+        board=board,
         insecure=config.insecure,
         serves_data=config.serves_data,
         serves_ui=config.http_ui,
@@ -141,7 +134,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
     return replace(plain, key=str(security.gateway), servers=str(security.peers), server=own)
 
 
-class GatewayProcess:
+class GatewayProcess(SideProcess):
     """Runs one gateway from `start` to `end`."""
 
     def __init__(
@@ -151,12 +144,7 @@ class GatewayProcess:
 
         tell: writes a line to the log. The gateway's own thread calls it.
         """
-        self._gateway = gateway
-        self._tell = tell
-        self.failure: str | None = None
-        """How it has last ended by itself, with its last words."""
-        self._last_line = ""
-        self._give_up: Callable[[str], None] = tell
+        super().__init__(gateway.name, tell)
         with ExitStack() as opened:
             first = opened.enter_context(_listen(gateway.name, gateway.listens_at))
             others = tuple(
@@ -165,6 +153,8 @@ class GatewayProcess:
             )
             self._ports = opened.pop_all()
         self._descriptors = (first.fileno(), *(other.descriptor for other in others))
+        if arguments.board:
+            self._descriptors += (arguments.board,)
         self.reached_at = gateway.reached_at or gateway.listens_at._replace(
             port=first.getsockname()[1]
         )
@@ -178,80 +168,14 @@ class GatewayProcess:
             only_metrics=gateway.only_metrics,
         )
         self._command = children.python_command(gateway.module, own.written())
-        self._lock = threading.Lock()
-        """Held while the process is started or ended, and for nothing else."""
-        self._process: children.Process | None = None
-        self._is_ending = threading.Event()
-        # The kernel ends the gateway with this thread; see `orphans`.
-        self._thread = threading.Thread(target=self._run, daemon=True, name=gateway.name)
 
-    def start(self, give_up: Callable[[str], None]) -> None:
-        """Start the gateway, and start it again whenever it ends.
-
-        give_up: is called with the reason, in the gateway's own thread, if another start would not
-        help.
-        """
-        self._give_up = give_up
-        self._thread.start()
-
-    def terminate(self) -> None:
-        """Ask the gateway to end, and do not start it again."""
-        with self._lock:
-            self._is_ending.set()
-            if self._process is not None:
-                self._process.terminate()
+    def _spawn(self) -> children.Process:
+        return children.start_server(self._command, self._descriptors)
 
     def end(self) -> None:
         """End the gateway, and close its ports."""
-        self.terminate()
-        if self._process is not None:
-            children.wait_or_kill(self._process, STOP_S)
-        if self._thread.is_alive():
-            self._thread.join()
+        super().end()
         self._ports.close()
-
-    # ---- the thread
-
-    def _run(self) -> None:
-        restarts = new_restarts()
-        while not self._is_ending.is_set():
-            started = time.monotonic()
-            code = self._run_once()
-            lived_s = time.monotonic() - started
-            if self._is_ending.is_set():
-                return
-            why = f"{self._gateway.name} {exit_reason(code)}"
-            self.failure = f"{why}: {self._last_line}" if self._last_line else why
-            if code == EXIT_CONFIG and not restarts.failures:
-                self._give_up(why)
-                return
-            delay_s = restarts.pause_s(lived_s)
-            self._tell(f"{why} after {lived_s:.1f} s; it starts again in {delay_s:.1f} s")
-            self._is_ending.wait(delay_s)
-
-    def _run_once(self) -> int:
-        """Run the process, and return its exit code."""
-        with self._lock:
-            if self._is_ending.is_set():
-                return 0
-            try:
-                self._process = children.start_server(self._command, self._descriptors)
-            except OSError as error:  # out of memory, for example
-                self._hear(f"{self._gateway.name} cannot be started: {error}")
-                return 1
-        return children.follow(self._process, self._hear)
-
-    def _hear(self, line: str) -> None:
-        self._last_line = line.strip() or self._last_line
-        self._tell(line)
-
-
-def end_all(gateways: Sequence[GatewayProcess]) -> None:
-    """End all gateways at the same time."""
-    for gateway in gateways:
-        gateway.terminate()
-    for gateway in gateways:
-        gateway.end()
 
 
 def _listen(name: str, wanted: HostPort) -> socket.socket:

@@ -1,4 +1,4 @@
-"""A node's log: messages of its supervisor, and the output of its shards.
+"""A node's log: messages of its supervisor, and the output of its other processes.
 
 The idea: lines are put into a bounded queue without waiting, and a thread writes them to
 `node.log`. If the disk is full or slow, lines are dropped and counted, but heartbeats are not
@@ -11,10 +11,11 @@ previous one).
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import os
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, Final
@@ -27,7 +28,9 @@ if TYPE_CHECKING:
 
 LOG_NAME: Final = "node.log"
 OLD_LOG_NAME: Final = "node.log.1"
+_STDERR: Final = 2
 _CLOSE_SECONDS: Final = 2.0
+_LINES_SEARCHED: Final = 1_000
 _LINE_BYTES_SHOWN: Final = 400
 """The assumed average length of a line when the last lines are read."""
 
@@ -70,18 +73,21 @@ class _Writer:
 
 class NodeLog:
     """Appends lines to `node.log`. also: a second place for them, unless it is a file without a
-    name, which nobody can read and which would only grow."""
+    name, which nobody can read and which would only grow. takes_stderr: the file also becomes the
+    standard error of this process, which libraries use when they abort; see `kept_stderr`."""
 
     def __init__(
         self,
         directory: Path,
         *,
         also: BinaryIO | None = None,
+        takes_stderr: bool = False,
         file_bytes_max: int = limits.NODE_LOG_BYTES_MAX,
     ) -> None:
         self.path = directory / LOG_NAME
         self._old_path = directory / OLD_LOG_NAME
         self._file_bytes_max = file_bytes_max
+        self._takes_stderr = takes_stderr
         self._file: BinaryIO | None = None
         self._writers = [_Writer(self._append)]
         # `aegis cluster up` gives a node a file without a name as standard error.
@@ -100,6 +106,7 @@ class NodeLog:
         """Write all queued lines and stop. Gives up soon if the disk does not respond."""
         for writer in self._writers:
             writer.close()
+        self._takes_stderr = False
         self._close_file()
 
     def _append(self, line: bytes) -> None:
@@ -127,7 +134,24 @@ class NodeLog:
 
     def _open(self) -> BinaryIO:
         # Unbuffered, so that a written line is in the file even if this process is killed.
-        return self.path.open("ab", buffering=0)
+        file = self.path.open("ab", buffering=0)
+        if self._takes_stderr:
+            os.dup2(file.fileno(), _STDERR)
+        return file
+
+
+@contextlib.contextmanager
+def kept_stderr() -> Iterator[BinaryIO]:
+    """Yield the standard error of this process, and make it that again in the end. If a signal such
+    as SIGSEGV or SIGABRT ends the process, it prints where its threads were."""
+    if not faulthandler.is_enabled():
+        faulthandler.enable(_STDERR)
+    # Unbuffered, because closing a buffer would wait for a write that never ends.
+    with open(os.dup(_STDERR), "wb", buffering=0) as kept:
+        try:
+            yield kept
+        finally:
+            os.dup2(kept.fileno(), _STDERR)
 
 
 def _copy(to: BinaryIO, line: bytes) -> None:
@@ -156,3 +180,10 @@ def last_lines(directory: Path, count: int, *, since: int = 0) -> list[str]:
             return file.read().decode(errors="replace").splitlines()[-count:]
     except OSError:
         return []
+
+
+def stuck_line(directory: Path, shard: int) -> str | None:
+    """Return the supervisor's last line about a shard, if that reports it as stuck."""
+    about = f" supervisor: shard {shard} "
+    lines = [line for line in last_lines(directory, _LINES_SEARCHED) if about in line]
+    return lines[-1] if lines and f"{about}is stuck" in lines[-1] else None

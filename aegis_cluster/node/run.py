@@ -11,16 +11,20 @@ if the directory is removed and created again while the node runs.
 from __future__ import annotations
 
 import os
-import sys
+import re
+import time
+import traceback
 import uuid
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from aegis_cluster.basics import children, system
 from aegis_cluster.config import load_node_config
-from aegis_cluster.errors import ConfigError
+from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.directory.copies import settle
 from aegis_cluster.node.directory.identity import identified, load_identity, lock_directory
 from aegis_cluster.node.directory.removal import require_member
@@ -33,12 +37,12 @@ from aegis_cluster.node.gateways import (
     warnings_of,
 )
 from aegis_cluster.node.local_cluster.free_ports import is_taken
-from aegis_cluster.node.log import NodeLog
+from aegis_cluster.node.log import NodeLog, kept_stderr, last_lines
 from aegis_cluster.node.node_security import listening_host, new_operator, operator_links
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.processes import mark_of
 from aegis_cluster.node.supervisor import Supervisor
-from aegis_cluster.node.view_host import ViewHost
+from aegis_cluster.node.view_process import VIEW_MODULE, ViewProcess
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.reserve import NO_ROOM, with_room
 from aegis_cluster.storage.node_dir import prepare_node_dir
@@ -48,6 +52,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.config import NodeConfig
     from aegis_cluster.ids import ShardId
+    from aegis_cluster.node.directory.identity import Identity
     from aegis_cluster.node.processes import ProcessMark
     from aegis_cluster.security.keys import LinkKeys, PublicKey
 
@@ -58,6 +63,13 @@ belongs to the cluster with an id. The caller provides this function, because th
 use the client.
 """
 
+CUT_SHORT: Final = (
+    "the last run did not log its end. Unless the lines above say why, its supervisor was killed"
+    " (SIGKILL: by a command, or by the kernel for lack of memory), or the machine stopped."
+)
+_START_OR_END: Final = re.compile(r"\S+ supervisor: (\S+ starts: |(?P<end>\S+ has ended$|ends: ))")
+_LAST_LINES: Final = 20
+
 
 def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     """Run the node until it is asked to stop. Returns False if it ended for another reason."""
@@ -67,9 +79,16 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     load_identity(disk, config)
     require_member(config.data)
     lock = lock_directory(disk, directory)
-    log = NodeLog(config.data, also=sys.stderr.buffer if config.log_to_stderr else None)
+    was_cut_short = _was_cut_short(config.data)
+    stack = ExitStack()
+    stack.callback(lock.release)
+    stderr = stack.enter_context(kept_stderr())
+    log = NodeLog(config.data, also=stderr if config.log_to_stderr else None, takes_stderr=True)
+    stack.callback(log.close)
     say = partial(log.write, "supervisor")
     try:
+        if was_cut_short:
+            say(CUT_SHORT)
         say(f"{config.name} starts: pid {os.getpid()}, boot {boot_id}")
         _require_ports(config)
         mark = mark_of(os.getpid(), str(config_file))
@@ -80,14 +99,16 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
         operator = new_operator(config)
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)
-        view = ViewHost(config, identity.node, identity.cluster_id, boot_id=boot_id, log=say)
+        board = ShardBoard.create(config.shards)
+        stack.callback(board.close)
         for warning in warnings_of(config):
             say(f"WARNING {warning}")
-        told = arguments_of(config, identity.cluster_id)
+        told = arguments_of(config, identity.cluster_id, board.descriptor)
         gateways = [
             GatewayProcess(gateway, told, tell=partial(log.write, gateway.name))
             for gateway in gateways_of(config)
         ]
+        command = view_command(config_file, identity, boot_id, board)
         supervisor = Supervisor(
             shards=config.shards,
             command=lambda shard, start: shard_command(config_file, shard, start, operator),
@@ -95,16 +116,13 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
                 config.control_endpoint(shard), wait_s, links, identity.cluster_id
             ),
             log=log,
-            view=view,
+            board=board,
+            view=ViewProcess(command, [board.descriptor], tell=partial(log.write, "view")),
             gateways=gateways,
             holds_files=lock.holds,
             look=announce,
         )
-        view.start()
-        try:
-            was_asked = supervisor.run()
-        finally:
-            view.stop()
+        was_asked = supervisor.run()
         if lock.holds():
             remove_run_file(config.data)
         say(f"{config.name} has ended")
@@ -112,11 +130,20 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
             require_member(config.data)
         return was_asked
     except BaseException as error:
+        if not isinstance(error, AegisError):
+            for line in traceback.format_exc().splitlines():
+                say(line)
         say(f"ends: {error}")
         raise
     finally:
-        log.close()
-        lock.release()
+        stack.close()
+
+
+def _was_cut_short(directory: Path) -> bool:
+    """Whether the log has lines of a run that did not log its end."""
+    lines = last_lines(directory, _LAST_LINES)
+    marks = [found for line in lines if (found := _START_OR_END.match(line))]
+    return bool(lines) and not (marks and marks[-1]["end"])
 
 
 @dataclass(slots=True)
@@ -151,6 +178,21 @@ def _require_ports(config: NodeConfig) -> None:
             " program. Stop that, or choose other ports in the configuration files.",
             port=port,
         )
+
+
+def view_command(
+    config_file: Path, identity: Identity, boot_id: str, board: ShardBoard
+) -> list[str]:
+    """Return the command line of the view's process, without the descriptor of its line."""
+    return [
+        *children.python_command(VIEW_MODULE),
+        "--config", str(config_file),
+        "--node", str(identity.node),
+        "--cluster-id", identity.cluster_id,
+        "--boot-id", boot_id,
+        "--since-ms", str(time.time_ns() // 1_000_000),
+        "--board-fd", str(board.descriptor),
+    ]  # fmt: skip
 
 
 def shard_command(

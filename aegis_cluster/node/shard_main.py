@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import system
+from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.broker.context import ShardContext
 from aegis_cluster.broker.loop import CHECKPOINT, COMPACT, READ, SYNC, ShardLoop, monotonic_ms
 from aegis_cluster.broker.metadata.removal import NodeRemoved
@@ -39,6 +40,7 @@ from aegis_cluster.config import (
 from aegis_cluster.errors import AegisError, ConfigError, Refused, StorageFailed
 from aegis_cluster.ids import ShardId
 from aegis_cluster.network.plain_link import is_plain
+from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.compaction_child import ChildCompactor
 from aegis_cluster.node.directory.address_file import read_book, write_book
 from aegis_cluster.node.directory.identity import identified, load_identity, note_release
@@ -164,6 +166,7 @@ def run(
     boot_id: str,
     supervisor: SupervisorLine | None,
     operator: PublicKey | None = None,
+    board: ShardBoard | None = None,
 ) -> None:
     """Serve until SIGTERM.
 
@@ -196,6 +199,8 @@ def run(
         "Shard %s of %s serves at %s, %s.", shard, config.name, control_endpoint(host, port, shard),
         f"with the public key {keys.own.public}" if keys else "without keys",
     )  # fmt: skip
+    if supervisor is not None and board is not None:
+        supervisor.show_life = partial(board.turned, shard)
     loop.run()
     stack.close()
 
@@ -207,10 +212,11 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--shard", type=int, required=True)
     parser.add_argument("--boot-id", required=True)
     parser.add_argument("--supervisor-fd", type=int)
+    parser.add_argument("--board-fd", type=int)
     parser.add_argument("--operator")
     options = parser.parse_args(arguments)
     inherited = options.supervisor_fd
-    logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(levelname)s %(message)s")
+    log_to_parent()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     system.raise_open_files_limit()  # each partition keeps segments open
     try:
@@ -221,6 +227,7 @@ def main(arguments: list[str] | None = None) -> int:
             options.boot_id,
             None if inherited is None else SupervisorLine(socket.socket(fileno=inherited)),
             options.operator and PublicKey(options.operator),
+            None if options.board_fd is None else ShardBoard(options.board_fd),
         )
     except NodeRemoved as removed:
         log.warning("%s", removed)

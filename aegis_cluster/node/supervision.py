@@ -22,6 +22,7 @@ from typing import Final, Protocol
 
 from aegis_cluster import limits
 from aegis_cluster.basics.backoff import Backoff, Restarts
+from aegis_cluster.basics.stuck import stuck_reason
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import ShardId
 
@@ -39,6 +40,12 @@ EXIT_NO_DESCRIPTORS: Final = 6
 EXIT_LEFT: Final = 7
 EXIT_REMOVED: Final = 8
 """The node was removed from its cluster: while it ran, or before it started."""
+
+_SIGNALS: Final = {
+    6: "SIGABRT: a library gave up; see the lines above",
+    9: "SIGKILL: by a command, or by the kernel for lack of memory",
+    11: "SIGSEGV: a bad access to memory; see the lines above",
+}
 
 RESTARTS: Final = Backoff(
     limits.RESTART_BACKOFF_MS_MIN / 1_000, limits.RESTART_BACKOFF_MS_MAX / 1_000, jitter=0
@@ -86,6 +93,8 @@ class _Shard:
     config_failures: int = 0
     """The number of exits in a row with EXIT_CONFIG."""
     aside: bool = False
+    stuck_since_ms: int | None = None
+    """The last turn of its loop, if it was reported as stuck."""
 
 
 @dataclass(slots=True)
@@ -119,6 +128,7 @@ class Supervision:
         state = self._shards[shard]
         invariant(state.running, "a process ends once", shard=shard)
         state.running = False
+        state.stuck_since_ms = None
         if self.phase is Phase.RUNNING and code in (EXIT_LEFT, EXIT_REMOVED):
             self.actions.report("this node was removed from its cluster, and ends")
             self.failed = code == EXIT_REMOVED
@@ -127,6 +137,20 @@ class Supervision:
             self._crashed(shard, state, code, now_ms)
         else:
             self._finish_step(now_ms)
+
+    def looked(self, shard: ShardId, stuck_ms: int, now_ms: int) -> None:
+        """Report for how long this shard's loop has stood still; 0: it turns.
+
+        A stuck shard is not killed: another process would wait for the same disk, and a paused one
+        goes on without replaying its logs.
+        """
+        state = self._shards[shard]
+        if stuck_ms and state.stuck_since_ms is None:
+            state.stuck_since_ms = now_ms - stuck_ms
+            self.actions.report(f"shard {shard} {stuck_reason(stuck_ms)}")
+        elif not stuck_ms and state.stuck_since_ms is not None:
+            stood_ms, state.stuck_since_ms = now_ms - state.stuck_since_ms, None
+            self.actions.report(f"shard {shard} works again after about {stood_ms / 1000:.0f} s")
 
     def give_up(self, why: str, now_ms: int) -> None:
         """Stop the node because of an error that a restart cannot solve."""
@@ -233,5 +257,7 @@ def exit_reason(code: int) -> str:
         EXIT_NO_ROOM: "ended because its disk has no room even for its own files",
         EXIT_NO_DESCRIPTORS: "ended because it may open no more files",
     }
-    other = f"ended with code {code}" if code >= 0 else f"was ended by signal {-code}"
-    return known.get(code, other)
+    if code >= 0:
+        return known.get(code, f"ended with code {code}")
+    meaning = f" ({_SIGNALS[-code]})" if -code in _SIGNALS else ""
+    return f"was ended by signal {-code}{meaning}"

@@ -22,14 +22,15 @@ from aegis_cluster import limits
 from aegis_cluster.basics import children, system
 from aegis_cluster.basics.inbox import Inbox
 from aegis_cluster.errors import AegisError
-from aegis_cluster.node.gateways import end_all
+from aegis_cluster.ids import ShardId
+from aegis_cluster.node.side_process import end_all
 from aegis_cluster.node.supervision import Phase, Supervision
 
 if TYPE_CHECKING:
-    from aegis_cluster.ids import ShardId
+    from aegis_cluster.network.shard_board import ShardBoard
     from aegis_cluster.node.gateways import GatewayProcess
     from aegis_cluster.node.log import NodeLog
-    from aegis_cluster.node.view_host import ViewHost
+    from aegis_cluster.node.view_process import ViewProcess
 
 STOP_SIGNALS: Final = system.signals("SIGTERM", "SIGINT", "SIGHUP")
 """Signals that stop the node in order; a second one no longer waits for leaders to hand over.
@@ -37,7 +38,7 @@ Signals that were ignored at the start stay ignored, so a node under `nohup` sur
 """
 
 LOOK_MS: Final = 1_000
-"""The interval in ms between checks that the data directory still exists."""
+"""The interval in ms between checks that the data directory exists and that no shard is stuck."""
 
 
 class Supervisor:
@@ -45,8 +46,8 @@ class Supervisor:
 
     command: returns the command line of a shard's process, from the shard and the boot id of this
     start. step_aside: asks a shard to hand over its leaderships within some seconds; it is called
-    in its own thread and raises `AegisError` on failure. view: is notified when shards start and
-    end. gateways: run beside the shards. holds_files: whether this node still has the lock on its
+    in its own thread and raises `AegisError` on failure. board: shows the shards' processes. view,
+    gateways: run beside the shards. holds_files: whether this node still has the lock on its
     directory; if not, the node stops. look: is called about once a second while it runs.
     """
 
@@ -57,7 +58,8 @@ class Supervisor:
         command: Callable[[ShardId, str], list[str]],
         step_aside: Callable[[ShardId, float], None],
         log: NodeLog,
-        view: ViewHost | None = None,
+        board: ShardBoard | None = None,
+        view: ViewProcess | None = None,
         gateways: Sequence[GatewayProcess] = (),
         holds_files: Callable[[], bool] = lambda: True,
         look: Callable[[], None] = lambda: None,
@@ -66,6 +68,7 @@ class Supervisor:
         self._command = command
         self._step_aside = step_aside
         self._log = log
+        self._board = board
         self._view = view
         self._gateways = gateways
         self._holds_files = holds_files
@@ -83,6 +86,8 @@ class Supervisor:
         }
         self._inbox.wake_on_signals()
         try:
+            if self._view is not None:
+                self._view.start(self._give_up)
             for gateway in self._gateways:
                 gateway.start(self._give_up)
             self._loop()
@@ -107,6 +112,7 @@ class Supervisor:
                 self._core.give_up("the data directory was removed or replaced", _now_ms())
             if self._core.phase is Phase.RUNNING:
                 self._look()
+                self._look_at_shards()
             self._core.tick(_now_ms())
             if self._core.phase is Phase.ENDED:
                 return
@@ -114,6 +120,16 @@ class Supervisor:
             event = self._inbox.get(LOOK_MS if due_ms is None else min(due_ms, LOOK_MS))
             if event is not None:
                 event(_now_ms())
+
+    def _look_at_shards(self) -> None:
+        if self._board is not None:
+            for shard in self._board.shards:
+                self._core.looked(ShardId(shard), self._board.stuck_ms(shard), _now_ms())
+
+    def _exited(self, shard: ShardId, code: int, now_ms: int) -> None:
+        if self._board is not None:
+            self._board.ended(shard)
+        self._core.exited(shard, code, now_ms)
 
     # Actions of `supervision`
 
@@ -138,33 +154,32 @@ class Supervisor:
     def start(self, shard: ShardId) -> None:
         boot_id = uuid.uuid4().hex
         try:
-            process = self._spawn(shard, self._command(shard, boot_id))
+            process = self._spawn(self._command(shard, boot_id))
         except OSError as error:
             self.report(f"shard {shard} cannot be started: {error}")
             self._processes.pop(shard, None)
             self._inbox.put(lambda now_ms: self._core.exited(shard, 1, now_ms))
             return
         self._processes[shard] = process
-        if self._view is not None:
-            self._view.started(shard, process.pid, boot_id)
+        if self._board is not None:
+            self._board.started(shard, process.pid, boot_id)
         self.report(f"shard {shard} starts: pid {process.pid}, boot {boot_id}")
         threading.Thread(
             target=self._follow, args=(shard, process), daemon=True, name=f"follow-{shard}"
         ).start()
 
-    def _spawn(self, shard: ShardId, command: list[str]) -> children.Process:
-        line = None if self._view is None else self._view.open_line(shard)
-        with contextlib.closing(line) if line is not None else contextlib.nullcontext():
-            inherited = () if line is None else (line.fileno(),)
-            options = (f"--supervisor-fd={number}" for number in inherited)
-            return children.start_server([*command, *options], inherited)
+    def _spawn(self, command: list[str]) -> children.Process:
+        inherited = {} if self._board is None else {"board": self._board.descriptor}
+        with contextlib.ExitStack() as stack:
+            if self._view is not None:
+                inherited["supervisor"] = stack.enter_context(self._view.open_line()).fileno()
+            options = (f"--{name}-fd={number}" for name, number in inherited.items())
+            return children.start_server([*command, *options], list(inherited.values()))
 
     def _follow(self, shard: ShardId, process: children.Process) -> None:
         """Copy a shard's output to the log, then report its exit. Runs in its own thread."""
         code = children.follow(process, lambda line: self._log.write(f"shard-{shard}", line))
-        if self._view is not None:
-            self._view.ended(shard)
-        self._inbox.put(lambda now_ms: self._core.exited(shard, code, now_ms))
+        self._inbox.put(lambda now_ms: self._exited(shard, code, now_ms))
 
     def _ask_aside(self, shard: ShardId) -> None:
         try:
@@ -175,10 +190,12 @@ class Supervisor:
             self._inbox.put(lambda now_ms: self._core.stepped_aside(shard, now_ms))
 
     def _end_all(self) -> None:
-        """End the gateways and kill the remaining shards, also after an error."""
+        """End the gateways, kill the remaining shards and end the view, also after an error."""
         end_all(self._gateways)
         for process in self._processes.values():
             children.wait_or_kill(process, 0)
+        if self._view is not None:
+            self._view.end()
 
 
 def _now_ms() -> int:

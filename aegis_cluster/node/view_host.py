@@ -1,84 +1,81 @@
-"""Runs the cluster view in a thread of the supervisor, and connects it to the node's shards.
+"""The process of the cluster view: `python -m aegis_cluster.node.view_host`; see `view_process`.
 
-The idea: the supervisor's main thread only reports which shards have started and ended. One thread
-owns the sockets, the library and the load figures. Clients cannot connect to the view itself, whose
-socket is for nodes. They ask any shard, and the shard asks its supervisor over a pair of local
-sockets that it inherited (`open_line`), in the native protocol.
+The idea: one loop owns the sockets, the library and the load figures, and answers the requests of
+the node's shards in the native protocol.
 
-The rule it protects: a failure of the view never affects how the supervisor starts, restarts and
-stops shards. Errors are written to the log and to replies.
+The rule it protects: errors of the view are written to the log and to replies. What ends the
+process all the same, such as an abort in libzmq, ends nothing else.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
+import logging
 import math
+import signal
 import socket
-import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import psutil
 import zmq
 
-from aegis_cluster.basics.inbox import Inbox
+from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.cluster.address_book import at_start
-from aegis_cluster.config import view_endpoint
+from aegis_cluster.config import load_node_config, view_endpoint
 from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViolation
 from aegis_cluster.ids import METADATA_VOTERS
-from aegis_cluster.limits import VIEW_ANSWER_BYTES_MAX
 from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.shard_board import ShardBoard, Started
 from aegis_cluster.node.directory.address_file import read_book
 from aegis_cluster.node.load import machine_load, process_load
 from aegis_cluster.node.node_security import listening_host, node_keys
-from aegis_cluster.wire.codes import error_to_reply
+from aegis_cluster.node.view_lines import answer_to, numbered, split
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.records import LeaseAction
-from aegis_cluster.wire.protocol import Api, check_version, decode_request, encode_reply
+from aegis_cluster.wire.protocol import Api, check_version, decode_request
 
 if TYPE_CHECKING:
     from aegis_cluster.config import NodeConfig
-    from aegis_cluster.ids import NodeId, ShardId
+    from aegis_cluster.ids import NodeId
     from aegis_cluster.node.view.view import View
 
 BOOK_S: Final = 0.5
 PROBE_S: Final = 2.0
-STOP_S: Final = 1.0
 _PAUSE_S: Final = 0.2
 
 
-@dataclass(slots=True)
-class _Shard:
-    """A shard, and its process while that runs."""
+class Who(NamedTuple):
+    """The node. boot_id, since_ms: of its supervisor."""
 
-    line: PacketLine
-    process: psutil.Process | None = None
-    boot_id: str = ""
-    since_ms: int = 0
+    config: NodeConfig
+    node: NodeId
+    cluster_id: str
+    boot_id: str
+    since_ms: int
 
 
 class ViewHost:
-    """Hosts the view for the node. The supervisor's main thread reports shards to it."""
+    """Hosts the view for the node. line: to the supervisor."""
 
     def __init__(
-        self,
-        config: NodeConfig,
-        node: NodeId,
-        cluster_id: str,
-        *,
-        boot_id: str,
-        log: Callable[[str], None],
+        self, who: Who, line: PacketLine, board: ShardBoard, *, log: Callable[[str], None]
     ) -> None:
-        self._config = config
-        self._node = node
-        self._cluster_id = cluster_id
+        self._config = config = who.config
+        self._node = who.node
+        self._cluster_id = who.cluster_id
+        self._line = line
+        self._board = board
         self._log = log
         self._who: dict[str, Any] = {
             "name": config.name,
-            "boot_id": boot_id,
-            "since_ms": _wall_ms(),
+            "boot_id": who.boot_id,
+            "since_ms": who.since_ms,
             "host": config.host,
             "base_port": config.base_port,
             # For the gateways of a cluster that is not finalized for `versions.BROKER_ADDRESSES`:
@@ -86,58 +83,25 @@ class ViewHost:
         }
         if listeners := config.listeners_reached_at:
             self._who["kafka_listeners"] = {name: tuple(at) for name, at in listeners.items()}
-        self._inbox: Inbox[Callable[[], None]] = Inbox()
-        """Calls from the main thread, to be made in this one."""
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, daemon=True, name="cluster-view")
-        # Only the thread uses these:
         self._view: View | None = None
-        self._shards: dict[ShardId, _Shard] = {}
+        self._processes: dict[Started, psutil.Process] = {}
+        """Each measures the use of processors since it was last asked."""
+        self._stuck: list[int] = []
         self._probed_at = self._read_at = 0.0
         self._failure = "it is starting"
 
-    # ---- for the main thread
-
-    def start(self) -> None:
-        self._thread.start()
-
     def stop(self) -> None:
-        """Stop the thread; a leader hands over first. Gives up if the thread does not respond."""
+        """End `run` after this turn. A signal handler may call this."""
         self._stopping = True
-        self._inbox.put(lambda: None)
-        self._thread.join(STOP_S)
-        if not self._thread.is_alive():
-            self._inbox.close()
 
-    def open_line(self, shard: ShardId) -> socket.socket | None:
-        """Return the socket that a new shard process inherits, or None if it cannot be created."""
-        try:
-            ours, theirs = socket.socketpair()
-        except OSError as error:
-            self._log(f"shard {shard} cannot reach the cluster view: {error}")
-            return None
-        self._inbox.put(lambda: self._opened(shard, PacketLine(ours)))
-        return theirs
-
-    def started(self, shard: ShardId, pid: int, boot_id: str) -> None:
-        """Note that a shard's process was started."""
-        since_ms = _wall_ms()
-        self._inbox.put(lambda: self._started(shard, pid, boot_id, since_ms))
-
-    def ended(self, shard: ShardId) -> None:
-        """Note that a shard's process has ended."""
-        self._inbox.put(lambda: self._ended(shard))
-
-    # ---- the thread
-
-    def _run(self) -> None:
-        while not self._stopping:
+    def run(self) -> None:
+        """Run until `stop`, or until the supervisor is gone. A leader then hands over."""
+        while not self._stopping and self._line.is_open:
             try:
                 self._turn()
-            except (Exception, InvariantBroken) as error:  # noqa: BLE001 - the top of this thread
+            except (Exception, InvariantBroken) as error:  # noqa: BLE001 - the top of this process
                 self._failed(error)
-        for shard in list(self._shards):
-            self._ended(shard)
         if self._view is not None:
             self._view.close()
 
@@ -154,10 +118,10 @@ class ViewHost:
         time.sleep(_PAUSE_S)
 
     def _turn(self) -> None:
-        if self._wait():
-            while (event := self._inbox.get(0)) is not None:
-                event()
-            self._answer_shards()  # even while there is no view
+        if self._wait():  # even while there is no view
+            self._line.flush()
+            for packet in self._line.receive():
+                self._answer(*split(packet))
         if self._view is None:
             self._view = self._open_view()
         now = time.monotonic()
@@ -167,6 +131,7 @@ class ViewHost:
         if now - self._read_at >= BOOK_S:
             self._read_at = now
             self._follow_book(self._view)
+            self._follow_stuck(self._view)
         self._view.turn()
 
     def _open_view(self) -> View:
@@ -197,60 +162,47 @@ class ViewHost:
         view.follow({n: view_endpoint(*at) for n, at in book.nodes.items() if at}, book.voters)
 
     def _wait(self) -> bool:
-        """Wait until something arrives, or the view is due. Returns whether there is something from
-        this node."""
-        view, poller = self._view, zmq.Poller()
-        own = [self._inbox.fileno(), *(shard.line.fileno() for shard in self._shards.values())]
-        for source in (*own, *(view.sockets if view else ())):
+        """Wait until something arrives, or the view is due. Returns whether the line is ready."""
+        view, poller, line = self._view, zmq.Poller(), self._line.fileno()
+        poller.register(line, zmq.POLLIN | zmq.POLLOUT if self._line.has_unsent else zmq.POLLIN)
+        for source in view.sockets if view else ():
             poller.register(source, zmq.POLLIN)
-        for shard in self._shards.values():
-            if shard.line.has_unsent:
-                poller.modify(shard.line.fileno(), zmq.POLLIN | zmq.POLLOUT)
         wait_s = (view and view.wait_s) or _PAUSE_S
-        return any(source in own for source, _ in poller.poll(math.ceil(wait_s * 1_000)))
+        return any(source == line for source, _ in poller.poll(math.ceil(wait_s * 1_000)))
 
     # ---- shards
 
-    def _opened(self, shard: ShardId, line: PacketLine) -> None:
-        self._ended(shard)
-        self._shards[shard] = _Shard(line)
-
-    def _started(self, shard: ShardId, pid: int, boot_id: str, since_ms: int) -> None:
-        with contextlib.suppress(KeyError, psutil.Error):  # it has ended already
-            known = self._shards[shard]
-            known.process, known.boot_id, known.since_ms = psutil.Process(pid), boot_id, since_ms
-
-    def _ended(self, shard: ShardId) -> None:
-        known = self._shards.pop(shard, None)
-        if known is not None:
-            known.line.close()
+    def _follow_stuck(self, view: View) -> None:
+        """Announce at once that a shard is stuck, or works again."""
+        stuck = [shard for shard in self._board.shards if self._board.stuck_ms(shard)]
+        if stuck != self._stuck:
+            self._stuck = stuck
+            view.announce_now(self._announcement())
 
     def _announcement(self) -> dict[str, Any]:
         """Return this node's announcement."""
-        shards = [
-            {
-                "shard": number,
-                "boot_id": shard.boot_id,
-                "since_ms": shard.since_ms,
-                **process_load(shard.process),
-            }
-            for number, shard in sorted(self._shards.items())
-            if shard.process is not None
-        ]
+        known, self._processes, shards = self._processes, {}, []
+        for number in self._board.shards:
+            if (started := self._board.process(number)) is None:
+                continue
+            with contextlib.suppress(psutil.Error):  # it has ended
+                process = known.get(started) or psutil.Process(started.pid)
+                self._processes[started] = process
+                shards.append(
+                    {
+                        "shard": number,
+                        "boot_id": started.boot_id,
+                        "since_ms": started.since_ms,
+                        "stuck_ms": self._board.stuck_ms(number),
+                        **process_load(process),
+                    }
+                )
         load = machine_load(self._config.data)
         return {**self._who, "wall_ms": _wall_ms(), "load": load, "shards": shards}
 
     # ---- requests of shards
 
-    def _answer_shards(self) -> None:
-        for number, shard in list(self._shards.items()):
-            shard.line.flush()
-            for packet in shard.line.receive():
-                self._answer(shard.line, packet)
-            if not shard.line.is_open:
-                self._ended(number)
-
-    def _answer(self, line: PacketLine, packet: bytes) -> None:
+    def _answer(self, shard_line: int, packet: bytes) -> None:
         try:
             request = decode_request([packet])
         except PeerViolation as error:
@@ -258,14 +210,9 @@ class ViewHost:
             return
 
         def answer(result: Sequence[Any] | AegisError) -> None:
-            code, fields = error_to_reply(result) if isinstance(result, AegisError) else (0, result)
-            (part,) = encode_reply(request.api, fields, correlation=request.correlation, code=code)
-            if len(part) > VIEW_ANSWER_BYTES_MAX:
-                answer(NotReady("The cluster view is too large for one answer."))
-                return
-            # If the shard is gone or the buffer is full, its own timeout answers its client.
+            # If the buffer is full, the shard's own timeout answers its client.
             with contextlib.suppress(OSError):
-                line.send(part)
+                self._line.send(numbered(shard_line, answer_to(request, result)))
 
         try:
             if self._view is None:
@@ -277,10 +224,36 @@ class ViewHost:
                     action, *fields = read(LeaseAction, request.fields)
                     self._view.lease(action, fields, answer)
                 case api:
-                    raise PeerViolation(f"Api {api.name} is not for supervisors.")
+                    raise PeerViolation(f"Api {api.name} is not for the cluster view.")
         except AegisError as error:
             answer(error)
 
 
 def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+def main() -> None:
+    """Parse the command line, and run the view until SIGTERM."""
+    parser = argparse.ArgumentParser(prog="aegis-view", description=__doc__)
+    parser.add_argument("--config", type=Path, required=True)
+    for name in ("--cluster-id", "--boot-id"):
+        parser.add_argument(name, required=True)
+    for name in ("--node", "--since-ms", "--board-fd"):
+        parser.add_argument(name, type=int, required=True)
+    parser.add_argument("line", type=int)
+    given = parser.parse_args()
+    log_to_parent()
+    config = replace(load_node_config(given.config), id=given.node)
+    host = ViewHost(
+        Who(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
+        PacketLine(socket.socket(fileno=given.line)),
+        ShardBoard(given.board_fd),
+        log=partial(logging.getLogger(__name__).info, "%s"),
+    )
+    signal.signal(signal.SIGTERM, lambda *_: host.stop())
+    host.run()
+
+
+if __name__ == "__main__":
+    main()

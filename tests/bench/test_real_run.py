@@ -50,8 +50,8 @@ def test_sigterm_ends_the_nodes_of_the_benchmark(tmp_path: Path) -> None:
     with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         deadline = time.monotonic() + 60
-        while len(started := psutil.Process(process.pid).children(recursive=True)) < 6:
-            assert time.monotonic() < deadline, "three nodes and their shards must start"
+        while len(started := psutil.Process(process.pid).children(recursive=True)) < 9:
+            assert time.monotonic() < deadline, "three nodes, their shards and views must start"
         process.terminate()
         said = process.communicate(timeout=60)[1]
     assert "Traceback" not in said

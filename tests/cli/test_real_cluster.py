@@ -132,7 +132,7 @@ def test_a_killed_node_loses_no_message_and_catches_up_after_its_restart(whole: 
     whole.run("publish", "kept", "--file", str(text))
     wait_until(lambda: whole.in_sync("kept"), "all replicas hold it", 20)
     processes = whole.processes("node-2")
-    assert len(processes) == 2
+    assert len(processes) == 3
     whole.run("cluster", "kill", "node-2")
     assert not any(runs(process) for process in processes)
     assert whole.alive() == ["node-1", "node-3"]
@@ -148,18 +148,18 @@ def test_a_killed_node_loses_no_message_and_catches_up_after_its_restart(whole: 
 
 
 def test_a_killed_shard_is_restarted(whole: Directory) -> None:
-    supervisor, shard = whole.processes("node-1")
+    supervisor, shard, _view = whole.processes("node-1")
     shard.kill()
     wait_until(lambda: not runs(shard), "the shard is dead")
-    wait_until(lambda: len(supervisor.children()) == 1, "there is a new one")
+    wait_until(lambda: len(supervisor.children()) == 2, "there is a new one")
     wait_until(lambda: len(whole.alive()) == 3, "it serves", 30)
     assert "was ended by signal 9" in (whole.nodes()[0].config.data / "node.log").read_text()
 
 
 def test_a_shard_ends_with_its_killed_supervisor(whole: Directory) -> None:
-    supervisor, shard = whole.processes("node-3")
-    supervisor.kill()
-    wait_until(lambda: not runs(supervisor) and not runs(shard), "both are gone")
+    processes = whole.processes("node-3")
+    processes[0].kill()
+    wait_until(lambda: not any(map(runs, processes)), "all are gone")
     whole.up()
     assert len(whole.alive()) == 3
 
@@ -212,7 +212,7 @@ def test_a_node_ends_when_its_data_directory_is_replaced(tmp_path: Path) -> None
     directory = Directory(tmp_path / "replaced", free_base_port())
     up = ("cluster", "up", "--nodes", "1", "--base-port", f"{directory.base_port}")
     directory.run(*up)
-    supervisor, _shard = directory.processes("node-1")
+    supervisor, *_ = directory.processes("node-1")
     try:
         shutil.rmtree(tmp_path / "replaced" / "data")
         wait_until(lambda: not runs(supervisor), "the old node has ended", 20)

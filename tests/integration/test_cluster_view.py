@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +22,6 @@ from aegis_cluster.client.message import Message
 from aegis_cluster.config import view_endpoint
 from aegis_cluster.engine import TopicConfig
 from aegis_cluster.errors import LeaseHeld
-from aegis_cluster.node.directory.run_file import read_run_file
 from tests.cluster_directory import ENVIRONMENT
 from tests.integration.cluster import RunningCluster, cluster, run
 from tests.waiting import wait_until
@@ -38,7 +36,7 @@ BREAKS = "AEGIS_TEST_BREAKS_THE_VIEW"
 SITECUSTOMIZE = f'''
 import os, sys
 
-if "run" in sys.orig_argv:  # of `aegis node run`
+if "aegis_cluster.node.view_host" in sys.orig_argv:
     from pysyncobj.syncobj import SyncObj
 
     tick = SyncObj._onTick
@@ -50,12 +48,12 @@ if "run" in sys.orig_argv:  # of `aegis node run`
 
     SyncObj._onTick = on_tick
 '''
-"""Makes PySyncObj's tick raise in every supervisor while a file exists."""
+"""Makes PySyncObj's tick raise in every view while a file exists."""
 
 
 @pytest.fixture(scope="module")
 def switch(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the path of the file that makes the library raise in every supervisor while it
+    """Return the path of the file that makes the library raise in every view while it
     exists."""
     return tmp_path_factory.mktemp("switch") / "broken"
 
@@ -99,13 +97,6 @@ def view_leader(nodes: RunningCluster) -> str:
     return str(status(nodes)["view"]["leader"])
 
 
-def supervisor_pid(nodes: RunningCluster, name: str) -> int:
-    (data,) = (node.config.data for node in nodes.nodes() if node.name == name)
-    found = read_run_file(data)
-    assert found is not None
-    return found.mark.pid
-
-
 def test_the_status_shows_start_times_the_view_leader_and_load_figures(
     whole: RunningCluster,
 ) -> None:
@@ -139,7 +130,7 @@ def test_the_view_elects_a_new_leader_after_a_kill(whole: RunningCluster) -> Non
 
 
 @pytest.mark.release
-def test_a_paused_supervisor_affects_only_load_figures(whole: RunningCluster) -> None:
+def test_a_paused_view_and_supervisor_affect_only_load_figures(whole: RunningCluster) -> None:
     """The node's shards keep running: the node is alive, keeps its partitions and accepts
     messages."""
 
@@ -151,8 +142,9 @@ def test_a_paused_supervisor_affects_only_load_figures(whole: RunningCluster) ->
 
     run(publish("paused"))
     leader = view_leader(whole)
-    pid = supervisor_pid(whole, leader)
-    os.kill(pid, signal.SIGSTOP)
+    supervisor, *_, view = whole.processes(leader)
+    supervisor.suspend()
+    view.suspend()
     try:
         wait_until(lambda: status(whole)["view"].get("leader") not in (None, leader), "another", 30)
         found = status(whole)
@@ -162,7 +154,8 @@ def test_a_paused_supervisor_affects_only_load_figures(whole: RunningCluster) ->
         assert own[leader] == "down"
         run(publish("paused"))
     finally:
-        os.kill(pid, signal.SIGCONT)
+        supervisor.resume()
+        view.resume()
     wait_until(lambda: is_whole(status(whole)), "the view is whole again", 40)
     assert view_leader(whole) != leader
 

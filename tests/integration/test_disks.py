@@ -393,6 +393,6 @@ def test_a_node_with_a_large_log_reads_only_a_small_part_at_its_start(tmp_path: 
         nodes.run("cluster", "restart", "node-1")  # a clean stop writes a checkpoint
         nodes.run("cluster", "kill", "node-1")
         nodes.run("cluster", "restart", "node-1")
-        _, shard = nodes.processes("node-1")
+        _, shard, _view = nodes.processes("node-1")
         read = shard.io_counters().read_chars
         assert read < 200 * MIB, "of 400 MB, only the journal and the newest records are read"

@@ -18,7 +18,7 @@ from aegis_cluster.config import HostPort, load_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId
 from aegis_cluster.network.gateway_arguments import GatewayArguments
-from aegis_cluster.node import gateways
+from aegis_cluster.node import gateways, side_process
 from aegis_cluster.node.gateways import Gateway, GatewayProcess
 from aegis_cluster.node.supervision import EXIT_CONFIG
 from tests.node.test_supervisor import runs
@@ -82,7 +82,7 @@ def test_clients_wait_while_a_killed_gateway_starts_again() -> None:
 
 def test_a_gateway_that_ignores_sigterm_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_GATEWAY", "deaf")
-    monkeypatch.setattr(gateways, "STOP_S", 0.1)
+    monkeypatch.setattr(side_process, "STOP_S", 0.1)
     with fake_gateway([]) as gateway:
         pid = pid_at(gateway.reached_at)
     assert not runs(pid)

@@ -66,10 +66,28 @@ def test_every_shard_is_started_once_at_first() -> None:
     assert core.due_in_ms(10_000) is None
 
 
+def test_a_stuck_shard_is_reported_once_and_so_is_the_end_of_that() -> None:
+    core = started(2)
+    for now_ms, stuck_ms in ((1_000, 0), (3_000, 2_000), (4_000, 3_000), (8_000, 0), (9_000, 0)):
+        core.looked(S0, 0, now_ms)
+        core.looked(S1, stuck_ms, now_ms)
+    stuck, again = reports(core)
+    assert stuck.startswith("shard 1 is stuck: its loop has not turned for 2 s.")
+    assert again == "shard 1 works again after about 7 s"
+
+
+def test_a_stuck_shard_that_is_killed_is_not_said_to_work_again() -> None:
+    core = started(1)
+    core.looked(S0, 2_000, 3_000)
+    core.exited(S0, -9, 3_500)
+    core.looked(S0, 0, 3_500)
+    assert "SIGKILL" in reports(core)[-1]
+
+
 def test_a_crashed_shard_is_restarted_after_the_back_off() -> None:
     core = started(2)
     core.exited(S1, -9, 1_000)
-    assert reports(core) == ["shard 1 was ended by signal 9 after 1.0 s; it starts again in 0.1 s"]
+    assert reports(core) == [f"shard 1 {exit_reason(-9)} after 1.0 s; it starts again in 0.1 s"]
     assert core.due_in_ms(1_000) == 100
     core.tick(1_099)
     assert core.take_actions() == []

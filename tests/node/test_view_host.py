@@ -1,85 +1,140 @@
-"""The host of the cluster view reports a view that fails."""
+"""A view that fails is reported, in the log and to the shards that ask it."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import socket
+import sys
+import threading
+from contextlib import closing, contextmanager
+
+import pytest
 
 from aegis_cluster.errors import NotReady, invariant
-from aegis_cluster.ids import NodeId, ShardId
+from aegis_cluster.ids import NodeId
 from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
-from aegis_cluster.node.view_host import ViewHost
+from aegis_cluster.node.view_host import ViewHost, Who
+from aegis_cluster.node.view_lines import numbered, split
+from aegis_cluster.node.view_process import ViewProcess
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.protocol import Api, decode_reply, encode_request
 from tests.waiting import PATIENCE_S, wait_until
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import pytest
-
-    from aegis_cluster.node.view.view import View
+(REQUEST,) = map(bytes, encode_request(Api.CLUSTER_VIEW, [], correlation=1, ms_left=1_000))
 
 
-def test_requests_are_answered_with_an_error_if_the_view_cannot_be_opened(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@contextmanager
+def hosted(directory, told):
+    """Run a host in a thread, and yield the supervisor's end of its line."""
+    (node,) = ensure_nodes(directory, Wanted(nodes=1))
+    ours, theirs = socket.socketpair()
+    with ours, theirs, closing(ShardBoard.create(1)) as board:
+        who = Who(node.config, NodeId(1), "cluster", "boot", 0)
+        host = ViewHost(who, PacketLine(theirs), board, log=told.append)
+        thread = threading.Thread(target=host.run)
+        thread.start()
+        try:
+            yield ours
+        finally:
+            host.stop()
+            thread.join()
+
+
+def asked(line, packet):
+    packets = PacketLine(line)
+    line.settimeout(PATIENCE_S)
+    packets.send(packet)
+    (answer,) = packets.receive()
+    return answer
+
+
+def refusal(packet):
+    reply = decode_reply([packet])
+    error = error_from_reply(reply.code, reply.fields)
+    assert isinstance(error, NotReady)
+    return str(error)
+
+
+def test_requests_are_answered_with_an_error_if_the_view_cannot_be_opened(tmp_path, monkeypatch):
     """Without an answer, they would wait until they time out."""
 
-    def fail(_: ViewHost) -> View:
+    def fail(_):
         raise ImportError("no such library")
 
     monkeypatch.setattr(ViewHost, "_open_view", fail)
-    (node,) = ensure_nodes(tmp_path, Wanted(nodes=1))
-    told: list[str] = []
-    host = ViewHost(node.config, NodeId(1), "cluster", boot_id="boot", log=told.append)
-    host.start()
-    try:
+    told = []
+    with hosted(tmp_path, told) as line:
         wait_until(lambda: told != [], "it is in the log")
-        line = host.open_line(ShardId(0))
-        assert line is not None
-        with line:
-            packets = PacketLine(line)
-            line.settimeout(PATIENCE_S)
-            (part,) = encode_request(Api.CLUSTER_VIEW, [], correlation=1, ms_left=1_000)
-            packets.send(part)
-            reply = decode_reply(packets.receive())
-        error = error_from_reply(reply.code, reply.fields)
-        assert isinstance(error, NotReady)
-        assert "no such library" in str(error)
+        number, packet = split(asked(line, numbered(7, REQUEST)))
+    assert number == 7
+    assert "no such library" in refusal(packet)
+
+
+def test_requests_are_answered_with_an_error_while_the_view_has_no_process(tmp_path):
+    view = ViewProcess([], [], tell=print)
+    view._relay.start()
+    try:
+        with view.open_line() as line:
+            assert "does not run" in refusal(asked(line, REQUEST))
     finally:
-        host.stop()
+        view.end()
+
+
+HALF_AN_ANSWER = """
+import os, socket, sys
+from aegis_cluster.network.packet_line import PacketLine
+
+handle = socket.socket(fileno=int(sys.argv[2]))
+line = PacketLine(handle)
+handle.setblocking(True)
+print("listens", flush=True)
+while packets := line.receive():
+    if not os.path.exists(sys.argv[1]):
+        open(sys.argv[1], "w").close()
+        handle.send(b"\\xff\\x00\\x00\\x00half")
+        sys.exit("the reason")
+    line.send(packets[0])
+"""
+
+
+@pytest.mark.slow
+def test_a_view_that_dies_within_an_answer_does_not_spoil_the_line_of_a_shard(tmp_path):
+    told = []
+    command = [sys.executable, "-c", HALF_AN_ANSWER, str(tmp_path / "died")]
+    view = ViewProcess(command, [], tell=told.append)
+    view.start(told.append)
+    try:
+        with view.open_line() as line:
+            wait_until(lambda: "listens\n" in told, "the first one listens")
+            PacketLine(line).send(b"first")
+            wait_until(lambda: told.count("listens\n") == 2, "the second one listens")
+            assert asked(line, b"second") == b"second"
+    finally:
+        view.end()
+    assert view.failure == "the cluster view ended with code 1: the reason"
 
 
 class BrokenView:
     """A view whose first turn breaks an invariant."""
 
-    def __init__(self, closed: list[BrokenView]) -> None:
-        self.sockets: list[object] = []
+    def __init__(self, closed):
+        self.sockets = []
         self._closed = closed
 
-    def follow(self, *_: object) -> None:
+    def follow(self, *_):
         pass
 
-    def turn(self) -> None:
+    def turn(self):
         invariant(False, "a view of two leaders")
 
-    def close(self) -> None:
+    def close(self):
         self._closed.append(self)
 
 
-def test_a_view_that_breaks_an_invariant_is_logged_and_opened_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise its thread would end silently, and the node would have no view."""
-    closed: list[BrokenView] = []
+def test_a_view_that_breaks_an_invariant_is_logged_and_opened_again(tmp_path, monkeypatch):
+    closed, told = [], []
     monkeypatch.setattr(ViewHost, "_open_view", lambda _: BrokenView(closed))
-    (node,) = ensure_nodes(tmp_path, Wanted(nodes=1))
-    told: list[str] = []
-    host = ViewHost(node.config, NodeId(1), "cluster", boot_id="boot", log=told.append)
-    host.start()
-    try:
+    with hosted(tmp_path, told):
         wait_until(lambda: len(closed) > 1, "another one was opened")
-    finally:
-        host.stop()
     assert told == ["the cluster view has failed: InvariantBroken: a view of two leaders"]

@@ -1,7 +1,7 @@
 """Passes requests about the cluster view and leases from a shard to its supervisor.
 
 The idea: the shard does not know the view. It forwards a client's request unchanged to the
-supervisor, which hosts the view, over a socket that this process inherited. It then forwards the
+supervisor, which runs the view, over a socket that this process inherited. It then forwards the
 answer to the client.
 
 The rule it protects: a supervisor that is suspended or gone only delays the clients that asked it.
@@ -11,6 +11,7 @@ Sending never waits, and every request has a deadline.
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import OutcomeUnknown, PeerViolation, Throttled, Unavailable
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
 
 ANSWER_MS_MAX: Final = 3_000
-"""This is longer than the supervisor's own timeout for the view."""
+"""This is longer than the view's own timeout."""
 
 
 class SupervisorLine:
@@ -39,6 +40,8 @@ class SupervisorLine:
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[int, Exchange]] = {}
         """The deadline and the client of every request, by its number."""
+        self.show_life: Callable[[], None] = lambda: None
+        """Tells the supervisor that the loop turns."""
 
     @property
     def is_open(self) -> bool:
@@ -82,6 +85,7 @@ class SupervisorLine:
 
     def expire(self, now_ms: int) -> None:
         """Answer the requests whose deadline has passed with `OutcomeUnknown`."""
+        self.show_life()
         self._line.flush()
         for number, (deadline_ms, exchange) in list(self._asked.items()):
             if deadline_ms <= now_ms:

@@ -15,10 +15,11 @@ from aegis_cluster.cli.nodes.node_add import add
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import load_node_config
+from aegis_cluster.errors import AegisError
 from aegis_cluster.explain.findings import counted
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node.directory.formatting import format_files
-from aegis_cluster.node.log import LOG_NAME
+from aegis_cluster.node.log import LOG_NAME, stuck_line
 
 CONFIG_TYPE: Final = UserPath(exists=True, dir_okay=False, path_type=Path)
 
@@ -84,15 +85,19 @@ def health(config_file: Path, timeout_ms: int) -> None:
         raise CommandFailed(f"{config.name} does not run.")
     for shard in range(config.shards):
         endpoint = config.control_endpoint(ShardId(shard))
-        status = asyncio.run(
-            shard_status(
-                endpoint,
-                timeout_ms / 1000,
-                keys=links,
-                insecure=links is None,
-                cluster_id=cluster_id_in(config.data),
-            )
+        asking = shard_status(
+            endpoint,
+            timeout_ms / 1000,
+            keys=links,
+            insecure=links is None,
+            cluster_id=cluster_id_in(config.data),
         )
+        try:
+            status = asyncio.run(asking)
+        except AegisError:
+            if (line := stuck_line(config.data, shard)) is not None:
+                note(f"{config.data / LOG_NAME} says: {line}")
+            raise
         if why := status["identity"].get("no_majority"):
             raise CommandFailed(why)
     say(f"{config.name} serves with {counted(config.shards, 'shard')}")

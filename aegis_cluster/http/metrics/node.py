@@ -12,8 +12,14 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.records import Status
 
 
-def node_metrics(shards: Sequence[Status | None], load: dict[str, Any]) -> Iterator[Metric]:
+def node_metrics(
+    shards: Sequence[Status | None], load: dict[str, Any], stuck_ms: Sequence[int] = ()
+) -> Iterator[Metric]:
     """All metrics of a node. load: its machine and disk, as the cluster view has them."""
+    stuck = Metric("aegis_shard_stuck_seconds", "Time since its loop turned; 0 unless it is stuck.")
+    for number, ms in enumerate(stuck_ms):
+        stuck.add(ms / 1_000, shard=number)
+    yield stuck
     up = Metric("aegis_shard_up", "1 if the shard answers.")
     syncs = Metric("aegis_shard_syncs_total", "Syncs of the shard's journal to disk.", "counter")
     violations = Metric(

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import Response
@@ -68,11 +69,11 @@ class MetricRoutes:
         cluster = self._session.cluster
         deadline = cluster.deadline_in(ANSWER_S)
         shards = await self._node.status(cluster, deadline)
+        asked = (at for at, shard in zip(self._node.shards, shards, strict=True) if shard)
         load: dict[str, Any] = {}
-        try:
-            view = (await cluster.ask(self._node.shards[0], AskView(), deadline)).view
-            own = (node for node in view["nodes"] if node["node"] == self._node.id)
-            load = next((node.get("load", {}) for node in own), {})
-        except (AegisError, KeyError, TypeError):  # an embedded node has no view
-            load = {}
-        return render(node_metrics(shards, load))
+        if endpoint := next(asked, None):
+            with suppress(AegisError, KeyError, TypeError):  # an embedded node has no view
+                view = (await cluster.ask(endpoint, AskView(), deadline)).view
+                own = (node for node in view["nodes"] if node["node"] == self._node.id)
+                load = next((node.get("load", {}) for node in own), {})
+        return render(node_metrics(shards, load, self._node.stuck_ms()))

@@ -128,6 +128,10 @@ class View:
             self._judge(replica, now)
         self._expire(now)
 
+    def announce_now(self, announcement: dict[str, Any]) -> None:
+        """Replace the announcement by one that should not wait for its turn."""
+        self.announcement, self._announced_at = announcement, 0.0
+
     def follow(self, endpoints: Mapping[int, str], voters: Sequence[int]) -> None:
         """Note where the nodes are, and which of them should vote; none: the voters stay."""
         self._endpoints, self._wanted = endpoints, tuple(sorted(voters))
