@@ -77,8 +77,11 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
     disks: dict[str, str] = {}
     damages: dict[tuple[str, int], str] = {}
     lost: dict[int, str] = {}
+    reached: set[str] = set()  # only by other nodes
     for node in status["nodes"]:
         alive[node["name"]] = node["alive"]
+        if node.get("reached_by") and not any(shard.get("stuck_ms") for shard in node["shards"]):
+            reached.add(node["name"])
         for shard in node["shards"]:
             for report in shard.get("damaged") or ():
                 match report.get("about"):
@@ -94,7 +97,7 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
     no_majority = said[0] if said and all(said) else None
     own = status.get("metadata")
     if own and own["replicas"] and own["leader"] is None:
-        able = sum(alive.get(name, False) for name in own["replicas"])
+        able = sum(alive.get(name, False) or name in reached for name in own["replicas"])
         if 2 * able <= len(own["replicas"]) or own["group"] in lost:  # else it is being elected
             no_majority = next(filter(None, said), "The cluster has no controller.")
     partitions: Partitions = {}
@@ -103,10 +106,11 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
             replicas = tuple(
                 ReplicaFacts(
                     node=name,
-                    alive=alive.get(name, False) or name in report["in_sync"],
-                    in_sync=name in report["in_sync"],
+                    alive=alive.get(name, False) or name in (*report["in_sync"], *reached),
+                    in_sync=name in (*report["in_sync"], *report.get("unreached", ())),
                     damage=damages.get((name, report["group"])),
                     disk=disks.get(name),
+                    out_of_reach=name in reached,
                 )
                 for name in report["replicas"]
             )

@@ -28,13 +28,14 @@ LIMITS: Final = {
 @dataclass(frozen=True, slots=True)
 class ReplicaFacts:
     """One copy. damage: why it is not used, in its node's words. disk: what its node reports about
-    a disk that is full or lost."""
+    a disk that is full or lost. out_of_reach: only other nodes reach it, and this machine not."""
 
     node: str
     alive: bool
     in_sync: bool = False
     damage: str | None = None
     disk: str | None = None
+    out_of_reach: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +123,8 @@ def _no_quorum(
         command = "cluster recover" if is_own else f"partition recover {facts.name}"
         do = (
             f"Start {names} (`aegis cluster up` starts what is dead). After a permanent loss,"
-            f" `aegis {command}` goes on with the replicas that are left."
+            f" `aegis {command}` goes on with the replicas that are left. This is the view from"
+            " this machine: behind a network cut, a majority may serve other clients."
         )
     if damaged:
         verb = "is" if len(damaged) == 1 else "are"
@@ -150,6 +152,15 @@ def _with_leader(facts: PartitionFacts) -> Iterator[Finding]:
         what, do = LIMITS.get(name, (f"reached its limit {name!r}.", ""))
         yield blocking(f"limit_{name}", f"{facts.name} has {what}", do)
     leader = next((replica for replica in facts.replicas if replica.node == facts.leader), None)
+    if leader is not None and leader.out_of_reach:
+        yield blocking(
+            "leader_out_of_reach",
+            f"{facts.leader} leads {facts.name}, and this machine cannot reach it. The other nodes"
+            " can, so they elect no other leader, and other clients may be served.",
+            f"Repair the network between this machine and {facts.leader}, or move its leaders away"
+            f" with `aegis node drain {facts.leader}`.",
+            who=(leader.node,),
+        )
     if leader is not None and leader.disk is not None:
         yield blocking("disk_full", leader.disk, who=(leader.node,))
     held = [replica for replica in facts.replicas if replica.in_sync]

@@ -21,6 +21,10 @@ if TYPE_CHECKING:
 
 ANSWER_S: Final = 3.0
 _OPEN: Final = "Open the node's ports in the firewall, and compare `host` and the keys in its file."
+_ONLY_HERE: Final = (
+    "Open its ports for this machine in the firewall, and compare the keys. `aegis cluster status`"
+    " says if a shard is stuck."
+)
 
 
 async def check_nodes(
@@ -36,6 +40,9 @@ async def check_nodes(
             if missing := [name for number, name in alive.items() if number not in linked]:
                 what = f"It has no link to {listed(missing)}, though that runs."
                 node.checks.append(Check("ports", "problem", "no_link", what, _OPEN))
+        elif others := [it.info.name for it in nodes if it.has_link_to(node.info)]:
+            what = f"This machine gets no answer from it, but {listed(others)} can reach it."
+            node.checks = [Check("ports", "problem", "no_answer", what, _ONLY_HERE)]
     return {node.info.name: node.checks for node in nodes}
 
 
@@ -46,6 +53,9 @@ class _Node:
         self.info = info
         self.shards: list[Status] = []
         self.checks: list[Check] = []
+
+    def has_link_to(self, other: NodeInfo) -> bool:
+        return any(other.node in shard.linked for shard in self.shards)
 
     async def ask(self) -> None:
         cluster, info, routes = self._cluster, self.info, self._cluster.metadata.routes

@@ -6,11 +6,14 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from aegis_cluster.basics.stuck import stuck_reason
 from aegis_cluster.basics.wall_clock import clock_problem
 from aegis_cluster.cli.output.tables import Red, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
+    holders,
     is_behind,
+    is_led_elsewhere,
     note_hidden,
     show_partitions,
     show_topics,
@@ -33,6 +36,7 @@ def print_status(
     say(*_details(view["nodes"]), colour="red")
     if not view["nodes"]:
         return
+    say(*_limit_of_sight(view["nodes"]))
     say(_controller(view))
     if "metadata" in view:
         say(_own_logs(view))
@@ -63,6 +67,33 @@ def _reduced(view: dict[str, Any]) -> Iterator[str]:
         )
 
 
+def _limit_of_sight(nodes: list[dict[str, Any]]) -> Iterator[str]:
+    """Say so if the nodes that nobody here reaches could serve without the others."""
+    lost = [node["name"] for node in nodes if not _answers(node) and not node.get("reached_by")]
+    if 2 * len(lost) > len(nodes):
+        yield (
+            f"This is the view from this machine. If {listed(lost)} run behind a network cut, they"
+            " may have leaders and serve other clients."
+        )
+
+
+def _answers(node: dict[str, Any]) -> bool:
+    return node["alive"] or any(shard.get("alive") for shard in node["shards"])
+
+
+def _is_stuck(node: dict[str, Any]) -> bool:
+    return any(shard.get("stuck_ms") for shard in node["shards"])
+
+
+def _out_of_reach(node: dict[str, Any], view: dict[str, Any]) -> str:
+    name, others = node["name"], f"{listed(node['reached_by'])} can"
+    led = [p for p in _partitions(view).values() if is_led_elsewhere(p) and p["leader"] == name]
+    if not led:
+        return f"this machine cannot reach {name}, though {others}"
+    count = counted(len(led), "partition")
+    return f"{name} leads {count}, and this machine cannot reach it, though {others}"
+
+
 def _states(nodes: list[dict[str, Any]]) -> Iterator[str]:
     for node in nodes:
         name, state = node["name"], node.get("state", "active")
@@ -75,6 +106,8 @@ def _states(nodes: list[dict[str, Any]]) -> Iterator[str]:
 def _controller(view: dict[str, Any]) -> str:
     name = view.get("controller")
     is_alive = any(node["name"] == name and node["alive"] for node in view["nodes"])
+    if "metadata" in view and is_led_elsewhere(view["metadata"]):
+        return f"The controller is {name}, which this machine cannot reach."
     if name is not None and not is_alive:
         return f"The last controller was {name}, which does not answer."
     if name is None or _lacks_controller(view):
@@ -100,7 +133,7 @@ def _own_logs(view: dict[str, Any]) -> str:
         own,
         *(p for t in view["topics"] if t["name"] in INTERNAL_TOPICS for p in t["partitions"]),
     ]
-    spare = min(len(log["in_sync"]) - len(log["replicas"]) // 2 - 1 for log in logs)
+    spare = min(len(holders(log)) - len(log["replicas"]) // 2 - 1 for log in logs)
     bears = counted(spare, "node") if spare > 0 else "no node"
     return f"{where}; the cluster's own state bears the loss of {bears}."
 
@@ -119,12 +152,17 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
     partitions = _partitions(view)
     known = {node["name"] for node in view["nodes"]}
     absent = [name for name in expected if name not in known]
-    silent = [node["name"] for node in view["nodes"] if not node["alive"]]
+    stuck = [node["name"] for node in view["nodes"] if _is_stuck(node)]
+    others = [node for node in view["nodes"] if not node["alive"] and not _is_stuck(node)]
+    silent = [node["name"] for node in others if not node.get("reached_by")]
     leaderless = [name for name, partition in partitions.items() if partition["leader"] is None]
     hidden = view.get("hidden", ())
     behind = list(filter(is_behind, (*partitions.values(), *hidden)))
     if silent:
         yield f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
+    if stuck:
+        yield f"{listed(stuck)} {'has' if len(stuck) == 1 else 'have'} a stuck shard"
+    yield from (_out_of_reach(node, view) for node in others if node.get("reached_by"))
     if absent:
         yield f"{listed(absent)} {'has' if len(absent) == 1 else 'have'} not joined the cluster yet"
     elif not known:
@@ -157,6 +195,8 @@ def _details(nodes: list[dict[str, Any]]) -> list[str]:
             details.append((node["name"], clock_problem(node.get("clock_ahead_ms"))))
             details.append((node["name"], _nearly_full(node)))
         for shard in node["shards"]:
+            if stuck_ms := shard.get("stuck_ms"):
+                details.append((node["name"], f"Shard {shard['shard']} {stuck_reason(stuck_ms)}"))
             for damage in shard.get("damaged", ()):
                 details += [(node["name"], damage["why"]), (node["name"], damage.get("advice"))]
     return list(dict.fromkeys(f"{name}: {why}" for name, why in details if why))
@@ -188,7 +228,9 @@ def _show_nodes(nodes: list[dict[str, Any]]) -> None:
             size(sum(each["memory_bytes"] for each in loads) if loads else None),
             size(free),
         )
-        rows.append((*row, *figures) if node["alive"] else (*row, Red("no answer")))
+        why = "out of reach" if node.get("reached_by") else "no answer"
+        why = "stuck" if _is_stuck(node) else why
+        rows.append((*row, *figures) if node["alive"] else (*row, Red(why)))
     show(("node", "address", "version", "shards", "up for", "cpu", "memory", "disk free"), rows)
 
 

@@ -14,11 +14,21 @@ Topic: TypeAlias = dict[str, Any]
 Partition: TypeAlias = dict[str, Any]
 
 
+def holders(partition: Partition) -> set[str]:
+    """The replicas that are in sync, or that only the other nodes reach and don't call behind."""
+    return {*partition["in_sync"], *partition.get("unreached", ())}
+
+
 def is_behind(partition: Partition) -> bool:
     """Whether it has a leader, and too few replicas in sync with it. During a move, the one that
     leaves stands in for its successor."""
-    is_short = len(partition["in_sync"]) < len(partition["replicas"])
+    is_short = len(holders(partition)) < len(partition["replicas"])
     return partition["leader"] is not None and is_short
+
+
+def is_led_elsewhere(partition: Partition) -> bool:
+    """Whether it has a leader that this machine cannot reach."""
+    return partition["leader"] in partition.get("unreached", ())
 
 
 def why_behind(partitions: Iterable[Partition]) -> str:
@@ -34,6 +44,7 @@ def trouble_of(topic: Topic) -> str:
     behind = sum(map(is_behind, topic["partitions"]))
     counts = (
         (leaderless, "without leader"),
+        (sum(map(is_led_elsewhere, topic["partitions"])), "with a leader out of reach from here"),
         (behind, f"out of sync{why_behind(topic['partitions'])}"),
     )
     return ", ".join(f"{count} {what}" for count, what in counts if count)
@@ -85,7 +96,9 @@ def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None
             held = f"{len(partition['in_sync'])} of {len(partition['replicas'])}"
             row = (
                 f"{topic['name']}/{number}" if with_names else number,
-                partition["leader"] or Red("none"),
+                Red(f"{partition['leader']} (out of reach)")
+                if is_led_elsewhere(partition)
+                else partition["leader"] or Red("none"),
                 " ".join(sorted(partition["replicas"])),
                 Red(held + why_behind([partition]))
                 if partition["leader"] is None or is_behind(partition)

@@ -1,9 +1,9 @@
 """Administration of a whole cluster: its status, transfer of leadership, and finalizing.
 
 The idea: every shard reports its own replicas, and the status combines these reports. A node that
-does not answer is shown as not alive, and nothing is guessed for it. The cluster view only adds
-load figures and leases: every node returns its copy, and the newest valid one is used. Without a
-view, the status lacks these figures and has the reason.
+does not answer is shown as not alive, with the nodes that reach it. The cluster view only adds load
+figures, stuck shards and leases: every node returns its copy, and the newest valid one is used.
+Without a view, the status lacks these figures and has the reason.
 """
 
 from __future__ import annotations
@@ -38,6 +38,9 @@ SHARD_S: Final = 2.0
 
 SECOND_LOOK_S: Final = 0.05
 """The pause before a replica that is behind is looked at again."""
+
+AGAIN_S: Final = 0.5
+"""Seconds beyond the deadline to ask again whether the others reach a silent node."""
 
 VIEW_S: Final = 0.7
 """Seconds to wait for a node's view, which must not make `status` slow."""
@@ -177,14 +180,25 @@ async def take_survey(
     logs = [METADATA_LOG, *(row.log_id for info in infos.values() for row in info.partitions)]
     named = None if topics is None or len(logs) > LOGS_MAX else logs
 
-    async def ask(node: NodeInfo, shard: int) -> Status | None:
-        at = cluster.metadata.routes.control(node, shard)
-        return None if is_down(node, at) else await _look_twice(cluster, at, deadline, named)
-
     nodes = [info for _, info in sorted(cluster.metadata.nodes.items())]
-    asking = (asyncio.gather(*(ask(node, n) for n in range(node.shards))) for node in nodes)
-    answers = dict(zip(nodes, await asyncio.gather(*asking), strict=True))
-    return Survey(answers, dict(known) if topics is None else infos)
+    control = cluster.metadata.routes.control
+    at = {node: [control(node, shard) for shard in range(node.shards)] for node in nodes}
+    wanted = [endpoint for node in nodes for endpoint in at[node] if not is_down(node, endpoint)]
+
+    async def ask(endpoints: list[str], until: float) -> dict[str, Status]:
+        answers = await asyncio.gather(*(_look_twice(cluster, e, until, named) for e in endpoints))
+        return {e: answer for e, answer in zip(endpoints, answers, strict=True) if answer}
+
+    def survey_of(answers: dict[str, Status]) -> Survey:
+        shards = {node: [answers.get(endpoint) for endpoint in at[node]] for node in nodes}
+        return Survey(shards, dict(known) if topics is None else infos)
+
+    first = await ask(wanted, deadline)
+    survey = survey_of(first)
+    if len(first) < len(wanted) and any(survey.reached_by.values()):
+        # They have answered before the wait. If that node has just failed, they know it by now.
+        return survey_of(first | await ask(list(first), cluster.now() + AGAIN_S))
+    return survey
 
 
 async def _look_twice(
@@ -261,6 +275,7 @@ def node_json(survey: Survey, info: NodeInfo) -> dict[str, Any]:
         "name": info.name,
         "endpoint": control_endpoint(info.host, info.base_port),
         "alive": all(shards),
+        "reached_by": list(map(survey.name_of, survey.reached_by.get(info.node, ()))),
         "version": ", ".join(sorted({_program(shard) for shard in shards if shard})) or None,
         "rack": info.rack or None,
         "state": dict(survey.identity.get("states", ())).get(info.node, "active"),
@@ -318,6 +333,7 @@ def _replication(survey: Survey, row: PartitionStatus) -> dict[str, Any]:
         "replicas": list(map(name, row.replicas)),
         "in_sync": list(map(name, row.in_sync)),
         "out_of_sync": [lag._asdict() | {"node": name(lag.node)} for lag in row.out_of_sync],
+        "unreached": list(map(name, row.unreached)),
     }
 
 
@@ -380,6 +396,8 @@ def _add_figures(node: dict[str, Any], said: dict[str, Any]) -> None:
     shards = {shard["shard"]: shard for shard in said.get("shards", [])}
     for shard in node["shards"]:
         announced = shards.get(shard["shard"])
+        if announced is not None and said["up"] and not shard["alive"]:
+            shard["stuck_ms"] = announced.get("stuck_ms", 0)
         # After a restart, the view may still have the figures of the previous process.
         if announced is not None and announced.get("boot_id") == shard.get("boot_id"):
             shard["since_ms"] = announced.get("since_ms")

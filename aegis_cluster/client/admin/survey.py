@@ -1,7 +1,8 @@
 """The state of every partition, from the reports of all shards. Every interface shows this one.
 
 The rule it protects: nothing is guessed. An idle leader notices late that it has lost a follower or
-its majority, so only replicas that answer count, and without a leader the offsets are unknown.
+its majority, so only replicas that answer count, and without a leader the offsets are unknown. But
+a node that does not answer this client may serve all others. It counts if they have links to it.
 """
 
 from __future__ import annotations
@@ -62,17 +63,21 @@ class OutOfSync(NamedTuple):
 
 
 class PartitionStatus(NamedTuple):
-    """One partition. report: that of its leader; None if it has none."""
+    """One partition. report: that of its leader; None if it has none, or if only its followers
+    have named it (`followed`). unreached: the replicas that only other nodes reach, unless they are
+    known to be behind."""
 
     log: LogId
     replicas: Sequence[NodeId]
     report: ReplicaReport | None = None
     in_sync: Sequence[NodeId] = ()
     out_of_sync: Sequence[OutOfSync] = ()
+    unreached: Sequence[NodeId] = ()
+    followed: NodeId | None = None
 
     @property
     def leader(self) -> NodeId | None:
-        return self.report.leader if self.report else None
+        return self.report.leader if self.report else self.followed
 
     @property
     def bounds(self) -> Bounds | None:
@@ -82,7 +87,7 @@ class PartitionStatus(NamedTuple):
     @property
     def is_under_replicated(self) -> bool:
         """During a move, the replica that leaves stands in for its successor."""
-        return len(self.in_sync) < len(self.replicas)
+        return len({*self.in_sync, *self.unreached}) < len(self.replicas)
 
 
 class Survey:
@@ -109,6 +114,12 @@ class Survey:
         for node, shard in answers:
             for report in shard.replicas:
                 self._reports.setdefault(report.group, {})[node] = report
+        self.reached_by = {
+            node: sorted({other for other, shard in answers if node in shard.linked})
+            for node, shards in self._shards.items()
+            if not any(shards)
+        }
+        """For each node that does not answer at all, the nodes that have a link to it."""
 
     def name_of(self, node: NodeId) -> str:
         return self.names.get(node, f"node {node}")
@@ -153,18 +164,47 @@ class Survey:
         heard = self._reports.get(log, {})
         leaders = (report for report in heard.values() if report.role == "leader")
         led = max(leaders, key=lambda report: report.term, default=None)
-        if led is None or 2 * len(heard.keys() & led.voters) <= len(led.voters):
-            return PartitionStatus(log, replicas)
-        in_sync = [node for node in led.in_sync if node in heard]
+        if led is None:
+            return self._by_followers(log, replicas)
+        linked = {node for node, by in self.reached_by.items() if led.leader in by}
+        if 2 * len({*heard, *linked}.intersection(led.voters)) <= len(led.voters):
+            return self._by_followers(log, replicas)
+        in_sync = [node for node in led.in_sync if node in heard or node in linked]
         behind = [self._why_behind(node, led) for node in replicas if node not in in_sync]
-        return PartitionStatus(log, replicas, led, in_sync, behind)
+        return PartitionStatus(log, replicas, led, in_sync, behind, sorted(linked & {*in_sync}))
+
+    def _by_followers(self, log: LogId, replicas: Sequence[NodeId]) -> PartitionStatus:
+        """A partition whose leader has not answered. It has one if a majority follows that."""
+        heard = self._reports.get(log, {})
+        newest = max(heard.values(), key=lambda it: (it.term, it.leader), default=None)
+        if newest is None:
+            return PartitionStatus(log, replicas)
+        leader, voters = newest.leader, newest.voters
+        followers = {
+            node: report.commit_index
+            for node, report in heard.items()
+            if (report.term, report.leader) == (newest.term, leader)
+            and node in self.reached_by.get(leader, ())
+        }
+        if not followers or 2 * len({leader, *followers}.intersection(voters)) <= len(voters):
+            return PartitionStatus(log, replicas)
+        enough = max(followers.values()) - UNDER_WAY_MAX
+        in_sync = sorted({leader, *(node for node, index in followers.items() if index >= enough)})
+        unreached = [node for node in replicas if self.reached_by.get(node)]
+        behind = [
+            OutOfSync(node, "behind" if node in heard else "silent", None)
+            for node in replicas
+            if node not in in_sync and node not in unreached
+        ]
+        return PartitionStatus(log, replicas, None, in_sync, behind, unreached, leader)
 
     def _why_behind(self, node: NodeId, led: ReplicaReport) -> OutOfSync:
         usual = "behind" if led.lagging is None else "joining"  # release 0.2 does not say
         said = (row[1:] for row in led.lagging or () if row[0] == node)
         reason, frames = next(said, (usual, None))
         shards = self._shards.get(node)
-        if not shards or shards[led.group % len(shards)] is None:
+        is_linked = led.leader in self.reached_by.get(node, ())
+        if not is_linked and (not shards or shards[led.group % len(shards)] is None):
             reason = "silent"
         elif (node, METADATA_LOG, "disk") in self._troubles:
             reason = "disk_full"
