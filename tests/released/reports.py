@@ -32,7 +32,7 @@ from aegis_cluster.stream import (
 from aegis_cluster.testing.postgres_server import postgres
 from tests.released import program
 from tests.released.dates import STORED, booted_at
-from tests.waiting import PATIENCE_S
+from tests.waiting import PATIENCE_S, wait_until
 
 TOPICS = ("revenue", "items", "abandoned", "calls", "callbacks", "hours", "nights")
 
@@ -191,9 +191,7 @@ async def store_timers(engine: StreamingEngine, folder: Path, database: Database
     await engine.publish("calls", "busy", key="eve")
     async with await carts_of(engine, folder, database).start() as running:
         await database.until(CARTS, [("dan", "abandon: gum")])
-        async with asyncio.timeout(PATIENCE_S):
-            while running.totals.read < 5:
-                await asyncio.sleep(0.02)
+        await asyncio.to_thread(wait_until, lambda: running.totals.read == 5, "all items are read")
     async with await calls_of(engine, folder).start():
         await program.until(engine, "callbacks", 1)
 

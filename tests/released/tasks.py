@@ -1,4 +1,4 @@
-"""Django's tasks and their results, as release 0.4.0 stores them. It runs in Django 6's environment.
+"""Django's tasks and results, as release 0.4.0 stores them. It runs in Django 6's environment.
 
 python -m tests.released.tasks store FOLDER     # at the date `STORED`
 python -m tests.released.tasks continue FOLDER  # prints the results before and after workers ran
