@@ -523,6 +523,18 @@ class NodeConfig:
     """The origins of other web pages that may use that listener (CORS)."""
     http_trusted_proxies: tuple[str, ...] = setting(NETWORKS, default=())
     """The proxies whose `X-Forwarded-For` names the client."""
+    election_timeout_ms: int = setting(
+        duration(limits.ELECTION_TIMEOUT_MS_MIN, limits.ELECTION_TIMEOUT_MS_MAX),
+        default=limits.ELECTION_TIMEOUT_MS_DEFAULT,
+        key="election_timeout",
+    )
+    """How long a follower waits for its leader's heartbeat, at least."""
+    link_timeout_ms: int | None = setting(
+        duration(limits.LINK_TIMEOUT_MS_MIN, limits.LINK_TIMEOUT_MS_MAX),
+        default=None,
+        key="link_timeout",
+    )
+    """How long a connection may be silent; None: 1.2 s, or twice the election timeout."""
 
     @property
     def serves_data(self) -> bool:

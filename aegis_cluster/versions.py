@@ -435,6 +435,12 @@ TIMELINES: Final = Addition(
     4,
     True,
 )
+LIVENESS: Final = Addition(
+    "requests between nodes; replies to greetings",
+    "whether a shard is overloaded; calls through a third node; a node's `link_timeout`",
+    5,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

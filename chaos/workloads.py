@@ -13,7 +13,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.testing import simulation
 from aegis_cluster.testing.load.workloads import WORKLOADS as OF_CLIENTS
 from aegis_cluster.testing.simulation import Report
-from chaos import event_order, growth, later, moves, quotas, scenarios, schedules, workers
+from chaos import (
+    event_order,
+    growth,
+    later,
+    moves,
+    partial_failures,
+    quotas,
+    scenarios,
+    schedules,
+    workers,
+)
 from chaos.age import run as old_age
 from chaos.age.plan import can_lower_limits
 from chaos.application import run as application
@@ -90,6 +100,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "growth": Row(5, growth.run_seed),
     "moves": Row(10, lambda seed: moves.Moving(seed).run()),
     "quotas": Row(5, reporting(lambda seed: quotas.Run(seed).play())),
+    "partial_failures": Row(15, reporting(lambda seed: partial_failures.Run(seed).play())),
     "acls": Row(5, _of_tests("tests.rights.test_simulated:faults_of")),
     "fetch_sessions": Row(5, _of_tests("tests.chaos.test_fetch_sessions:problems_of")),
     "application": Row(10, reporting(application.problems_of), seconds_max=300),

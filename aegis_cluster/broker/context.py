@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.cluster.address_book import AddressBook, at_start
+from aegis_cluster.limits import ELECTION_TIMEOUT_MS_DEFAULT, LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.wire.descriptions import NodeInfo
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import PROTOCOL_VERSION
@@ -18,6 +19,27 @@ if TYPE_CHECKING:
     from aegis_cluster.security.key_owner import KeyFile
     from aegis_cluster.wire.descriptions import Listener
     from aegis_cluster.wire.messages.records import AskView, LeaseAction
+
+
+class Timeouts(NamedTuple):
+    """The timeouts of one node.
+
+    election_ms: a follower campaigns after this time without a heartbeat, up to twice as long.
+    link_ms: a connection counts as lost after this time without a byte.
+    """
+
+    election_ms: int = ELECTION_TIMEOUT_MS_DEFAULT
+    link_ms: int = LINK_TIMEOUT_MS_DEFAULT
+
+    @classmethod
+    def of(cls, election_ms: int, link_ms: int | None) -> Timeouts:
+        """link_ms: None: long enough not to cut the election timeout short."""
+        return cls(election_ms, link_ms or max(LINK_TIMEOUT_MS_DEFAULT, 2 * election_ms))
+
+    @property
+    def stuck_ms(self) -> int:
+        """A shard counts as stuck after this time without a message from its loop."""
+        return 2 * self.link_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +85,7 @@ class ShardContext:
     """See `Sockets.client_keys`."""
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None
     """Answers requests about leases and the view on a node without a supervisor."""
+    timeouts: Timeouts = Timeouts()
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""

@@ -11,12 +11,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster import versions
 from aegis_cluster.acl.authorizer import Authorizer
 from aegis_cluster.broker.network.links import Call
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.config import NodeAddress, peers_endpoint
 from aegis_cluster.errors import AegisError, NotLeader, Unavailable
 from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId, ShardId
+from aegis_cluster.wire.messages.peers import RELAYED, Relay
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.context import ShardContext
@@ -63,6 +65,8 @@ class Environment:
     """Decides what clients may do. Its listeners get refusals and administrative acts."""
     _candidate: int = 0
     """Selects the node to ask while the controller is unknown."""
+    _relays: int = 0
+    """The number of calls that went through a third node."""
 
     def __post_init__(self) -> None:
         self.authorizer = Authorizer(lambda: self.find_table().acls)
@@ -143,13 +147,45 @@ class Environment:
         wait_ms: int,
         parts: Sequence[Part] = (),
     ) -> None:
-        """Send a request to a shard, possibly this one. `done` gets the reply or the error."""
+        """Send a request to a shard, possibly this one. `done` gets the reply or the error.
+
+        Without a link to it, some requests go through a third node; see `relay`.
+        """
+        if request.api in RELAYED and (third := self._relay_to(key)) is not None:
+            self.ensure_link(key)
+            request, key = Relay(key.node, key.shard, request.api, list(request)), third
+        self.call_directly(key, request.api, list(request), done, wait_ms, parts)
+
+    def call_directly(
+        self,
+        key: PeerKey,
+        api: Api,
+        fields: list[Any],
+        done: Done,
+        wait_ms: int,
+        parts: Sequence[Part],
+    ) -> None:
+        """The same as `call`, and never through a third node."""
         if key == self.here:
-            self.answer_here(request.api, list(request), done, parts)
+            self.answer_here(api, fields, done, parts)
             return
         self.ensure_link(key)
         call = Call(self.now_ms + wait_ms, done)
-        self.links.call(key, request.api, list(request), now_ms=self.now_ms, call=call, parts=parts)
+        self.links.call(key, api, fields, now_ms=self.now_ms, call=call, parts=parts)
+
+    def _relay_to(self, key: PeerKey) -> PeerKey | None:
+        """Return the next shard of a third node, if we have no link to this one."""
+        if key.node == self.context.me.node or self.links.is_up(key):
+            return None
+        thirds = [
+            third
+            for third in self.links.ups()
+            if third.node not in (key.node, self.context.me.node)
+            and (hello := self.links.greeting(third)) is not None
+            and hello.newest >= versions.LIVENESS.since
+        ]
+        self._relays += 1
+        return thirds[self._relays % len(thirds)] if thirds else None
 
     @property
     def controller(self) -> PeerKey | None:

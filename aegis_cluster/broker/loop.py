@@ -110,6 +110,7 @@ class ShardLoop:
             note_release=note_release,
             store_book=store_book,
         )
+        sockets.link_timeout_ms = context.timeouts.link_ms
         sockets.count_in(store.disk.count)
         self._workers_fd = workers.fd
         sockets.register(self._workers_fd)

@@ -6,19 +6,28 @@ connection. Only members of a partition and registered nodes are heard.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.reconcile.members import prefers_us, succeeds
 from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId
 from aegis_cluster.raft.codec import message_from_fields, message_to_fields
+from aegis_cluster.raft.messages import (
+    Heartbeat,
+    HeartbeatReply,
+    PreVoteReply,
+    PreVoteRequest,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
 from aegis_cluster.wire.messages.peers import SendRaft
 from aegis_cluster.wire.protocol import take_part
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.network.clients import Client
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.broker.network.violations import ViolationLog
@@ -26,7 +35,10 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.raft.messages import Message as RaftMessage
 
-log = logging.getLogger(__name__)
+_URGENT: Final = frozenset(
+    {Heartbeat, HeartbeatReply, PreVoteRequest, PreVoteReply, VoteRequest, VoteReply, TimeoutNow}
+)
+"""The messages that decide who leads. They must not wait behind data."""
 
 
 @dataclass(slots=True, eq=False)
@@ -34,12 +46,14 @@ class RaftMessages:
     """Sends and receives the Raft messages of one shard.
 
     join_metadata: opens a replica of `__cluster/0`, if this shard may have one.
+    heard: notes a sign of life from another shard.
     """
 
     env: Environment
     campaigns: Campaigns
     violations: ViolationLog
     join_metadata: Callable[[Member], Partition | None]
+    heard: Callable[[Client], object]
     _routes: dict[tuple[NodeId, LogId], PeerKey] = field(default_factory=dict)
     """The shards of the replicas that were sent to since the metadata has last changed."""
 
@@ -61,7 +75,10 @@ class RaftMessages:
             if key in env.links:  # otherwise its address is not known yet
                 self._routes[recipient.node, log_id] = key
         fields = message_to_fields(message)
-        env.links.queue_raft(key, recipient, log_id=log_id, fields=fields, frames=frames)
+        is_urgent = type(message) in _URGENT
+        env.links.queue_raft(
+            key, recipient, log_id=log_id, fields=fields, frames=frames, is_urgent=is_urgent
+        )
 
     def receive(self, exchange: Exchange, request: SendRaft) -> None:
         """Handle the Raft messages that another shard has sent in one turn."""
@@ -71,6 +88,7 @@ class RaftMessages:
             self.env.partitions,
         )
         assert sender is not None, "a peer has greeted"
+        self.heard(exchange.client)
         for item in request.messages:
             frames = None if item.part < 0 else take_part(parts, item.part, "frames")
             partition = partitions.get(item.log)
@@ -105,7 +123,6 @@ class RaftMessages:
     # ---- links
 
     def link_up(self, key: PeerKey, member: Member) -> None:
-        log.info("Linked to node %s, shard %s.", key.node, key.shard)
         for partition in self._shared_with(key, member):
             partition.replica.link_up(member)
             if partition.replica.leader is None and prefers_us(self.env, partition):
@@ -113,7 +130,6 @@ class RaftMessages:
             partition.due()
 
     def link_lost(self, key: PeerKey, member: Member) -> None:
-        log.info("Lost the link to node %s, shard %s.", key.node, key.shard)
         for partition in self._shared_with(key, member):
             had_led = partition.replica.leader == member
             partition.replica.link_lost(member)

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.broker import relay
 from aegis_cluster.broker.acl.authorization import Authorization
 from aegis_cluster.broker.acl.listener_warnings import ListenerWarnings
 from aegis_cluster.broker.acl.requests import AclRequests
@@ -32,6 +33,7 @@ from aegis_cluster.broker.feeds.requests import FeedRequests
 from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.groups.requests import GroupRequests
 from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.liveness import Liveness
 from aegis_cluster.broker.maintenance.backups import Backups
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.disks import Disks
@@ -162,15 +164,16 @@ class Shard:
         self.context = context
         self.store = store
         self.supervisor = supervisor
-        self._ticked_ms = now_ms
+        self._ticked_ms = self._tick_due_ms = now_ms
         self._refusals: dict[PeerKey, str] = {}
         """The last logged refusal of each link, so that repeats are not logged."""
         self.links = Links(
             me=context.hello,
             transport=transport,
             on_up=self._link_up,
-            on_lost=lambda key, member: self.raft.link_lost(key, member),
+            on_lost=lambda key, member: self.liveness.link_lost(key, member),
             on_refused=self._link_refused,
+            on_large=lambda: self.liveness.become_busy(),
         )
         partitions: dict[LogId, Partition] = {}
         self.env = env = Environment(
@@ -186,7 +189,13 @@ class Shard:
         )
         self.violations = ViolationLog(log, lambda: env.now_ms)
         campaigns = Campaigns(context.me.node)
-        self.raft = RaftMessages(env, campaigns, self.violations, self._join_metadata)
+        self.raft = RaftMessages(
+            env,
+            campaigns,
+            self.violations,
+            self._join_metadata,
+            lambda client: self.liveness.heard(client),
+        )
         self.manager = ReplicaManager(
             me=context.me,
             store=store,
@@ -202,6 +211,7 @@ class Shard:
             offered=self._offered,
             want_state=lambda partition, leader: self.snapshot_copies.want_state(partition, leader),
             in_memory=context.in_memory,
+            election_ticks=context.timeouts.election_ms // RAFT_TICK_MS,
         )
         env.parts.register(tick=self._tick)
         self.clients = clients = Clients(transport)
@@ -254,9 +264,11 @@ class Shard:
         self.compaction = Compaction(env, self.events.removed)
         self.settling = Settling(env, self.compaction)
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
+        self.liveness = Liveness(env, self.raft, self.disks)
+        relay.register(env)
         self.leadership = Leadership(env, self.disks)
         moves.register(env, controller, finalizing, self.leadership, self.manager.pace)
-        Status(env, finalizing, self.violations, self.scrub, self.compaction)
+        Status(env, finalizing, self.violations, self.scrub, self.compaction, self.manager.changes)
         supervisor_requests.register(env, supervisor)
         self._start()
 
@@ -326,8 +338,10 @@ class Shard:
         if now_ms >= self._ticked_ms + RAFT_TICK_MS and now_ms >= self._next_tick_ms():
             # One tick is enough after any pause. The inbox was read first, and time that this
             # process spent suspended says nothing about other nodes.
+            self.liveness.note_tick(now_ms - max(self._tick_due_ms, self._next_tick_ms()))
             self._ticked_ms = now_ms
             self.env.parts.tick(now_ms)
+            self._tick_due_ms = self._next_tick_ms()
         # Everything that can commit comes before the readers, so that they see it in this turn.
         if self.backend.to_remove:
             self.backend.turn()
@@ -343,7 +357,7 @@ class Shard:
             self.links.flush()
 
     def _tick(self) -> None:
-        self.manager.tick()
+        self.manager.tick(self.liveness.needs_patience)
         self.links.expire(self.env.now_ms)
         self.violations.tick()
 
@@ -397,7 +411,7 @@ class Shard:
         return True
 
     def _link_up(self, key: PeerKey, member: Member) -> None:
-        self.raft.link_up(key, member)
+        self.liveness.link_up(key, member)
         self.addresses.link_up(key)
 
     def _link_refused(self, key: PeerKey, error: AegisError) -> None:

@@ -16,18 +16,21 @@ from typing import TYPE_CHECKING, ClassVar, Final, Generic, Protocol, TypeVar
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from aegis_cluster.limits import FETCH_BYTES_MAX, FRAME_BYTES_MAX
+from aegis_cluster.limits import FETCH_BYTES_MAX, FRAME_BYTES_MAX, LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.network import closing
 from aegis_cluster.network.host_name import HostName
 from aegis_cluster.network.tcp_info import Connection, Pulse
 from aegis_cluster.network.zeromq import HANDSHAKE_MS, HEARTBEAT_MS, has_input, new_socket
-from aegis_cluster.security.handshakes import FAILED_EVENTS, UNREACHABLE, Handshakes
+from aegis_cluster.security.handshakes import FAILED_EVENTS, UNANSWERED, UNREACHABLE, Handshakes
 
 if TYPE_CHECKING:
     from aegis_cluster.security.keys import LinkKeys
 
 CONNECTED: Final = zmq.EVENT_HANDSHAKE_SUCCEEDED
 LOST: Final = zmq.EVENT_DISCONNECTED
+_FAILED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+UNANSWERED_S: Final = HANDSHAKE_MS / 2_000
+"""A wrong key is refused at once. A handshake that fails after this time has had no answer."""
 LOOK_UP_S: Final = 2.0
 """Seconds between two look-ups of a host name without a connection."""
 _OPTIONS: Final = {
@@ -45,7 +48,7 @@ class LinkSocket:
 
     part_bytes_max: ClassVar[int] = FRAME_BYTES_MAX + FETCH_BYTES_MAX
     """The most bytes of one received part."""
-    silent_ms: ClassVar[int] = 1_200
+    silent_ms: int = LINK_TIMEOUT_MS_DEFAULT
     """The connection counts as lost after this time without any received byte. A stopped process
     keeps its connections open. A busy one still answers pings, because ZeroMQ's own threads do
     that."""
@@ -77,23 +80,27 @@ class LinkSocket:
         self.due = 0.0
         """The time at which `events` checks the pulse."""
         self._connections: dict[int, Connection] = {}
+        self._shaking_since = 0.0
+        """When the handshake has begun."""
         self.socket.connect(address)
 
     def events(self, now: float) -> Iterator[int]:
-        """Yield `CONNECTED`, `LOST`, or one of `FAILED_EVENTS` for a failed handshake. The socket
-        is of no use after the last two."""
+        """Yield `CONNECTED`, `LOST`, or for a failed handshake `UNANSWERED` or one of
+        `FAILED_EVENTS`. The socket is of no use after the last three."""
         while not self.monitor.closed and has_input(self.monitor):
             news = recv_monitor_message(self.monitor)
             closing.follow(self._connections, news["event"], news["value"])
             if news["event"] == zmq.EVENT_CONNECTED:
-                self.pulse = Pulse(news["value"], self.silent_ms)
+                self.pulse = Pulse(news["value"])
+                self._shaking_since = now
                 self.due = now + HANDSHAKE_MS / 1_000
                 continue
             if news["event"] == CONNECTED:
                 self.due = now
-            yield news["event"]
+            is_late = self.pulse is not None and now >= self._shaking_since + UNANSWERED_S
+            yield UNANSWERED if is_late and news["event"] == _FAILED else news["event"]
         if self.pulse is not None and now >= self.due:
-            left_ms = self.pulse.left_ms()
+            left_ms = self.pulse.left_ms(self.silent_ms)
             self.due = now + left_ms / 1_000
             if left_ms == 0:
                 yield LOST
@@ -110,6 +117,8 @@ class LinkSocket:
 
 class Connecting(Protocol):
     """What a `Dialer` opens: a `LinkSocket`, or a `PlainLink`."""
+
+    silent_ms: int
 
     def events(self, now: float) -> Iterable[int]:
         """Return `CONNECTED`, `LOST`, or how an attempt has failed."""

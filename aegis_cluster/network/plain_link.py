@@ -80,7 +80,7 @@ class PlainConnection:
     `wants_to_write`. It calls `events` after these if `has_news`, and when it is `due`.
     """
 
-    silent_ms: ClassVar[int] = 0
+    silent_ms: int = 0
     """The connection counts as lost after this time without any received byte; 0: it never does."""
 
     def __init__(

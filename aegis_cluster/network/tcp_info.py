@@ -92,24 +92,23 @@ class Pulse:
     each large frame would end its connection again and again.
     """
 
-    def __init__(self, descriptor: int, limit_ms: int) -> None:
-        self._limit_ms = limit_ms
+    def __init__(self, descriptor: int) -> None:
         self._connection: Connection | None = None
         if IS_KNOWN:
             with suppress(OSError):
                 self._connection = Connection(descriptor)
 
-    def left_ms(self) -> int:
+    def left_ms(self, limit_ms: int) -> int:
         """Milliseconds until the other end counts as dead if no byte arrives; 0: it is dead."""
         if self._connection is None:
-            return self._limit_ms
+            return limit_ms
         try:
             traffic = self._connection.traffic()
         except OSError:
-            return self._limit_ms  # the connection is closed, which ZeroMQ reports itself
-        if traffic is None or traffic.silent_ms < self._limit_ms:
-            return self._limit_ms - (0 if traffic is None else traffic.silent_ms)
-        return 0 if self._connection.is_itself() else self._limit_ms
+            return limit_ms  # the connection is closed, which ZeroMQ reports itself
+        if traffic is None or traffic.silent_ms < limit_ms:
+            return limit_ms - (0 if traffic is None else traffic.silent_ms)
+        return 0 if self._connection.is_itself() else limit_ms
 
     def received(self) -> int:
         """The number of received bytes; 0 if it is not known."""

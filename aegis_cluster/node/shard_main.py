@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import system
 from aegis_cluster.basics.child_log import log_to_parent
-from aegis_cluster.broker.context import ShardContext
+from aegis_cluster.broker.context import ShardContext, Timeouts
 from aegis_cluster.broker.loop import CHECKPOINT, COMPACT, READ, SYNC, ShardLoop, monotonic_ms
 from aegis_cluster.broker.metadata.removal import NodeRemoved
 from aegis_cluster.broker.network.plain_sockets import PlainSockets
@@ -118,6 +118,7 @@ def open_shard(
         machine=partial(facts_of, config),
         gateway_key=gateway_key(config),
         client_keys=sockets.client_keys,
+        timeouts=Timeouts.of(config.election_timeout_ms, config.link_timeout_ms),
     )
     stack.callback(sockets.close)
     limits = StoreLimits(page_cache_bytes=config.page_cache_bytes)

@@ -48,10 +48,11 @@ the request with its `entries` to `receive`. A request without entries is valid 
 stand for a run of committed ones whose bytes are gone (`Entry.skipped`), and may then end after the
 range; the receiver's shell stores only the part that its log lacks.
 
-Links. Call `link_lost(member)` when the connection to its shard breaks or is silent for too long,
-after passing on the messages that it delivered. Quiet logs send nothing, so only the link shows
-that a leader died. Call `link_up(member)` when there is a new connection. Both are hints: wrong
-ones cost time, not safety.
+Links. Call `link_lost(member)` when the connection to its shard breaks, or that shard is silent for
+too long, after passing on the messages that it delivered. Quiet logs send nothing, so only this
+shows that a leader died or is stuck. Call `link_up(member)` when there is a new connection, or the
+shard is heard again. Both are hints, as is the argument of `tick`: wrong ones cost time, not
+safety.
 
 Leading. Compare `role`, `term` and `leader` before and after a round to see changes; drop overlays
 when `truncate_from` is set or the role changes. `serving` means that a leader may answer, because

@@ -6,7 +6,7 @@ elected, so `quorum_ticks < election_ticks_min`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from aegis_cluster import limits
 from aegis_cluster.errors import invariant
@@ -24,6 +24,8 @@ class RaftConfig:
     """The shortest time that a campaign waits for replies. The longest is election_ticks_min."""
     patience_doublings_max: int = 3
     """The wait doubles after each term without a leader, at most this many times."""
+    busy_factor: int = 5
+    """While members are overloaded, replicas wait this many times as long for each other."""
     quorum_ticks: int = limits.RAFT_ELECTION_TICKS_MIN - 1
     """A leader steps down if it has not heard a majority for this long."""
     link_lost_ticks_max: int = 3
@@ -79,4 +81,17 @@ class RaftConfig:
         invariant(
             0 < self.append_bytes_max <= self.in_flight_bytes_max,
             "an append must fit the pipeline",
+        )
+
+    def with_election_timeout(self, ticks: int) -> RaftConfig:
+        """Return these settings with another `election_ticks_min`, and what follows from it."""
+        if ticks == self.election_ticks_min:
+            return self
+        return replace(
+            self,
+            election_ticks_min=ticks,
+            election_ticks_max=2 * ticks,
+            campaign_ticks_min=ticks // 2,
+            quorum_ticks=ticks - 1,
+            transfer_ticks=ticks,
         )

@@ -70,6 +70,10 @@ class Core:
         self.role = Role.FOLLOWER
         self.leader: Member | None = None
         """The leader of the current term, if known."""
+        self.previous_leader: Member | None = None
+        """The last leader that this replica has followed, or itself after it has led."""
+        self.slowdown = 1
+        """The factor by which the waits for other members are longer now; see `Replica.tick`."""
         self.damaged = damaged
         """Acknowledged data is missing, so the replica neither votes nor acknowledges."""
         self.quiet = False
@@ -158,10 +162,12 @@ class Core:
         invariant(term == self.term, "nobody follows into the past", have=self.term, want=term)
         if self.role is Role.LEADER:
             self._stop_leading()
+            self.previous_leader = self.me
         self.role = Role.FOLLOWER
         self.leader = leader
         if leader is not None:
             self._leaderless_terms = 0
+            self.previous_leader = leader
         self.quiet = False
         self._elapsed = 0
         self._draw_timeout()

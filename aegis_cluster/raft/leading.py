@@ -61,11 +61,15 @@ class Leadership:
         self.successor: Member | None = None
         """The voter that leadership is being transferred to."""
         self._transfer_deadline = 0
+        self.has_handed_over = False
+        """Whether the leadership has ended during a transfer."""
+        self.has_lost_majority = False
+        """Whether it has ended because no majority was heard."""
         self.term_start = LogIndex(log.last_index + 1)
         """The index of the leader's own no-op. Counting commits only from here on."""
         self._replicate_due = False
         self._heartbeat_elapsed = 0
-        self._quorum_due = core.now + config.quorum_ticks
+        self._quorum_due = core.now + self._quorum_ticks
         """The tick at which to check whether a majority still replies."""
         self._active_at = core.now
         """The tick of the last activity, which keeps the log from becoming quiet."""
@@ -76,6 +80,7 @@ class Leadership:
 
     def end(self) -> list[int]:
         """End the leadership. Returns the reads that have no answer yet."""
+        self.has_handed_over = self.successor is not None and not self.has_lost_majority
         self.successor = None
         return self.reads.contexts()
 
@@ -95,6 +100,11 @@ class Leadership:
         made = MemberProgress(member, LogIndex(self._log.last_index + 1), sent_at=now, heard_at=now)
         made.link_lost = member in self._core.links_lost
         return made
+
+    @property
+    def _quorum_ticks(self) -> int:
+        """The time for which a member counts as heard."""
+        return self._config.quorum_ticks * self._core.slowdown
 
     def _is_established(self) -> bool:
         """Whether the leader's own no-op is committed, so that it knows the commit index."""
@@ -435,7 +445,7 @@ class Leadership:
         if to == self._core.me or to not in self._core.voters:
             raise Misuse("leadership goes to another voter", to=to)
         self.successor = to
-        self._transfer_deadline = self._core.now + self._config.transfer_ticks
+        self._transfer_deadline = self._core.now + self._config.transfer_ticks * self._core.slowdown
         self._active()
         self._push_transfer()
         return to
@@ -481,7 +491,7 @@ class Leadership:
         return (
             progress is not None
             and not progress.link_lost
-            and self._core.now - progress.heard_at <= self._config.quorum_ticks
+            and self._core.now - progress.heard_at <= self._quorum_ticks
         )
 
     def is_caught_up(self, member: Member) -> bool:
@@ -500,6 +510,7 @@ class Leadership:
         if self.thrift.holds_back:
             self.ask_all()
         if core.now >= self._quorum_due and not self._check_quorum():
+            self.has_lost_majority = True
             core.become_follower(core.term, None)
             return
         self._heartbeat_elapsed += 1
@@ -533,7 +544,7 @@ class Leadership:
         heard = [progress.heard_at for progress in self._voters]
         if self._core.is_voter:
             heard.append(self._core.now)
-        self._quorum_due = majority_value(heard) + self._config.quorum_ticks
+        self._quorum_due = majority_value(heard) + self._quorum_ticks
         return self._core.now < self._quorum_due
 
     def _beat(self) -> None:
@@ -563,10 +574,11 @@ class Leadership:
 
     def _is_stalled(self, progress: MemberProgress) -> bool:
         """Whether a reply is overdue because a message was lost or the member's disk is slow."""
+        resend_ticks = self._config.resend_ticks * self._core.slowdown
         return (
             progress.owes_answer()
             and progress.state is not Following.SNAPSHOT
-            and self._core.now - progress.sent_at >= self._config.resend_ticks << progress.resends
+            and self._core.now - progress.sent_at >= resend_ticks << progress.resends
         )
 
     def _ask_again(self, progress: MemberProgress) -> None:
@@ -614,7 +626,7 @@ class Leadership:
         core.quiet = False
         self._active_at = core.now
         self._heartbeat_elapsed = self._config.heartbeat_ticks  # at the next tick
-        self._quorum_due = core.now + self._config.quorum_ticks
+        self._quorum_due = core.now + self._quorum_ticks
         for progress in self.progress.values():
             progress.heard_at = core.now
             progress.is_quiet = False

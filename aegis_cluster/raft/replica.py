@@ -57,15 +57,23 @@ class Replica(Core):
 
     leadership: Leadership | None = None
     """The leader's state, while this replica leads."""
+    was_asked_to_lead = False
+    """Whether its last campaign was at the request of a leader that hands over."""
+    has_taken_over = False
+    """Whether its last term has begun by `take_over`."""
     _votes: dict[Member, bool]
     """The replies in the current round of pre-votes or votes."""
 
     # -- time and effects -------------------------------------------------------------------------
 
-    def tick(self) -> None:
-        """Count one tick. After a stall, pass the inbox first and call this only once."""
+    def tick(self, is_patient: bool = False) -> None:
+        """Count one tick. After a stall, pass the inbox first and call this only once.
+
+        is_patient: members are overloaded, so their messages may come late.
+        """
         if self.quiet:
             return
+        self.slowdown = self.config.busy_factor if is_patient else 1
         self.now += 1
         if self.leadership is not None:
             self.leadership.tick()
@@ -221,6 +229,8 @@ class Replica(Core):
     def _tick_election(self) -> None:
         if self.role is Role.CANDIDATE and self.me not in self._votes:
             return  # its own vote is not on disk yet, so no other voter was asked
+        if self.now % self.slowdown and (self.role is Role.CANDIDATE or not self.lacks_leader):
+            return
         self._elapsed += 1
         if self._elapsed >= self._timeout:
             self._elapsed = 0
@@ -254,6 +264,7 @@ class Replica(Core):
         """Start a new term, vote for this replica and ask every other voter (Raft §5.2)."""
         self._set_hard_state(Term(self.term + 1), self.me)
         self.role = Role.CANDIDATE
+        self.was_asked_to_lead, self.has_taken_over = transfer, False
         self.leader = None
         self._begin_round()
         request = VoteRequest(self.term, self.log.last_index, self.log.last_term, transfer)
@@ -307,6 +318,7 @@ class Replica(Core):
         index = LogIndex(self.log.last_index + 1)
         self.append_entry(Entry(index, self.term, KIND_MEMBERSHIP, size, alone))
         self.role = Role.CANDIDATE
+        self.has_taken_over = True
         self._start_leading()
 
     def _may_differ(self) -> bool:

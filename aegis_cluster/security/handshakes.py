@@ -28,8 +28,11 @@ FAILED_EVENTS: Final = (
 )
 UNREACHABLE: Final = int(zmq.EVENT_CONNECT_RETRIED)
 """Nothing answers at the address."""
+UNANSWERED: Final = -1
+"""Something accepts connections at the address, and does not finish the handshake: a process that
+is stopped or stuck. That says nothing about keys."""
 BACKOFF: Final = Backoff(0.05, 0.5)
-"""The pauses between attempts at such an address."""
+"""The pauses between attempts at an address where nothing answers."""
 NEXT_KEY_S: Final = 0.01
 REST_S: Final = 0.5
 """Seconds before the next attempt at an address where no trusted key fits, or that refuses our
@@ -88,7 +91,10 @@ class Handshakes:
 
     def failed(self, event: int) -> None:
         """Note that an attempt has failed: set the reason, and choose the next key. event:
-        `UNREACHABLE`, or the event of ZeroMQ's monitor."""
+        `UNREACHABLE`, `UNANSWERED`, or the event of ZeroMQ's monitor."""
+        if event == UNANSWERED:
+            self.trouble, self.rest_s, self._failures = None, NEXT_KEY_S, 0
+            return
         if event == UNREACHABLE:
             self.rest_s = self._pauses.next_s()
             return

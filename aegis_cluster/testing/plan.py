@@ -59,6 +59,9 @@ CLIENT_FAULT: Final = "hide"
 GATEWAY_FAULT: Final = "kill_gateway"
 """The gateways of a node end, and its shards continue."""
 
+PARTIAL_FAULTS: Final = ("hung_sync", "block")
+"""A node's syncs hang, or its connections in one direction pass nothing, while the rest works."""
+
 GROWTH_FAULT: Final = "growth"
 """The power or the disk's space fails when a journal grows."""
 
@@ -255,6 +258,8 @@ INTERRUPTED_SHARE: Final = 1 / 4
 PASSING_SHARE: Final = 1 / 8
 HIDDEN_SHARE: Final = 1 / 4
 """The share of those seeds that have faults."""
+PARTIAL_SHARE: Final = 1 / 4
+"""The same."""
 WORKLOAD_SHARE: Final = 1 / 8
 GROWING_SHARE: Final = 1 / 4
 """The share of seeds whose journals begin small and grow."""
@@ -285,6 +290,8 @@ def draw_additions(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
         plan.slice_rows = rng.choice((1, 3))
     if plan.faults and (rng := generator("hidden")).random() < HIDDEN_SHARE:
         plan.faults[CLIENT_FAULT] = rng.choice((1, 3))
+    if plan.faults and (rng := generator("partial")).random() < PARTIAL_SHARE:
+        plan.faults[rng.choice(PARTIAL_FAULTS)] = rng.choice((1, 3))
     if (rng := generator("workload")).random() < WORKLOAD_SHARE:
         plan.workloads = (rng.choice(workloads),)
     if generator("journals").random() < GROWING_SHARE:

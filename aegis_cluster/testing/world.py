@@ -22,7 +22,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from aegis_cluster import versions
 from aegis_cluster.errors import Misuse
 from aegis_cluster.testing.load.clients import Topic
-from aegis_cluster.testing.plan import CLIENT_FAULT, GATEWAY_FAULT, SMALL_STORE, Plan
+from aegis_cluster.testing.plan import (
+    CLIENT_FAULT,
+    GATEWAY_FAULT,
+    PARTIAL_FAULTS,
+    SMALL_STORE,
+    Plan,
+)
 from aegis_cluster.testing.plan import FAULTS as PLANNED
 from aegis_cluster.testing.simulator.faults import Adversary
 from aegis_cluster.testing.simulator.gateways import add_gateways, kafka_of
@@ -41,6 +47,7 @@ FAULTS: Final = (
     *(kind for kind in PLANNED if kind not in ("client_crash", "move")),
     CLIENT_FAULT,
     GATEWAY_FAULT,
+    *PARTIAL_FAULTS,
 )
 """The cluster's random faults; docs/internals/design/simulator.md describes them."""
 

@@ -10,6 +10,7 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.acl.model import Caller, plain_host
 from aegis_cluster.errors import PeerViolation, UnsupportedVersion
+from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT, LINK_TIMEOUT_MS_MAX, LINK_TIMEOUT_MS_MIN
 from aegis_cluster.wire.protocol import Identifier, Number, convert
 
 
@@ -67,6 +68,15 @@ def named_in(fields: Sequence[Any]) -> Caller | None:
         return None
     user, host = convert(tuple[Identifier, Identifier], fields[_HELLO_FIELDS])
     return Caller(user, plain_host(host))
+
+
+def link_timeout_in(fields: Sequence[Any]) -> int:
+    """Return the milliseconds of `link_timeout` that the reply to a HELLO names after the greeting.
+    Releases before 0.5 name none."""
+    told = fields[_HELLO_FIELDS] if len(fields) > _HELLO_FIELDS else None
+    if isinstance(told, int) and LINK_TIMEOUT_MS_MIN <= told <= LINK_TIMEOUT_MS_MAX:
+        return told
+    return LINK_TIMEOUT_MS_DEFAULT
 
 
 def agree(theirs: Hello, finalized: int = 0) -> int:

@@ -75,6 +75,7 @@ class Api(IntEnum):
     USER_SET = 25
     USER_REMOVE = 26
     USER_LIST = 27
+    RELAY = 28
     INTERNAL_TOPIC = 30
     GROUP_BEAT = 31
     GROUP_LEAVE = 32

@@ -202,11 +202,12 @@ class Host:
         )
         self.transport = Transport(cluster, self)
         self.under_way = None
+        name = f"PeerKey(node={self.key.node}, shard={self.key.shard})"
         self.shard = Shard(
             context=self.context(),
             store=self.store,
             transport=self.transport,
-            rng=random.Random(f"{cluster.seed}/{self.key}/{self.boots}"),
+            rng=random.Random(f"{cluster.seed}/{name}/{self.boots}"),
             clock=MachineClock(
                 read_wall_ms=lambda: WALL_MS + cluster.now_ms + self.wall_offset_ms,
                 steady_ms=lambda: cluster.now_ms,
@@ -361,7 +362,7 @@ class Cluster:
     def post_request(self, sender: Host, key: PeerKey, number: int, message: list[bytes]) -> None:
         def deliver() -> None:
             if self._holds(number):
-                receiver = self.hosts[key]
+                receiver = self._connections[number][2]
                 receiver.alive.peer_api.handle(b"link-%d" % number, message)
 
         assert sender.transport is not None
@@ -374,9 +375,10 @@ class Cluster:
         number = int(origin.removeprefix(b"link-"))
 
         def deliver() -> None:
-            if self._holds(number):
-                caller = self._connections[number][0]
-                caller.alive.link_message(sender.key, message)
+            caller = self._connections[number][0] if self._holds(number) else None
+            if caller is not None and number in caller.transport.open.values():
+                (key,) = (key for key, its in caller.transport.open.items() if its == number)
+                caller.alive.link_message(key, message)
 
         self._queue.append(deliver)
 
@@ -397,7 +399,9 @@ class Cluster:
         for host in self.alive:
             assert host.transport is not None
             for key, number in list(host.transport.open.items()):
-                other = self.hosts.get(key)
+                if key not in host.transport.open:
+                    continue  # it has ended with another one
+                other = self.hosts.get(PeerKey(key.node, key.shard))
                 possible = (
                     other is not None
                     and other.shard is not None

@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster.broker.parts import Parts
 from aegis_cluster.errors import InvariantBroken, PeerViolation
-from aegis_cluster.wire.messages.peers import DiskState
+from aegis_cluster.wire.messages.peers import ShardState
 from aegis_cluster.wire.messages.records import AskStatus
 from aegis_cluster.wire.protocol import Api
 
@@ -25,14 +25,14 @@ def test_jobs_run_at_their_intervals_in_the_order_of_their_parts():
 def test_a_handler_gets_its_request_decoded_unless_it_names_only_the_api():
     parts, got = Parts(0), []
     parts.register(peer_handlers={Api.STATUS: got.append})
-    parts.register(peer_handlers={DiskState: lambda _, request: got.append(request)})
+    parts.register(peer_handlers={ShardState: lambda _, request: got.append(request)})
     exchange = SimpleNamespace(request=SimpleNamespace(fields=[True, 7]))
     parts.peer_handlers[Api.STATUS](exchange)
-    parts.peer_handlers[DiskState.api](exchange)
-    assert got == [exchange, DiskState(True, 7)]
-    assert DiskState.api not in parts.handlers, "clients cannot send what is for peers"
+    parts.peer_handlers[ShardState.api](exchange)
+    assert got == [exchange, ShardState(True, 7)]
+    assert ShardState.api not in parts.handlers, "clients cannot send what is for peers"
     with pytest.raises(PeerViolation):
-        parts.peer_handlers[DiskState.api](
+        parts.peer_handlers[ShardState.api](
             SimpleNamespace(request=SimpleNamespace(fields=["full"]))
         )
 

@@ -73,7 +73,8 @@ class _Listeners(ABC):
                 named = named_in(request.fields)
                 self._greet(client, hello)
                 self._name(client, named)
-                exchange.reply(self._env.context.hello.to_fields())
+                context = self._env.context
+                exchange.reply([*context.hello.to_fields(), context.timeouts.link_ms])
                 return
             if not client.greeted:
                 raise NotReady(

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.metadata.finalizing import Finalizing
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.network.violations import ViolationLog
+    from aegis_cluster.broker.replica.leader_changes import LeaderChanges
     from aegis_cluster.broker.replica.partition import Partition
 
 TAIL_BYTES_MAX: Final = 32 * MIB
@@ -39,6 +40,7 @@ class Status:
     violations: ViolationLog
     scrub: Scrub
     compaction: Compaction
+    leader_changes: LeaderChanges
 
     def __post_init__(self) -> None:
         self.env.parts.register(handlers={AskStatus: self.handle})
@@ -59,6 +61,7 @@ class Status:
             "metadata_index": env.table.index,
             "violations": self.violations.count,
             "syncs": env.store.rounds.syncs,
+            "leader_changes": self.leader_changes.counts,
             "scrub": self.scrub.report() if logs is None else None,
             "no_majority": missing_majority(env),
             "machine": context.machine() if logs is None else None,

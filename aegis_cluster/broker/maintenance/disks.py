@@ -1,6 +1,6 @@
 """Tracks whether the disks of this shard and of others are full or slow.
 
-The idea: a shard sends the state of its disk to all linked shards once a second, and at once when
+The idea: a shard sends the state of its disk with each sign of life (`liveness`), and at once when
 the disk becomes full or has space again. So a leader sends nothing to a follower whose disk is
 full, and leadership moves to nodes with enough space and fast disks (`leadership`).
 
@@ -21,22 +21,18 @@ from statistics import median
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.maintenance.disk_advice import advice_for
-from aegis_cluster.broker.network.transport import PeerKey
-from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
+from aegis_cluster.ids import METADATA_LOG, NodeId
 from aegis_cluster.limits import MIB
-from aegis_cluster.wire.messages import peers as messages
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import Member
 
 LOOK_EVERY_MS: Final = 250
-TELL_EVERY_MS: Final = 1_000
 VALID_MS: Final = 5_000
 """Older reports are ignored."""
-TELL_TIMEOUT_MS: Final = 2_000
 SYNCS_KEPT: Final = 64
 SYNCS_MIN: Final = 8
 """The least number of syncs for a judgement."""
@@ -65,17 +61,21 @@ class Disks:
         self._known: dict[PeerKey, DiskState] = {}
         self._syncs: deque[tuple[int, int]] = deque(maxlen=SYNCS_KEPT)
         """The end and duration of each recent sync."""
-        self._tell_at_ms = env.now_ms
+        self._syncs_seen = 0
+        self._waited_ms = 0
+        """The time for which a helper thread has been syncing one round, in this loop's looks."""
+        self._stuck_ms = env.context.timeouts.stuck_ms
         self._was_full = False
         self._holds_back = False
         """Whether any follower gets nothing because its disk is full."""
-        env.parts.register(
-            peer_handlers={messages.DiskState: self.heard},
-            jobs=[(LOOK_EVERY_MS, self.tick)],
-            report=self.report,
-        )
+        env.parts.register(jobs=[(LOOK_EVERY_MS, self.tick)], report=self.report)
 
     # ---- our own disk
+
+    @property
+    def is_stuck_here(self) -> bool:
+        """Whether a sync of our own disk has not returned for a long time."""
+        return self._waited_ms >= self._stuck_ms
 
     def note_sync(self, took_ms: int) -> None:
         """Record the duration of a sync on our own disk."""
@@ -83,7 +83,10 @@ class Disks:
 
     @property
     def sync_ms(self) -> int:
-        """The 90th percentile of our recent sync times, or 0 if there were too few."""
+        """The 90th percentile of our recent sync times, or 0 if there were too few. While a sync
+        is stuck, its time so far."""
+        if self.is_stuck_here:
+            return self._waited_ms
         since = self._env.now_ms - 2 * VALID_MS
         times = sorted(took for at, took in self._syncs if at >= since)
         return times[len(times) * 9 // 10] if len(times) >= SYNCS_MIN else 0
@@ -98,6 +101,13 @@ class Disks:
     def is_slow_here(self) -> bool:
         """Whether our own disk is far slower than the others."""
         return _is_slow(self.sync_ms, self.others_sync_ms)
+
+    def _why_stuck(self) -> str:
+        return (
+            f"The disk of node {self._env.here.node} has not finished a sync for"
+            f" {self._waited_ms // 1_000} s, so other nodes lead its partitions. Check the disk, or"
+            " stop the node."
+        )
 
     def _why_full(self) -> str:
         store = self._env.store
@@ -121,7 +131,9 @@ class Disks:
     def is_slow(self, member: Member, partition: Partition) -> bool:
         """Whether the member's disk is slow or unknown."""
         state = self._state_of(member, partition)
-        return state is None or _is_slow(state.sync_ms, self.others_sync_ms)
+        if state is None or state.sync_ms >= self._stuck_ms:
+            return True
+        return _is_slow(state.sync_ms, self.others_sync_ms)
 
     def _state_of(self, member: Member, partition: Partition) -> DiskState | None:
         return self._valid().get(self._env.shard_of(member.node, partition.log_id))
@@ -130,31 +142,34 @@ class Disks:
         since = self._env.now_ms - VALID_MS
         return {key: state for key, state in self._known.items() if state.at_ms >= since}
 
-    def heard(self, exchange: Exchange, said: messages.DiskState) -> None:
+    def heard(self, key: PeerKey, *, full: bool, sync_ms: int) -> None:
         """Record the disk state that another shard reports."""
-        hello = exchange.client.hello
-        if hello is not None:
-            key = PeerKey(NodeId(hello.node), ShardId(hello.shard))
-            self._known[key] = DiskState(said.full, said.sync_ms, self._env.now_ms)
-        exchange.reply([])
+        self._known[key] = DiskState(full, sync_ms, self._env.now_ms)
         self._hold_back()
 
     # ---- regular work
 
     def tick(self) -> None:
-        """Report our disk's state to other shards, and hold back followers with full disks."""
+        """Log changes of our disk's state, and hold back followers with full disks."""
         env, is_full = self._env, self._env.store.space.is_full
         if is_full != self._was_full:
             if is_full:
                 log.error("%s %s", self._why_full(), advice_for(env))
             else:
                 log.warning("The disk has room again: messages are taken.")
-        if env.now_ms >= self._tell_at_ms or is_full != self._was_full:
-            self._tell_at_ms, self._was_full = env.now_ms + TELL_EVERY_MS, is_full
-            for key in env.links.ups():
-                state = messages.DiskState(is_full, self.sync_ms)
-                env.call(key, state, lambda _: None, wait_ms=TELL_TIMEOUT_MS)
+        self._was_full = is_full
+        self._follow_sync()
         self._hold_back()
+
+    def _follow_sync(self) -> None:
+        rounds, was_stuck = self._env.store.rounds, self.is_stuck_here
+        is_waiting = bool(rounds.open) and rounds.syncs == self._syncs_seen
+        self._waited_ms = self._waited_ms + LOOK_EVERY_MS if is_waiting else 0
+        self._syncs_seen = rounds.syncs
+        if self.is_stuck_here and not was_stuck:
+            log.error("%s", self._why_stuck())
+        elif was_stuck and not self.is_stuck_here:
+            log.warning("The disk answers again.")
 
     def _hold_back(self) -> None:
         """Stop sending to followers whose disks are full, and resume when they have space."""
@@ -190,6 +205,8 @@ class Disks:
                 if progress.held or (partition.others_are_full and self.is_full(member, partition)):
                     lacking.setdefault(member.node, []).append(str(partition.name))
         problems = [("disk", self._why_full())] if self._env.store.space.is_full else []
+        if self.is_stuck_here:
+            problems.append(("stuck disk", self._why_stuck()))
         problems += [
             (
                 "other disk",

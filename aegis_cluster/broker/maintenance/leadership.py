@@ -2,8 +2,8 @@
 
 There are five reasons:
 - The disk here is full, so users' partitions move to nodes that have space.
-- The disk here is far slower than the others. Heartbeats do not show this, yet every write waits
-  for it (a *gray failure*).
+- The disk here is stuck, or far slower than the others. Heartbeats do not show this, yet every
+  write waits for it (a *gray failure*).
 - A node has returned after a failure. Partitions move back to the replica that placement prefers,
   once it has kept up for a while.
 - This node is drained or leaves the cluster, or a partition moves.
@@ -40,6 +40,7 @@ HANDOVERS_MAX: Final = 20
 ORDERED_HANDOVERS_MAX: Final = 200
 """The same while an operator waits for them."""
 STEP_DOWN_MS: Final = 3_000
+STOPPING: Final = "it is about to stop"
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +67,9 @@ class Leadership:
         table = self._env.table
         is_drained = not table.may_lead(self._env.here.node)
         left = ORDERED_HANDOVERS_MAX if is_drained or table.moves else HANDOVERS_MAX
-        if self._env.awaits_cut:
+        if self._disks.is_stuck_here:
+            left = len(self._env.partitions)
+        elif self._env.awaits_cut:
             left = 0
         everyone, also = is_full or is_slow or is_drained, {*self._steady_since_ms, *table.moves}
         for partition in self._rotation.due(everyone=everyone, also=also):
@@ -76,7 +79,18 @@ class Leadership:
                 self._leave_full_disk(partition)
             elif left and (successor := self._successor(partition, is_slow=is_slow)) is not None:
                 left -= 1
-                partition.step_aside(successor)
+                partition.step_aside(successor, self._why(partition, is_slow=is_slow))
+
+    def _why(self, partition: Partition, *, is_slow: bool) -> str:
+        """Return the reason for which `_successor` has named another member."""
+        table = self._env.table
+        if is_slow:
+            return "its disk is stuck" if self._disks.is_stuck_here else "its disk is slow"
+        if not table.may_lead(self._env.here.node):
+            return "it is drained"
+        if partition.log_id in table.moves:
+            return "the partition moves"
+        return "the preferred replica has caught up"
 
     def _leave_full_disk(self, partition: Partition) -> None:
         """Hand over to a voter with room. Without one, this leader must go on to make room."""
@@ -89,11 +103,13 @@ class Leadership:
             and not self._disks.is_full(member, partition)
         }
         if able:
-            partition.step_aside(max(able, key=able.__getitem__))
+            partition.step_aside(max(able, key=able.__getitem__), "its disk is full")
 
     def _is_slow(self) -> bool:
-        """Whether our disk has been slow for a while."""
+        """Whether our disk is stuck, or has been slow for a while."""
         now_ms, disks = self._env.now_ms, self._disks
+        if disks.is_stuck_here:
+            return True
         if not disks.is_slow_here:
             self._slow_since_ms = None
             return False
@@ -154,7 +170,7 @@ class Leadership:
             return Election.LEADS
         if first not in partition.replica.membership.voters or not self._may_lead(first, partition):
             return Election.UNABLE
-        partition.step_aside(first)
+        partition.step_aside(first, "an operator has asked for the preferred replica")
         return Election.HANDED_OVER
 
     # ---- before an operator stops the node
@@ -164,7 +180,7 @@ class Leadership:
         deadline_ms = self._env.now_ms + min(exchange.wait_ms, STEP_DOWN_MS)
         self._stepping_down.append((deadline_ms, exchange))
         for partition in self._led_with_others():
-            partition.step_aside()
+            partition.step_aside(why=STOPPING)
 
     def tick(self) -> None:
         """Answer operators once everything has moved, or after the deadline."""
@@ -178,7 +194,7 @@ class Leadership:
                 exchange.reply([len(left)])
         self._stepping_down = waiting
         for partition in left if waiting else ():
-            partition.step_aside()
+            partition.step_aside(why=STOPPING)
 
     def _led_with_others(self) -> list[Partition]:
         return [

@@ -6,6 +6,9 @@ once the other side has answered our hello with its identity. A message for a me
 a link to that same incarnation of its node. All Raft messages of one turn of the loop go to a shard
 in one ZeroMQ message, for any number of logs.
 
+While a link carries data, it has a second connection for heartbeats and votes, so that they never
+wait behind that data. Raft accepts messages in any order.
+
 The rule it protects: nothing old is repeated on a new connection. When a link is lost, its queue is
 dropped and its calls fail. Callers that still need an answer ask again.
 """
@@ -17,20 +20,31 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.errors import AegisError, PeerViolation, Unavailable, WrongCluster
 from aegis_cluster.ids import LogId, Member, NodeId
-from aegis_cluster.limits import LINK_QUEUE_BYTES_MAX, REQUEST_PARTS_MAX
+from aegis_cluster.limits import KIB, LINK_QUEUE_BYTES_MAX, MIB, REQUEST_PARTS_MAX
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.hello import Hello, agree
 from aegis_cluster.wire.protocol import Api, Part, Reply, decode_reply, encode_request
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.network.transport import PeerKey, Transport
+    from aegis_cluster.broker.network.transport import Transport
 
 RAFT_MS_LEFT: Final = 5_000
 GREET_AGAIN_MS: Final = 1_000
 RAFT_MESSAGES_MAX: Final = 8_192
 """The limit for one ZeroMQ message; further ones go into the next."""
+LARGE_BYTES: Final = 1 * MIB
+"""A message of this size may keep the loops at both ends busy for a while."""
+DATA_BYTES: Final = 64 * KIB
+DATA_MS: Final = 1_000
+"""A link that carries `DATA_BYTES` within this time gets a connection for heartbeats."""
+KEPT_MS: Final = 30_000
+"""That connection is closed after this time without so much data, since its pings cost CPU time."""
+ALONE_MS: Final = 5_000
+"""A link that was lost has no such connection for this time. If only its data does not pass, the
+heartbeats would otherwise keep a leader in office that cannot replicate."""
 
 
 class LinkState(Enum):
@@ -63,6 +77,13 @@ class Link:
     parts_bytes: int = 0
     calls: dict[int, Call] = field(default_factory=dict)
     greet_again_ms: int = 0
+    beats: Link | None = None
+    """The connection for heartbeats, while there is one."""
+    data_bytes: int = 0
+    """The frames that it has carried since they were last counted."""
+    data_ms: int = 0
+    """When it has last carried `DATA_BYTES`."""
+    alone_until_ms: int = 0
 
 
 class Links:
@@ -76,12 +97,16 @@ class Links:
         on_up: Callable[[PeerKey, Member], None],
         on_lost: Callable[[PeerKey, Member], None],
         on_refused: Callable[[PeerKey, AegisError], None],
+        on_large: Callable[[], None] = lambda: None,
     ) -> None:
+        """on_large: called before a message of `LARGE_BYTES` is sent."""
         self._me = me
         self._transport = transport
         self._on_up = on_up
         self._on_lost = on_lost
         self._on_refused = on_refused
+        self._on_large = on_large
+        self._now_ms = self._counted_ms = 0
         self._links: dict[PeerKey, Link] = {}
         self._unexpected: dict[PeerKey, NodeId] = {}
         self._correlation = 0
@@ -116,7 +141,7 @@ class Links:
         return key in self._links
 
     def open(self) -> list[PeerKey]:
-        return sorted(self._links)
+        return sorted(key for key in self._links if not key.for_heartbeats)
 
     def is_up(self, key: PeerKey) -> bool:
         link = self._links.get(key)
@@ -162,11 +187,19 @@ class Links:
             return
         was_up, link.state = link.state is _UP, LinkState.DOWN
         self._drop_queue(link)
+        if link.beats is not None:
+            link.alone_until_ms = self._now_ms + ALONE_MS
+            self._close_beats(link)
         calls, link.calls = link.calls, {}
         for call in calls.values():
             call.done(Unavailable(f"The link to node {key.node} was lost."))
-        if was_up and link.member is not None:
+        if was_up and link.member is not None and not key.for_heartbeats:
             self._on_lost(key, link.member)
+
+    def suspend(self, key: PeerKey) -> None:
+        """Treat a link as lost until the other side answers a new hello on the same connection."""
+        self.disconnected(key)
+        self.connected(key)
 
     def received(self, key: PeerKey, message: Sequence[Part]) -> None:
         """Handle a reply on one of our links. Raises `PeerViolation` for anything else."""
@@ -177,17 +210,21 @@ class Links:
         if reply.api == Api.HELLO:
             self._greeted(link, reply)
             return
+        if reply.parts:
+            self._count(link, sum(map(len, reply.parts)))
         call = link.calls.pop(reply.correlation, None)
         is_call = reply.correlation != 0  # if it is not in `calls`, it has timed out
         if not is_call and reply.code != 0 and link.state is _UP:
             # The other side has forgotten our hello, as it does after a malformed message.
-            self.disconnected(key)
-            self._greet(link)
+            self.suspend(key)
         elif call is not None:
             call.done(reply if reply.code == 0 else error_from_reply(reply.code, reply.fields))
 
     def expire(self, now_ms: int) -> None:
         """Fail the calls whose deadline has passed, and repeat unanswered hellos."""
+        self._now_ms = now_ms
+        if now_ms >= self._counted_ms + DATA_MS:
+            self._count_anew()
         for link in list(self._links.values()):  # a call that fails may open a link
             if link.state is LinkState.GREETING and link.greet_again_ms <= now_ms:
                 if link.greet_again_ms:
@@ -197,6 +234,31 @@ class Links:
             for number in late:
                 error = Unavailable(f"Node {link.key.node} did not answer in time.")
                 link.calls.pop(number).done(error)
+
+    # ---- connections for heartbeats
+
+    def _count(self, link: Link, size: int) -> None:
+        """Note data on a link, and open its connection for heartbeats if that is much."""
+        link.data_bytes += size
+        if link.data_bytes < DATA_BYTES:
+            return
+        link.data_ms = self._now_ms
+        if link.beats is None and self._now_ms >= link.alone_until_ms:
+            key = PeerKey(link.key.node, link.key.shard, for_heartbeats=True)
+            self.ensure(key, link.endpoint)
+            link.beats = self._links[key]
+
+    def _count_anew(self) -> None:
+        self._counted_ms = self._now_ms
+        for link in list(self._links.values()):
+            link.data_bytes = 0
+            if self._now_ms >= link.data_ms + KEPT_MS:
+                self._close_beats(link)
+
+    def _close_beats(self, link: Link) -> None:
+        beats, link.beats = link.beats, None
+        if beats is not None:
+            self.close(beats.key)
 
     # ---- sending
 
@@ -215,11 +277,13 @@ class Links:
         if link is None or link.state is not _UP:
             call.done(Unavailable(f"There is no link to node {key.node} now."))
             return
+        if api is Api.DISK_STATE:
+            link = _clear_way(link)
         self._correlation += 1
         link.calls[self._correlation] = call
         ms_left = max(0, call.deadline_ms - now_ms)
         message = encode_request(api, fields, parts, correlation=self._correlation, ms_left=ms_left)
-        if not self._transport.send_peer(key, message):
+        if not self._transport.send_peer(link.key, message):
             del link.calls[self._correlation]
             call.done(Unavailable(f"The link to node {key.node} is full or gone."))
 
@@ -231,13 +295,18 @@ class Links:
         log_id: LogId,
         fields: list[Any],
         frames: bytes | None,
+        is_urgent: bool = False,
     ) -> None:
-        """Queue one Raft message for the end of the turn, or drop it if the link is not up."""
+        """Queue one Raft message for the end of the turn, or drop it if the link is not up.
+
+        is_urgent: it may overtake earlier messages.
+        """
         link = self._links.get(key)
         if link is None or link.state is not _UP or link.member != recipient:
             return
         self.has_queued = True
         if frames is None:
+            link = _clear_way(link) if is_urgent else link
             link.raft.append([log_id, -1, fields])
         else:
             queued = link.parts_bytes + self._transport.unsent_to(key)
@@ -252,11 +321,13 @@ class Links:
     def flush(self) -> None:
         """Send what was queued in this turn, in one message for each link."""
         self.has_queued = False
-        for link in self._links.values():
-            if link.raft:
-                self._flush(link)
+        for link in [link for link in self._links.values() if link.raft]:
+            self._flush(link)
 
     def _flush(self, link: Link) -> None:
+        self._count(link, link.parts_bytes)
+        if link.parts_bytes >= LARGE_BYTES:
+            self._on_large()
         message = encode_request(
             Api.RAFT, [link.raft], link.parts, correlation=0, ms_left=RAFT_MS_LEFT
         )
@@ -275,7 +346,8 @@ class Links:
             agree(hello, self.finalized)
             if hello.cluster_id != self._me.cluster_id:
                 raise WrongCluster(f"Node at {link.endpoint} belongs to another cluster.")
-            if hello.node != link.key.node and hello.shard == link.key.shard:
+            is_another = hello.node != link.key.node and hello.shard == link.key.shard
+            if is_another and not link.key.for_heartbeats:
                 self._unexpected[link.key] = NodeId(hello.node)
                 if link.key.node < 0:
                     return  # this link was opened to find that out
@@ -291,4 +363,12 @@ class Links:
         if link.state is _UP and link.member == member:
             return  # the answer to a repeated hello
         link.member, link.hello, link.state = member, hello, _UP
-        self._on_up(link.key, member)
+        if not link.key.for_heartbeats:
+            self._on_up(link.key, member)
+
+
+def _clear_way(link: Link) -> Link:
+    """Return the connection for heartbeats if it is up, or else the link itself."""
+    beats = link.beats
+    is_up = beats is not None and beats.state is _UP and beats.member == link.member
+    return beats if beats is not None and is_up else link

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from aegis_cluster.broker.network.connection_limit import ConnectionLimit
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.errors import ConfigError, invariant
-from aegis_cluster.limits import BATCH_BYTES_MAX, MIB
+from aegis_cluster.limits import BATCH_BYTES_MAX, LINK_TIMEOUT_MS_DEFAULT, MIB
 from aegis_cluster.network.dialer import Dialer, LinkSocket
 from aegis_cluster.network.zeromq import STALL_MS
 from aegis_cluster.security.handshakes import needs_keys
@@ -80,6 +80,8 @@ class Sockets(ABC):
         """False for a listener at which `receive` would find nothing."""
         self.has_other_input = True
         """False if the last `poll` has found nothing but messages at listeners."""
+        self.link_timeout_ms = LINK_TIMEOUT_MS_DEFAULT
+        """A new link to a peer counts as lost after this time without a byte."""
         self._connection_limit = ConnectionLimit()
         self._peers: dict[PeerKey, Dialer[Any]] = {}
         self._trouble: dict[PeerKey, str | None] = {}
@@ -119,8 +121,13 @@ class Sockets(ABC):
                 "No link is made to %s: it leaves this machine, and there are no keys.", endpoint
             )
             return
-        self._peers[key] = Dialer(endpoint, keys, partial(self._dial, key), who="this node")
+        self._peers[key] = Dialer(endpoint, keys, partial(self._connect, key), who="this node")
         self.renew_peer(key)
+
+    def _connect(self, key: PeerKey, address: str, handshakes: Handshakes) -> Connecting:
+        link = self._dial(key, address, handshakes)
+        link.silent_ms = self.link_timeout_ms
+        return link
 
     @abstractmethod
     def _dial(self, key: PeerKey, address: str, handshakes: Handshakes) -> Connecting:
@@ -134,7 +141,8 @@ class Sockets(ABC):
 
     def renew_peer(self, key: PeerKey) -> None:
         """Replace the socket of a broken link, and drop everything that is queued in it."""
-        self._peers[key].dial(time.monotonic())
+        if key in self._peers:  # the loss of one link may have closed another
+            self._peers[key].dial(time.monotonic())
 
     def link_events(self) -> list[tuple[PeerKey, bool]]:
         """Return (link, whether it is connected) for every change since the last call. A lost link

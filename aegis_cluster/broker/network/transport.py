@@ -19,10 +19,11 @@ T = TypeVar("T")
 
 
 class PeerKey(NamedTuple):
-    """The address of one shard of one node."""
+    """The address of one shard of one node. for_heartbeats: the second connection to it."""
 
     node: NodeId
     shard: ShardId
+    for_heartbeats: bool = False
 
 
 class Listener(StrEnum):

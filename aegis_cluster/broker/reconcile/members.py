@@ -197,7 +197,7 @@ class MemberReconciler:
             is_able = replica.is_caught_up(member) and replica.progress[member].takes_entries
             if is_able and member in following.voters:
                 if not env.awaits_cut:
-                    partition.step_aside(member)
+                    partition.step_aside(member, "its replica moves to another node")
                 return True
         return False
 

@@ -189,7 +189,7 @@ class Repairs:
     def _stop_promising(self, partition: Partition) -> None:
         """Hand over leadership after damage was found, then mark the replica for rebuilding."""
         if partition.leads and not partition.is_alone and self._may_hand_over(partition):
-            partition.step_aside()
+            partition.step_aside(why="its replica is damaged")
             return
         self._handing_over.pop(partition.log_id, None)
         partition.step()  # writes the frames of this turn's proposals while it still leads

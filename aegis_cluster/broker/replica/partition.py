@@ -74,6 +74,7 @@ from aegis_cluster.wire.protocol import Part, encode_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
+    from aegis_cluster.broker.replica.leader_changes import LeaderChanges
     from aegis_cluster.broker.replica.move_throttle import Pace
     from aegis_cluster.broker.replica.settled import Settled
     from aegis_cluster.broker.replica.snapshots import Body, Copied
@@ -106,6 +107,10 @@ class Manager(Protocol):
     @property
     def pace(self) -> Pace:
         """The limit for copies of partitions that move."""
+
+    @property
+    def changes(self) -> LeaderChanges:
+        """The record of changes of leader."""
 
     def wait_for_round(self, partition: Partition) -> int:
         """Return the number of the round that will write what is staged. `round_done` follows."""
@@ -185,6 +190,8 @@ class Partition:
         """Effects in their order, each with the round that it waits for, or 0."""
         self._leadership: Leadership | None = None
         """That of the core at the last step."""
+        self._handover = ""
+        """The reason for the last `step_aside`."""
         self._closed = False
         self._copied: tuple[Copied, SnapshotTicket] | None = None
 
@@ -489,13 +496,13 @@ class Partition:
         """Request a snapshot of the current state; `snapshot` shows when it is durable."""
         self._manager.want_snapshot(self)
 
-    def tick(self) -> None:
-        """Run one tick of the shard's clock."""
+    def tick(self, is_patient: bool = False) -> None:
+        """Run one tick of the shard's clock. is_patient: see `Replica.tick`."""
         if self._frames.proposed:
             self.step()
         if self._offers.open:
             self._offers.tick(self.settled.held)
-        self.replica.tick()
+        self.replica.tick(is_patient)
 
     def append(
         self,
@@ -672,9 +679,10 @@ class Partition:
         if self.replica.commit_index - self.applier.applied >= FOLLOWER_APPLIES_FRAMES:
             self._manager.apply_soon(self)
 
-    def step_aside(self, to: Member | None = None) -> None:
-        """Hand leadership to a voter, by default the most advanced one."""
+    def step_aside(self, to: Member | None = None, why: str = "it was asked to") -> None:
+        """Hand leadership to a voter, by default the most advanced one. why: for the log."""
         if self.leads and not self.replica.transferring:
+            self._handover = why
             with suppress(Refused):
                 self.replica.transfer_leadership(to)
             self._manager.due(self)
@@ -756,8 +764,11 @@ class Partition:
 
     def _note_role(self) -> None:
         """Start or end a term of our own leadership."""
+        if self._leadership is not None:
+            self._manager.changes.ended(self.name, self.replica, self._leadership, self._handover)
         self._leadership = self.replica.leadership
         if self._leadership is not None:
+            self._manager.changes.began(self.name, self.replica)
             try:
                 self.applier.read_last_time()
             except Corruption as error:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
+from aegis_cluster.broker.replica.leader_changes import LeaderChanges
 from aegis_cluster.broker.replica.move_throttle import Pace
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.slow_commits import CROWD_MAX, SlowCommits
@@ -20,7 +21,7 @@ from aegis_cluster.broker.replica.snapshot_maker import SnapshotMaker
 from aegis_cluster.broker.replica.snapshots import body_from_values, recovered_membership
 from aegis_cluster.errors import Corruption, invariant
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, TopicPartition, is_internal_topic
-from aegis_cluster.limits import RAFT_THRIFT_ENTRIES
+from aegis_cluster.limits import RAFT_ELECTION_TICKS_MIN, RAFT_THRIFT_ENTRIES
 from aegis_cluster.raft.config import RaftConfig
 from aegis_cluster.raft.log import RaftLog
 from aegis_cluster.raft.replica import Replica
@@ -78,12 +79,15 @@ class ReplicaManager:
     offered: Callable[[Partition, Member, InstallSnapshot], bool]
     want_state: Callable[[Partition, Member], None]
     in_memory: bool = False
+    election_ticks: int = RAFT_ELECTION_TICKS_MIN
 
     def __post_init__(self) -> None:
         self.snapshots = SnapshotMaker(self.store, self.read_later)
         self.want_snapshot = self.snapshots.want
         self.hurry = SlowCommits()
         self.pace = Pace()
+        self.changes = LeaderChanges()
+        self._is_patient = False
         self._rotation = CheckRotation(self.partitions)
         self._due: dict[LogId, Partition] = {}
         self._awake: dict[LogId, Partition] = {}
@@ -184,7 +188,7 @@ class ReplicaManager:
                 may_lose_tail=self.in_memory and is_users,
                 thrift_entries=RAFT_THRIFT_ENTRIES,
                 thrift_heartbeats=is_users,
-            ),
+            ).with_election_timeout(self.election_ticks),
             self.me,
             term=recovered.hard_state.term,
             vote=recovered.hard_state.vote,
@@ -224,8 +228,10 @@ class ReplicaManager:
         """Whether no replica needs ticks."""
         return not self._awake
 
-    def tick(self) -> None:
-        """Run one Raft tick for every replica that is not quiet."""
+    def tick(self, is_patient: bool = False) -> None:
+        """Run one Raft tick for every replica that is not quiet. is_patient: see `Replica.tick`."""
+        self._is_patient = is_patient
+        self.changes.flush()
         self._ticks += 1
         self.store.rounds.write_behind()
         self.hurry.tick()
@@ -248,7 +254,7 @@ class ReplicaManager:
             self._tick(partition)
 
     def _tick(self, partition: Partition) -> None:
-        partition.tick()
+        partition.tick(self._is_patient)
         if partition.replica.has_effects:
             self._due[partition.log_id] = partition
 

@@ -35,6 +35,7 @@ from aegis_cluster.client.connection.metadata import (
     hidden_topic,
 )
 from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
+from aegis_cluster.client.connection.watchdog import Watchdog
 from aegis_cluster.config import PORT_MAX
 from aegis_cluster.errors import (
     AegisError,
@@ -50,7 +51,7 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
     WrongCluster,
 )
-from aegis_cluster.ids import LogIndex
+from aegis_cluster.ids import LogIndex, NodeId
 from aegis_cluster.network.zeromq import new_context
 from aegis_cluster.topic_roles import USER, Role
 from aegis_cluster.wire.messages.acls import CheckAcls, in_pieces
@@ -143,6 +144,7 @@ class ClusterClient:
             new_context() if context is None else context
         )
         self._links: dict[str, Link] = {}
+        self._watchdog = Watchdog(self._control_of, self._give_up)
         self._tasks = Tasks()
         self._bundles = Bundles(self.ask)
         self._closed = False
@@ -199,11 +201,28 @@ class ClusterClient:
                 insecure=self._insecure,
                 caller=caller or self._caller,
             )
-            link.delays = self.delays
+            link.delays, link.watch = self.delays, self._watchdog.watch
             self._links[name] = link
             if self.failure is not None:
                 link.fail(self.failure)
         return link
+
+    def _control_of(self, link: Link) -> Link | None:
+        """The control link to the shard of a link; None if no other node could be asked."""
+        hello, known = link.hello, self.metadata
+        if hello is None or len(known.nodes) < 2:
+            return None
+        node = known.nodes.get(NodeId(hello.node))
+        if node is None or link.endpoint != known.routes.data(node, hello.shard):
+            return link
+        return self.link(known.routes.control(node, hello.shard))
+
+    def _give_up(self, stuck: Link) -> None:
+        """Suspend all links to a shard, so that no other request has to find out that it is
+        stuck."""
+        for link in list(self._links.values()):
+            if link.hello is not None and link.hello == stuck.hello:
+                link.suspend()
 
     def absent(self) -> str:
         """A sentence to append to an error, with the nodes that were dialled and do not answer; ""
@@ -229,6 +248,7 @@ class ClusterClient:
     async def close(self) -> None:
         """Close all links. No new one can be opened after this."""
         self._closed = True
+        self._watchdog.close()
         if self._nodes_timer is not None:
             self._nodes_timer.cancel()
         for link in self._links.values():

@@ -20,7 +20,7 @@ from aegis_cluster.basics.tasks import Alarm
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.plain_socket import PlainSocket
-from aegis_cluster.client.connection.socket import ClientSocket
+from aegis_cluster.client.connection.socket import SILENT_MS, ClientSocket
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -31,12 +31,13 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
     WrongCluster,
 )
+from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.network.dialer import CONNECTED, LOST, Dialer
 from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.network.plain_link import is_plain
-from aegis_cluster.security.handshakes import UNREACHABLE, needs_keys
+from aegis_cluster.security.handshakes import UNANSWERED, UNREACHABLE, needs_keys
 from aegis_cluster.wire.codes import error_from_reply
-from aegis_cluster.wire.hello import Hello, agree, naming
+from aegis_cluster.wire.hello import Hello, agree, link_timeout_in, naming
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.quotas import NOTICE, Delayed
 from aegis_cluster.wire.protocol import (
@@ -68,6 +69,8 @@ HEARTBEAT_BYTES_PER_S: Final = 512
 OF_MEMBERS: Final = (Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL, Api.SUBSCRIPTION_SETTLE)
 """A link with these requests never rests: after silence, its end would be taken for a failure of
 the network, and the member's work would wait for its timeout."""
+POLLS: Final = frozenset({Api.FETCH, Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL})
+"""The requests that a shard keeps until there is something new."""
 _HELLO: Final = 0
 """The correlation number of the greeting. Those of requests start at 1."""
 
@@ -109,6 +112,15 @@ class Link:
         self.is_ready = False
         """Whether requests can be sent now."""
         self.delays = Delays()
+        self.replies = 0
+        """The number of messages that have come from the shard's loop."""
+        self.timeout_s = LINK_TIMEOUT_MS_DEFAULT / 1_000
+        """The node's `link_timeout`."""
+        self.watch: Callable[[Link], None] = lambda _: None
+        """Called at a request unless `is_watched`; see `Watchdog`."""
+        self.is_watched = False
+        self._last_prompt = 0
+        """The number of the last request that was no poll."""
         self._context = context
         self._keys = keys
         self._loop = asyncio.get_running_loop()
@@ -128,6 +140,8 @@ class Link:
         """Set when `ready` has a result: a connection, a refusal, or a failed handshake."""
         self._probe: asyncio.Future[str | None] | None = None
         """Names the protocol of the other end, after a failed handshake."""
+        self._was_unanswered = False
+        """Whether the last handshake has had no answer."""
         self._closed = False
         self._dialer: Dialer[ClientSocket | PlainSocket] = Dialer(
             endpoint, keys, self._open, who="this client", on_resolved=self._name_resolved
@@ -147,6 +161,31 @@ class Link:
             self._me = self._me._replace(cluster_id=cluster_id)
             if self.is_ready and (refusal := self._stranger()) is not None:
                 self.fail(refusal)
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether a request waits for its reply."""
+        return bool(self._pending)
+
+    @property
+    def only_polls(self) -> bool:
+        """Whether the requests that wait are probably all of `POLLS`."""
+        return self._last_prompt not in self._pending
+
+    def probe(self) -> None:
+        """Ask the shard's loop for a reply, which only `replies` counts. A link that is not ready
+        has its greeting under way."""
+        if self.is_ready:
+            self._send_hello(self.new_number())
+
+    def suspend(self) -> None:
+        """End the requests without a reply, and send no more until the shard answers a greeting.
+        The connection stays, or a coordinator would take its end for that of this process."""
+        if not self.is_ready:
+            return
+        self._stop_sending(f"The node at {self.endpoint} is connected, but does not answer.")
+        if not self._send_hello(_HELLO):
+            self._dial()
 
     def _stranger(self) -> Stranger | None:
         if self.hello is None or self._me.cluster_id in ("", self.hello.cluster_id):
@@ -176,7 +215,7 @@ class Link:
             patience_s = self.patience_s(deadline - self._loop.time())
             if not await is_set_within(self._news, patience_s):
                 unknown = self._dialer.name.trouble
-                raise Unavailable(unknown or f"Nothing answers at {self.endpoint}.")
+                raise Unavailable(unknown or self._silence())
         if self.refusal is not None:
             raise self.refusal
         if self._probe is not None and self._probe.done() and (protocol := self._probe.result()):
@@ -188,6 +227,11 @@ class Link:
         trouble = self._dialer.handshakes.trouble
         if not self._is_greeted and trouble is not None:
             raise NotAccepted(trouble, endpoint=self.endpoint)
+
+    def _silence(self) -> str:
+        if self._dialer.is_connected or self._was_unanswered:
+            return f"The node at {self.endpoint} accepts connections, but does not answer."
+        return f"Nothing answers at {self.endpoint}."
 
     async def ask(self, request: Request[R], parts: Sequence[Part] = (), *, deadline: float) -> R:
         """Send a request and wait for its reply. Raises the errors of `request`, and
@@ -249,7 +293,7 @@ class Link:
         number = self.send(api, fields, deadline=deadline, done=partial(_resolve, future))
         timers: list[asyncio.TimerHandle] = []
         look = partial(self._look, future, wait_s + answer_s, answer_s, timers)
-        timers.append(self._loop.call_at(deadline, look, self._received_bytes))
+        timers.append(self._loop.call_at(deadline, look, self.received_bytes))
         try:
             return await future
         finally:
@@ -265,7 +309,7 @@ class Link:
         before: int,
     ) -> None:
         """Give up a request if almost nothing has arrived since `before` bytes; or look again."""
-        received = self._received_bytes
+        received = self.received_bytes
         if received - before <= HEARTBEAT_BYTES_PER_S * patience_s:
             _resolve(future, self._too_late())
         else:
@@ -276,7 +320,8 @@ class Link:
         return OutcomeUnknown(f"No answer came from {self.endpoint} in time.")
 
     @property
-    def _received_bytes(self) -> int:
+    def received_bytes(self) -> int:
+        """The bytes that the present connection has received, pings included."""
         return 0 if self._dialer.socket is None else self._dialer.socket.received
 
     def send(
@@ -303,6 +348,11 @@ class Link:
         if socket is None or not socket.send(message):
             raise Unavailable(f"The connection to {self.endpoint} is full or gone.")
         self._pending[number] = done
+        if api not in POLLS:
+            self._last_prompt = number
+        if not self.is_watched:
+            self.is_watched = True
+            self.watch(self)
         return number
 
     def new_number(self) -> int:
@@ -347,6 +397,7 @@ class Link:
         return self._is_greeted and not self._pending and not self._shows_life
 
     def _changed(self, event: int) -> None:
+        self._was_unanswered = event == UNANSWERED
         if event == CONNECTED:
             self._connected()
         elif event == LOST:
@@ -361,7 +412,7 @@ class Link:
         address = self._dialer.name.endpoint or ""
         has_tried_all = self._keys is None or self._dialer.handshakes.trouble is not None
         is_unknown = self.hello is None and self._probe is None and address.startswith("tcp://")
-        if event != UNREACHABLE and has_tried_all and is_unknown:
+        if event not in (UNREACHABLE, UNANSWERED) and has_tried_all and is_unknown:
             self._probe = started_in_thread(partial(other_protocol, address))
             self._probe.add_done_callback(self._tell_trouble)
         self._tell_trouble()
@@ -395,30 +446,36 @@ class Link:
         self._probe = None
         if not self._is_greeted:
             self._news.clear()
-        if self._dialer.socket is not None:
-            message = encode_request(
-                Api.HELLO, naming(self._me, self._caller), correlation=_HELLO, ms_left=HELLO_MS
-            )
-            self._dialer.socket.send(message)
+        self._send_hello(_HELLO)
+
+    def _send_hello(self, number: int) -> bool:
+        fields, socket = naming(self._me, self._caller), self._dialer.socket
+        message = encode_request(Api.HELLO, fields, correlation=number, ms_left=HELLO_MS)
+        return socket is not None and socket.send(message)
 
     def _lost(self) -> None:
         """End the requests without a reply, because the connection has broken, and connect again
         with a new socket. So no queued request is sent later."""
+        self._stop_sending()
+        self._dial()
+
+    def _stop_sending(self, why: str = "") -> None:
         self._is_greeted = self.is_ready = False
         if self._broken_at is None:
             self._broken_at = self._loop.time()
         self._news.clear()
-        self._fail_pending()
-        self._dial()
+        self._fail_pending(why)
 
-    def _fail_pending(self) -> None:
+    def _fail_pending(self, why: str = "") -> None:
+        why = why or f"The connection to {self.endpoint} broke before an answer."
         pending, self._pending = self._pending, {}
         self._deadlines.clear()
         self._alarm.cancel()
         for done in pending.values():
-            done(OutcomeUnknown(f"The connection to {self.endpoint} broke before an answer."))
+            done(OutcomeUnknown(why))
 
     def _received(self, message: list[Part]) -> None:
+        self.replies += 1
         try:
             reply = decode_reply(message)
             if reply.correlation == _HELLO:
@@ -452,6 +509,7 @@ class Link:
             self.refusal = Stranger(self.refusal.message)
         if self.refusal is None:
             self.hello = Hello.from_fields(reply.fields)
+            self._take_timeout(link_timeout_in(reply.fields))
             self.refusal = self._stranger()
             try:
                 agree(self.hello)
@@ -459,6 +517,12 @@ class Link:
                 self.refusal = refusal
         self._is_greeted, self.is_ready = True, self.refusal is None
         self._news.set()
+
+    def _take_timeout(self, link_ms: int) -> None:
+        """Wait for the node as long as its peers do."""
+        self.timeout_s = link_ms / 1_000
+        if self._dialer.socket is not None:
+            self._dialer.socket.silent_ms = SILENT_MS + max(0, link_ms - LINK_TIMEOUT_MS_DEFAULT)
 
 
 def reply_to(request: Request[R], reply: Reply) -> R:

@@ -16,7 +16,7 @@ import contextlib
 import math
 from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.basics.backoff import Backoff, asked_s
@@ -36,7 +36,7 @@ from aegis_cluster.errors import (
     RequestTimeout,
     Unavailable,
 )
-from aegis_cluster.limits import MIB, REQUEST_PARTS_MAX
+from aegis_cluster.limits import KIB, MIB, REQUEST_PARTS_MAX
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
 from aegis_cluster.wire.protocol import Acks, Reply
@@ -63,6 +63,11 @@ QUICK_RETRIES: Final = 3
 RETRY: Final = Backoff(0.026, 0.25, factor=1.3)
 CONNECT_S: Final = 0.25
 """Seconds to wait for the connection to a leader before another replica is tried."""
+ATTEMPT_S: Final = 5.0
+"""Seconds after which an idempotent producer asks who leads, and sends a request again. A shard
+that answers nothing at all is given up sooner; see `Watchdog`."""
+SLOWEST_BYTES_PER_S: Final = 100 * KIB
+"""An attempt also gets the time that its bytes take at this rate."""
 FOLLOW_S: Final = 0.05
 """Seconds after a change of the node in which a further change has to wait for the next retry."""
 EXPIRY_STEP_S: Final = 0.05
@@ -75,6 +80,15 @@ RENEW_S: Final = 5.0
 """Seconds to wait for a new producer id before the next request for one."""
 
 Taken = tuple[PartitionBuffer, PendingBatch]
+
+
+class _Attempt(NamedTuple):
+    """A request in flight. until: it is given up at this time. number: that on its link."""
+
+    until: float
+    link: Link
+    number: int
+    batches: list[Taken]
 
 
 class Backlog(Protocol):
@@ -111,9 +125,10 @@ class Sender:
         self.first_epoch = 0 if within is None else within.epoch
         self._within = within
         self._taking_id = asyncio.Lock()
-        self._in_flight: defaultdict[str, dict[int, tuple[float, int]]] = defaultdict(dict)
-        """By address and number, the requests in flight with the latest deadline of their batches,
-        and their number on the link. After the deadline, a request without a reply is dropped."""
+        self._in_flight: defaultdict[str, dict[int, _Attempt]] = defaultdict(dict)
+        """The requests in flight, by address and number."""
+        self._give_up_at = math.inf
+        """No attempt ends before this time."""
         self._requests = 0
         """The number of requests that were sent."""
         self._is_woken = False
@@ -227,8 +242,8 @@ class Sender:
             if target.open is not None:
                 target.open.deadline += seconds
         for requests in self._in_flight.values():
-            for number, (until, on_link) in list(requests.items()):
-                requests[number] = (until + seconds, on_link)
+            for number, attempt in list(requests.items()):
+                requests[number] = attempt._replace(until=attempt.until + seconds)
 
     # ---- sending
 
@@ -274,10 +289,25 @@ class Sender:
                 self._locate(target)
             else:
                 by_shard.setdefault(address, []).append(target)
+        if now >= self._give_up_at:
+            self._give_up_attempts(now)
         pause = EXPIRY_STEP_S
         for address, targets in by_shard.items():
             pause = min(pause, self._pump_shard(address, targets, now))
         return pause
+
+    def _give_up_attempts(self, now: float) -> None:
+        """Fail the requests without a reply in their time, so that other nodes are asked."""
+        self._give_up_at = math.inf
+        for requests in self._in_flight.values():
+            for number, attempt in list(requests.items()):
+                if attempt.until > now:
+                    self._give_up_at = min(self._give_up_at, attempt.until)
+                    continue
+                del requests[number]
+                attempt.link.forget(attempt.number)  # or the link would keep its batches
+                late = OutcomeUnknown(f"No answer came from {attempt.link.endpoint} in time.")
+                self._failed(attempt.batches, late, unanswered=True)
 
     def _pump_shard(
         self, address: ShardAddress, targets: list[PartitionBuffer], now: float
@@ -288,10 +318,6 @@ class Sender:
             return self._start_link(link, targets, now)
         pause = EXPIRY_STEP_S
         under_way = self._in_flight[address.endpoint]
-        for number, (until, on_link) in list(under_way.items()):
-            if until <= now:
-                del under_way[number]
-                link.forget(on_link)  # or the link would keep its batches
         has_batches = False
         for target in targets:
             opened = target.open
@@ -310,7 +336,7 @@ class Sender:
             batches = self._take(targets, now)
             if not batches:
                 break
-            self._send(link, address, batches)
+            self._send(link, address, batches, now)
         return max(pause, 0.0005)
 
     def _take(self, targets: list[PartitionBuffer], now: float) -> list[Taken]:
@@ -328,12 +354,13 @@ class Sender:
                 turns.append(target)
         return taken
 
-    def _send(self, link: Link, address: ShardAddress, batches: list[Taken]) -> None:
-        named, parts, deadline = [], [], -math.inf
+    def _send(self, link: Link, address: ShardAddress, batches: list[Taken], now: float) -> None:
+        named, parts, deadline, size = [], [], -math.inf, 0
         for target, batch in batches:
             named.append(Batch(target.log_id, target.info.name, target.partition))
             parts.append(batch.data)
             deadline = max(deadline, batch.deadline)
+            size += len(batch.data)
         request = Produce(named)
         if self._within is not None:
             request.acks, request.transactional_id = Acks.QUORUM, self._within.transactional_id
@@ -346,7 +373,11 @@ class Sender:
         except AegisError as error:
             self._failed(batches, error, unanswered=False)
             return
-        self._in_flight[address.endpoint][self._requests] = (deadline, number)
+        until = deadline
+        if self.producer_id is not None:  # without one, a slow leader would store the batches twice
+            until = min(deadline, now + ATTEMPT_S + size / SLOWEST_BYTES_PER_S)
+        self._in_flight[address.endpoint][self._requests] = _Attempt(until, link, number, batches)
+        self._give_up_at = min(self._give_up_at, until)
         for target, batch in batches:
             if target.asked != address.node:
                 target.asked, target.moved_at = address.node, self.loop.time()

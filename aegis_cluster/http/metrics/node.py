@@ -25,6 +25,9 @@ def node_metrics(
     violations = Metric(
         "aegis_shard_violations_total", "Connections closed for breaking the protocol.", "counter"
     )
+    changes = Metric(
+        "aegis_shard_leader_changes_total", "Leaderships that it has won, by reason.", "counter"
+    )
     linked = Metric("aegis_shard_linked_nodes", "Other nodes with which the shard is connected.")
     replicas = Metric("aegis_shard_replicas", "Replicas of the shard, by their role.")
     size = Metric("aegis_shard_log_bytes", "Size of the files of all replicas.")
@@ -36,12 +39,14 @@ def node_metrics(
         identity, reports = shard.identity, shard.replicas
         syncs.add(identity.get("syncs", 0), shard=number)
         violations.add(identity.get("violations", 0), shard=number)
+        for reason, count in identity.get("leader_changes", {}).items():
+            changes.add(count, shard=number, reason=reason)
         linked.add(len(set(shard.linked) - {identity["node"]}), shard=number)
         for role in ("leader", "follower", "learner", "candidate"):
             replicas.add(sum(report.role == role for report in reports), shard=number, role=role)
         size.add(sum(report.bytes or 0 for report in reports), shard=number)
         problems.add(len(shard.damaged), shard=number)
-    yield from (up, syncs, violations, linked, replicas, size, problems)
+    yield from (up, syncs, violations, changes, linked, replicas, size, problems)
     low = Metric("aegis_node_disk_nearly_full", "1 if its free space is below `disk_warning`.")
     if disk := disk_of(shards):
         low.add(int(disk["is_low"]))

@@ -75,6 +75,7 @@ class Adversary:
         for index, node in enumerate(self._nodes):
             node.disk.forget_faults()
             node.disk.capacity = None
+            node.end_hang()
             node.traits.sync_slow = 0.0
             if index in dead:
                 node.restart_after_us = _never
@@ -276,6 +277,12 @@ class Adversary:
         side = 1 if self._rng.random() < 0.5 else 0
         self._cut([pair for pair in self._between([source]) if pair[side] == source])
 
+    def _block(self) -> None:
+        """Drop the connections that a node opens to the others, or those that they open to it."""
+        number, side = self._some_node().number, self._rng.randrange(2)
+        self._network.block([pair for pair in self._between([number]) if pair[side] == number])
+        self._scheduler.after(self._rng.choice((800, 2_000, 4_000)) * MS, self._network.mend)
+
     def _cut_leader(self) -> None:
         """Cut a node that leads a partition from all others; for a while, it does not know that it
         is replaced."""
@@ -307,6 +314,12 @@ class Adversary:
 
     def _sync_error(self) -> None:
         self._some_node().disk.fail_next("sync")
+
+    def _hung_sync(self) -> None:
+        """Let the syncs of a node hang for a while, in its shards' loops or in their threads."""
+        node = self._some_node()
+        node.hang_syncs(in_loop=self._rng.random() < 0.7)
+        self._scheduler.after(self._rng.choice((800, 2_000, 4_000)) * MS, node.end_hang)
 
     def _write_error(self) -> None:
         self._some_node().disk.fail_next("write")

@@ -62,6 +62,7 @@ class SimulatedSocket:
         self.closed = False
         self.received = 0
         """The number of bytes received."""
+        self.silent_ms = SILENT_MS
         self._loop = loop
         self._program = loop.program
         self._scheduler = loop.program.scheduler
@@ -120,7 +121,7 @@ class SimulatedSocket:
             return
         if self._network.answers(self._connection):
             self._heard_us = self._scheduler.now_us
-        elif self._scheduler.now_us - self._heard_us >= SILENT_MS * MS:
+        elif self._scheduler.now_us - self._heard_us >= self.silent_ms * MS:
             self._network.break_up(self._connection)
             return
         self._scheduler.after(LOOK_US, self._check_answers)

@@ -66,6 +66,10 @@ class Machine:
         self.network = network
         self.rng = rng
         self.paused = False
+        self.syncs_hang = False
+        """Whether no sync returns for now."""
+        self.syncs_in_loop = False
+        """Whether a shard's loop waits for such a sync, as it does with a quick disk."""
         self.supervisor: SupervisorLine | None = None
         self.group_retention_ms: int | None = None
         self.listeners: tuple[Listener, ...] = ()

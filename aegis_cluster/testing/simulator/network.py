@@ -15,13 +15,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from aegis_cluster.broker.network.transport import Listener
+from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND, Runaway
 from aegis_cluster.wire.protocol import decode_request
 
 if TYPE_CHECKING:
     import random
 
-    from aegis_cluster.broker.network.transport import Listener
     from aegis_cluster.testing.simulator.scheduler import Scheduler
     from aegis_cluster.wire.protocol import Part
 
@@ -32,6 +33,7 @@ RESEND_US: Final = 200 * MS
 """The time after which TCP sends lost data again; later data waits for it."""
 RECONNECT_US: Final = 50 * MS
 RECONNECT_US_MAX: Final = 500 * MS
+SILENT_US: Final = LINK_TIMEOUT_MS_DEFAULT * MS
 MESSAGES_PER_SECOND_MAX: Final = 20_000
 """The limit for messages sent in a second of virtual time; healthy runs stay below a tenth of
 it."""
@@ -152,6 +154,11 @@ class Network:
         self.repeats: Repeats | None = None
         self.cuts: set[tuple[int, int]] = set()
         """The (from, to) pairs of machines between which no message passes; only for lookups."""
+        self.blocked: set[tuple[int, int]] = set()
+        """The (from, to) pairs of machines for which nothing passes on the connections that the
+        first opens to the second; only for lookups."""
+        self.bytes_per_s = 0
+        """The speed of each connection between nodes; 0: without a limit."""
         self.hidden: set[int] = set()
         """The nodes that other nodes reach, but no client; only for lookups."""
         self.late: set[int] = set()
@@ -214,7 +221,7 @@ class Network:
 
     def _open_both_ways(self, connection: Connection) -> bool:
         there = (connection.source.machine, connection.target.machine)
-        return not (self.is_cut(*there) or self.is_cut(*there[::-1]))
+        return not (there in self.blocked or self.is_cut(*there) or self.is_cut(*there[::-1]))
 
     def is_cut(self, source: int, target: int) -> bool:
         """Whether no message passes from one machine to the other now."""
@@ -268,6 +275,12 @@ class Network:
         if break_after_us is not None:
             self._scheduler.after(break_after_us, self._break_cut)
 
+    def block(self, pairs: Sequence[tuple[int, int]]) -> None:
+        """Drop all packets of the connections that the first host of each pair opens to the second,
+        as a firewall does, until `mend`. Those in the other direction still work."""
+        self.blocked.update(pairs)
+        self._scheduler.after(SILENT_US, self._break_cut)
+
     def _break_cut(self) -> None:
         for connection in list(self._connections.values()):
             if not self._open_both_ways(connection):
@@ -276,6 +289,7 @@ class Network:
     def mend(self) -> None:
         """End all cuts."""
         self.cuts.clear()
+        self.blocked.clear()
         self.hidden.clear()
 
     def reset_some(self, share: float) -> None:
@@ -306,6 +320,10 @@ class Network:
             connection.greeting = parts
         elif to_target and self.repeats is not None:
             self._maybe_repeat(self.repeats, connection, parts)
+        if self.bytes_per_s and connection.listener is Listener.PEERS:
+            begins_us = max(self._scheduler.now_us, connection.arrivals[way])
+            size = sum(map(len, parts))
+            connection.arrivals[way] = begins_us + size * SECOND // self.bytes_per_s
         for _ in range(copies):
             self.bytes_under_way += sum(map(len, parts))
             delay_us = self._arrival(connection, way) - self._scheduler.now_us
@@ -384,7 +402,7 @@ class Network:
 
     def _arrive(self, connection: Connection, message: list[bytes], to_target: bool) -> None:
         way = (connection.source.machine, connection.target.machine)
-        is_cut = self.is_cut(*(way if to_target else way[::-1]))
+        is_cut = way in self.blocked or self.is_cut(*(way if to_target else way[::-1]))
         if is_cut and not connection.repeats and not connection.closed:
             connection.arrivals[0 if to_target else 1] = self._scheduler.now_us + RESEND_US
             self._scheduler.after(RESEND_US, self._arrive, connection, message, to_target)

@@ -216,6 +216,19 @@ class SimulatedNode(Machine):
             for gateway in self.gateways:
                 gateway.resume()
 
+    def hang_syncs(self, *, in_loop: bool) -> None:
+        """Let no sync return until `end_hang`. Connections stay open, and answer pings."""
+        self.syncs_hang, self.syncs_in_loop = True, in_loop
+
+    def end_hang(self) -> None:
+        self.syncs_hang = False
+
+    def stall_loops(self, time_us: int) -> None:
+        """Give the shards' loops no turn for a while, as a limit of CPU time does. One that is
+        stalled already gets a turn first."""
+        for process in self._processes:
+            process.stall(time_us)
+
     def guarded(self, shard: int | None, call: Callable[..., None], *arguments: Any) -> None:
         """Run a call, and turn a simulated crash or a failure of storage into the end of its
         process."""

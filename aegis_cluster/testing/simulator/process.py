@@ -42,6 +42,10 @@ READ_US: Final = 200
 """The time of a read in the helper thread; most reads come from the page cache."""
 STEP_US: Final = 20
 """Time from a message's arrival to the turn that handles it."""
+TURN_US: Final = 10 * MS
+"""The least time between two stalls."""
+HUNG_US: Final = 10 * MS
+"""The interval at which a hung sync looks whether it may return."""
 
 
 class _PeerSink:
@@ -85,6 +89,9 @@ class SimulatedProcess:
         self._links: dict[PeerKey, Connection] = {}
         self._store: ShardStore | None = None
         self._syncing = False
+        self._is_stuck = False
+        """Whether the loop itself waits for a sync."""
+        self._stalled_until_us = 0
         self._checkpointing = False
         self._reads_until_us = 0
         self._reads: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
@@ -102,7 +109,7 @@ class SimulatedProcess:
         self.up = True
         self.boot = boot
         self._inbox, self._links, self._reads = [], {}, deque()
-        self._syncing = self._checkpointing = self._turn_planned = False
+        self._syncing = self._checkpointing = self._turn_planned = self._is_stuck = False
         self.node.guarded(self.number, self._open_shard)
         self._plan_tick()
 
@@ -183,7 +190,15 @@ class SimulatedProcess:
         if self.up and self._on_turn is not None:
             self._on_turn(self.node, self)
 
+    def stall(self, time_us: int) -> None:
+        """Give the loop no turn for this time, unless its last stall has only just ended."""
+        now_us = self._scheduler.now_us
+        if now_us >= self._stalled_until_us + TURN_US:
+            self._stalled_until_us = now_us + time_us
+
     def _handle_inbox(self) -> None:
+        if self._is_stuck or self._scheduler.now_us < self._stalled_until_us:
+            return
         inbox, self._inbox = self._inbox, []
         for call, arguments in inbox:
             call(*arguments)
@@ -198,7 +213,7 @@ class SimulatedProcess:
         return self.shard
 
     def requested(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None:
-        if len(self._inbox) < INBOX_MESSAGES_MAX:
+        if len(self._inbox) < INBOX_MESSAGES_MAX or self._is_stuck:  # libzmq's thread reads on
             self.input(self.boot, self._request, listener, origin, message)
 
     def _request(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None:
@@ -238,8 +253,17 @@ class SimulatedProcess:
         )
 
     def _sync(self, number: int, written: Round) -> None:
+        self._is_stuck = self.node.syncs_hang and self.node.syncs_in_loop
+        if self._hangs(self._sync, number, written):
+            return
         self._opened.rounds.sync(written)
         self._later(self._synced, number, written)
+
+    def _hangs(self, sync: Callable[..., None], *arguments: Any) -> bool:
+        """Return whether the disk hangs now, and try the sync again later if it does."""
+        if self.node.syncs_hang:
+            self._scheduler.after(HUNG_US, self._in_thread, self.boot, sync, *arguments)
+        return self.node.syncs_hang
 
     def _synced(self, number: int, written: Round) -> None:
         self._syncing = False
@@ -264,6 +288,8 @@ class SimulatedProcess:
         )
 
     def _sync_checkpoint(self, begun: Checkpoint, stored: dict[str, bytes] | None) -> None:
+        if self._hangs(self._sync_checkpoint, begun, stored):
+            return
         self._opened.checkpoints.sync(begun)
         self._later(self._checkpointed, begun, stored)
 

@@ -1,9 +1,10 @@
 """Requests between shards, besides those about transactions."""
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
+from aegis_cluster.limits import SHARDS_PER_NODE_MAX
 from aegis_cluster.wire.messages.base import Log, Message, Nothing, Number, Request, Text
 from aegis_cluster.wire.messages.records import Changed
 from aegis_cluster.wire.protocol import Api
@@ -95,9 +96,34 @@ class AskCompacted(Request[Compacted]):
     clean_to: Number
 
 
-class DiskState(Request[Nothing]):
-    """Report the state of a shard's disk. sync_ms: duration of a sync."""
+class ShardState(Request[Nothing]):
+    """A sign of life from a shard's loop, with the state of its disk. sync_ms: duration of a sync.
+    is_busy: it is overloaded, so its heartbeats may come late."""
 
     api = Api.DISK_STATE
     full: bool
     sync_ms: Number
+    is_busy: bool = False
+
+
+RELAYED: Final = frozenset(
+    {
+        Api.WRITE_MARKERS,
+        Api.VERIFY_TRANSACTION,
+        Api.TRANSACTION_OWNER,
+        Api.LATER_SHIP,
+        Api.QUOTA_BOOK,
+        Api.AUDIT_RECORD,
+    }
+)
+"""The calls between the leaders of different logs. Their answers do not depend on who asks."""
+
+
+class Relay(Request[Nothing]):
+    """Pass a call on to another shard, with its raw parts. The reply is that shard's."""
+
+    api = Api.RELAY
+    node: Number
+    shard: Annotated[int, Meta(ge=0, lt=SHARDS_PER_NODE_MAX)]
+    relayed: Number
+    fields: list[Any]
