@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster import versions
@@ -85,7 +85,7 @@ class ShardContext:
     """See `Sockets.client_keys`."""
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None
     """Answers requests about leases and the view on a node without a supervisor."""
-    timeouts: Timeouts = Timeouts()
+    timeouts: Timeouts = field(default_factory=Timeouts)
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""
