@@ -350,7 +350,6 @@ int fdatasync(int file) {
 """
 
 
-@pytest.mark.release
 @needs_gcc
 def test_a_failed_sync_ends_the_shard_and_loses_no_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

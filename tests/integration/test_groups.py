@@ -71,7 +71,6 @@ async def until_shared(
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.release
 def test_a_group_survives_the_kill_of_its_coordinator_and_of_a_consumer(
     nodes: RunningCluster, tmp_path: Path
 ) -> None:

@@ -72,7 +72,6 @@ class Load(threading.Thread):
         self.join()
 
 
-@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_a_rolling_kill_loses_nothing_repeats_nothing_and_keeps_the_order_of_keys(tmp_path):
     with gateway_nodes(tmp_path, KAFKA, nodes=3) as nodes:
