@@ -34,10 +34,22 @@ from tests.storage.support import (
 
 if TYPE_CHECKING:
     import random
+    from collections.abc import Sequence
 
     from aegis_cluster.storage.journal.tickets import Checkpoint, Round
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.recovery.shard import RecoveredLog
+    from aegis_cluster.storage.types import StoreLimits
+
+STEPS = (
+    ["append"] * 8
+    + ["truncate", "hard_state", "hard_state", "commit", "create", "reads", "drop"]
+    + ["begin"] * 5
+    + ["sync"] * 4
+    + ["end"] * 4
+    + ["checkpoint"] * 4
+    + ["snapshot", "install", "remove", "fail"]
+)
 
 
 @dataclass(slots=True)
@@ -82,8 +94,17 @@ class ModelLog:
 class Machine:
     """Runs random steps on a store and the model, and compares them after each crash."""
 
-    def __init__(self, rng: random.Random, *, store_class: type[ShardStore] = ShardStore) -> None:
+    def __init__(
+        self,
+        rng: random.Random,
+        *,
+        store_class: type[ShardStore] = ShardStore,
+        limits: StoreLimits = SMALL,
+        steps: Sequence[str] = STEPS,
+    ) -> None:
         self.rng = rng
+        self.limits = limits
+        self.steps = steps
         self.store_class = store_class
         self.disk: SimulatedDisk = new_disk(shards=1)
         self.shards = 1
@@ -113,12 +134,12 @@ class Machine:
         self.disk.before = None
 
     def recover(self) -> None:
-        prepare_node_dir(self.disk, NODE, self.shards, limits=SMALL)
+        prepare_node_dir(self.disk, NODE, self.shards, limits=self.limits)
         self.stores: list[ShardStore] = []
         found: dict[LogId, RecoveredLog] = {}
         for shard in range(self.shards):
             store = self.store_class(
-                self.disk, NODE, shard, clock_ms=lambda: self.now_ms, limits=SMALL
+                self.disk, NODE, shard, clock_ms=lambda: self.now_ms, limits=self.limits
             )
             found.update({one.entry.log_id: one for one in store.recover()})
             self.stores.append(store)
@@ -165,7 +186,8 @@ class Machine:
         for log_id, one in found.items():
             self.compare_log(self.logs[log_id], one)
 
-    def compare_log(self, model: ModelLog, one: RecoveredLog) -> None:
+    def check_log(self, model: ModelLog, one: RecoveredLog) -> Version:
+        """Check that the model allows a recovered log, and return the version that it is."""
         log = one.log
         assert one.log.damage is None, one.log.damage
         frames = read_all(log)
@@ -174,11 +196,16 @@ class Machine:
         fitting = [version for version in versions if version.holds(log.first_index, frames)]
         assert fitting, f"log {one.entry.log_id}: invented {log.first_index}..{log.last_index}"
         assert log.last_index >= model.durable, f"log {one.entry.log_id} lost durable frames"
+        durable = frames[: max(0, model.durable - log.begin.index)]
+        assert not durable or model.now.holds(log.first_index, durable), "replaced frames are back"
         assert log.durable_index == log.last_index
         self.compare_hard_state(model, one)
         assert log.commit_index <= log.last_index
-        kept = fitting[-1].upto(log.last_index)
-        model.now, model.older = kept, []
+        return fitting[-1].upto(log.last_index)
+
+    def compare_log(self, model: ModelLog, one: RecoveredLog) -> None:
+        log = one.log
+        model.now, model.older = self.check_log(model, one), []
         model.durable = log.last_index
         model.commit = max(min(model.commit, log.last_index), log.begin.index)
         model.hard_state = one.hard_state
@@ -206,16 +233,7 @@ class Machine:
 
     def step(self) -> None:
         """One random step; a planted crash or failure may end it."""
-        names = (
-            ["append"] * 8
-            + ["truncate", "hard_state", "hard_state", "commit", "create", "reads", "drop"]
-            + ["begin"] * 5
-            + ["sync"] * 4
-            + ["end"] * 4
-            + ["checkpoint"] * 4
-            + ["snapshot", "install", "remove", "fail"]
-        )
-        name = self.rng.choice(names)
+        name = self.rng.choice(self.steps)
         try:
             getattr(self, f"step_{name}")()
         except SimulatedCrash:
@@ -418,7 +436,7 @@ class Machine:
         for log_id in set(ended.ends) - left:
             model = self.logs[log_id]
             model.older = [one for one in model.older if one[0] > staging]
-        for log_id in ended.hard_states:
+        for log_id in {*ended.hard_states, *ended.ends}:  # no frame is durable before its term
             known = self.logs[log_id].hard_states
             covered = [place for place, (at, _) in enumerate(known) if at <= staging]
             del known[: covered[-1]]

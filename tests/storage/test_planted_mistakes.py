@@ -23,6 +23,7 @@ from aegis_cluster.storage.shard.health import Health
 from aegis_cluster.storage.shard.rounds import Rounds
 from aegis_cluster.storage.store import ShardStore
 from tests.planted import find
+from tests.storage.power_cuts import PowerCuts
 from tests.storage.test_store_property import run
 
 if TYPE_CHECKING:
@@ -175,3 +176,62 @@ def test_a_planted_mistake_is_found(
         return False
 
     find(mistake, is_found, SEEDS)
+
+
+# ---- mistakes on rare paths of a round, which a power cut after every round finds
+
+
+def syncs_no_segment_when_the_journal_is_full(patch: pytest.MonkeyPatch) -> None:
+    right = Rounds._take
+
+    def take(self: Rounds, found: StoredLog, work, is_direct: bool, builder, current: Round):
+        ops = right(self, found, work, is_direct, builder, current)
+        if not is_direct:
+            current.direct.discard(work.log_id)
+        return ops
+
+    patch.setattr(Rounds, "_take", take)
+
+
+def leaves_earlier_frames_to_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    right = rounds._take_files
+
+    def take(found: StoredLog, current: Round) -> None:
+        begun, found.checkpointing = found.checkpointing, None
+        right(found, current)
+        found.checkpointing = begun
+
+    patch.setattr(rounds, "_take_files", take)
+
+
+def reports_frames_that_did_not_fit(patch: pytest.MonkeyPatch) -> None:
+    right = rounds._note_end
+
+    def note(current: Round, log_id: LogId, taken: list[LogOp], left: list[LogOp]) -> None:
+        right(current, log_id, taken + left, [])
+
+    patch.setattr(rounds, "_note_end", note)
+
+
+@pytest.mark.mistakes
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        syncs_no_segment_when_the_journal_is_full,
+        leaves_earlier_frames_to_the_checkpoint,
+        reports_frames_that_did_not_fit,
+    ],
+)
+def test_a_mistake_on_a_rare_path_is_found(
+    mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mistake(monkeypatch)
+
+    def is_found(seed: int) -> bool:
+        try:
+            PowerCuts(seed).run(80)
+        except AssertionError:
+            return True
+        return False
+
+    find(mistake, is_found)
