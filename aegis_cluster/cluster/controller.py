@@ -27,6 +27,7 @@ from aegis_cluster.cluster.metadata import (
 )
 from aegis_cluster.cluster.placement import new_partitions, resize
 from aegis_cluster.errors import (
+    Forbidden,
     InvalidTopic,
     NotEnoughReplicas,
     NotReady,
@@ -155,17 +156,25 @@ def alter_topic(
     changes: Mapping[str, Any],
     replicas: int | None = None,
     down: Container[NodeId] = (),
+    must_keep: bool = False,
 ) -> AlterTopic | None:
     """Change a topic's settings, add partitions, or change the number of replicas.
 
     Returns None if nothing would change, so that a repeated request succeeds. Leaders then move
     their partitions to the new members, one at a time.
 
-    changes: fields of `TopicSettings`. down: as in `create_topic`. Raises `TopicNotFound`,
-    `InvalidTopic`, `NotEnoughReplicas`; `PeerViolation` for an unknown setting.
+    changes: fields of `TopicSettings`. down: as in `create_topic`. must_keep: raise `Forbidden` if
+    the topic would keep less. Raises `TopicNotFound`, `InvalidTopic`, `NotEnoughReplicas`;
+    `PeerViolation` for an unknown setting.
     """
     info = _users(table, name)
     settings = settings_with(info.settings, changes)
+    if must_keep and settings.keeps_less_than(info.settings):
+        raise Forbidden(
+            f"Topic {name!r} was changed meanwhile, so that this change would remove records, which"
+            " needs the permission to delete. Look at its settings again.",
+            topic=name,
+        )
     if settings.kind != info.settings.kind:
         raise InvalidTopic(
             f"Topic {name!r} is of kind {info.settings.kind!r}, which cannot be changed."

@@ -160,12 +160,21 @@ class Authorization:
         if declared.operates and decide(table.acls.rules, caller, ADMINISTER).rule is None:
             needs = OPERATING
         self._check(client, request, needs, request)
-        if isinstance(request, AlterTopic) and request.name in table.topics:
-            before = table.topics[request.name].settings
-            if settings_with(before, request.settings).keeps_less_than(before):
-                self._require(caller, request.api.name, _DELETE, request.name)
+        if isinstance(request, AlterTopic):
+            self._guard_records(caller, request)
         if declared.producer is not None and table.acls.mode is Mode.ENFORCE:
             self._require_own(caller, request.api.name, declared.producer(request))
+
+    def _guard_records(self, caller: Caller, request: AlterTopic) -> None:
+        """Keeping less needs `delete`. Only the controller knows the changes that are under way."""
+        if (topic := self._env.table.topics.get(request.name)) is not None:
+            before = topic.settings
+            if settings_with(before, request.settings).keeps_less_than(before):
+                self._require(caller, request.api.name, _DELETE, request.name)
+        need = Need(Operation.DELETE, Kind.TOPIC, request.name)
+        rules, mode = self._env.table.acls.rules, self._env.table.acls.mode
+        if mode is Mode.ENFORCE and not decide_implied(rules, caller, need).is_allowed:
+            request.must_keep = True
 
     def _revoked_key(self, caller: Caller, request: str) -> Forbidden:
         if self._env.table.acls.mode is not Mode.OFF:

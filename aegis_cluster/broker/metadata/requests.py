@@ -227,6 +227,7 @@ class MetadataRequests:
                 changes=changes,
                 replicas=replicas,
                 down=down,
+                must_keep=request.must_keep is True,
             ),
             with_index(exchange),
         )

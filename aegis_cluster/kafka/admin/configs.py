@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import limits
 from aegis_cluster.acl.model import CLUSTER_NAME, Kind, Need, Operation
 from aegis_cluster.basics.tasks import together
 from aegis_cluster.config import HostPort
-from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.errors import AegisError, ConfigError, Forbidden
 from aegis_cluster.kafka.admin.config_values import (
     BATCH_BYTES,
     CONFIGS,
@@ -257,14 +257,26 @@ async def _alter(
         info = topics.changeable(name)
         configs = {step.name: _after(info, step) for step in steps}
         changes = changes_for(name, info.settings, configs, stores=stores_configs(gateway))
-        if settings_with(info.settings, changes).keeps_less_than(info.settings):
-            access.require_also(Need(Operation.DELETE, Kind.TOPIC, name), Kind.TOPIC)
-        if changes and not dry:
-            await topics.alter(name, None, changes)
-            access.record(Kind.TOPIC, name, f"{changes}")
+        await _change_topic(access, topics, info, changes, dry=dry)
     except (AegisError, Refusal) as error:
         return AlterConfigsResourceResponse(*refusal_of(error), kind, name)
     return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
+
+
+async def _change_topic(
+    access: Access, topics: NamedTopics, info: TopicInfo, changes: dict[str, Any], *, dry: bool
+) -> None:
+    """Keeping less needs `delete`. Only the controller knows the changes that are under way."""
+    name = info.name
+    if settings_with(info.settings, changes).keeps_less_than(info.settings):
+        access.require_also(Need(Operation.DELETE, Kind.TOPIC, name), Kind.TOPIC)
+    if changes and not dry:
+        must_keep = not access.has(Operation.DELETE, Kind.TOPIC, name)
+        try:
+            await topics.alter(name, None, changes, must_keep=must_keep)
+        except Forbidden as error:
+            raise Refusal(ErrorCode.TOPIC_AUTHORIZATION_FAILED, str(error)) from error
+        access.record(Kind.TOPIC, name, f"{changes}")
 
 
 def _is_throttle(step: IncrementalAlterableConfig) -> bool:

@@ -110,8 +110,10 @@ class NamedTopics:
         index = await self._cluster.have_created(name, partitions, replicas, fields, self.deadline)
         self._note(name, index, has_grown=True)
 
-    async def alter(self, name: str, partitions: int | None, changes: dict[str, Any]) -> None:
-        request = AlterTopic(name, partitions, changes)
+    async def alter(
+        self, name: str, partitions: int | None, changes: dict[str, Any], *, must_keep: bool = False
+    ) -> None:
+        request = AlterTopic(name, partitions, changes, None, must_keep)
         done = await self._cluster.ask_controller(request, self.deadline)
         self._note(name, done.index, has_grown=partitions is not None)
 

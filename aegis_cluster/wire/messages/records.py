@@ -113,13 +113,15 @@ class CreateTopic(Request[Changed]):
 
 
 class AlterTopic(Request[Changed]):
-    """Change a topic. settings: new values by name."""
+    """Change a topic. settings: new values by name. must_keep: its user may not delete records, so
+    the controller refuses it if the topic would keep less than after the changes before it."""
 
     api = Api.ALTER_TOPIC
     name: Text
     partitions: Number | None
     settings: dict[str, Any]
     replicas: Number | UnsetType | None = UNSET
+    must_keep: bool | UnsetType = UNSET
 
 
 class DeleteTopic(Request[Changed]):
