@@ -31,6 +31,12 @@ class Shop(Cluster):
             value = {"customer": "ann", "total": total}
             self.run(self.engine.publish("orders", value, key="ann", timestamp=time))
 
+    def have_topic(self, topic):
+        self.run(self.engine.create_topic(topic, partitions=1, exist_ok=True))
+
+    def publish(self, topic, value, key):
+        self.run(self.engine.publish(topic, value, key=key))
+
     def start(self, app):
         return self.run(app.start(self.engine))
 
