@@ -441,6 +441,9 @@ LIVENESS: Final = Addition(
     5,
     True,
 )
+MUST_KEEP: Final = Addition(
+    "requests that change a topic", "whether the change must not remove records", 5, True
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

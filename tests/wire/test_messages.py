@@ -54,6 +54,7 @@ SENT: list[tuple[Message, list[Any]]] = [
     (records.CreateTopic("t", 3, None, ["topic"], "token"), ["t", 3, None, ["topic"], "token"]),
     (records.AlterTopic("t", None, {"cleanup": "compact"}), ["t", None, {"cleanup": "compact"}]),
     (records.AlterTopic("t", None, {}, 3), ["t", None, {}, 3]),
+    (records.AlterTopic("t", None, {}, None, True), ["t", None, {}, None, True]),
     (records.ListOffsets([LOG]), [[7]]),
     (records.ListOffsets([LOG], 1_000), [[7], 1_000]),
     (records.Fetch(500, [records.FetchItem(LOG, RecordOffset(5), 100)]), [500, [[7, 5, 100, 0]]]),
