@@ -117,6 +117,7 @@ class Machine:
         self.now_ms = 0
         self.creating: LogId | None = None
         self.removing: LogId | None = None
+        self.installing: LogId | None = None
         self.open()
 
     # Start and crash
@@ -185,6 +186,7 @@ class Machine:
         assert found.keys() == self.logs.keys()
         for log_id, one in found.items():
             self.compare_log(self.logs[log_id], one)
+        self.installing = None
 
     def check_log(self, model: ModelLog, one: RecoveredLog) -> Version:
         """Check that the model allows a recovered log, and return the version that it is."""
@@ -197,7 +199,8 @@ class Machine:
         assert fitting, f"log {one.entry.log_id}: invented {log.first_index}..{log.last_index}"
         assert log.last_index >= model.durable, f"log {one.entry.log_id} lost durable frames"
         durable = frames[: max(0, model.durable - log.begin.index)]
-        assert not durable or model.now.holds(log.first_index, durable), "replaced frames are back"
+        newest = versions[-2] if one.entry.log_id == self.installing else model.now
+        assert not durable or newest.holds(log.first_index, durable), "replaced frames are back"
         assert log.durable_index == log.last_index
         self.compare_hard_state(model, one)
         assert log.commit_index <= log.last_index
@@ -384,7 +387,9 @@ class Machine:
         self.replace(model, Version(begin))
         model.durable = min(model.durable, index)
         self.raise_term(log_id)
+        self.installing = log_id
         install(self.store_of(log_id), log_id, begin, "fold")
+        self.installing = None
         model.older.clear()
         model.durable = model.commit = index
 

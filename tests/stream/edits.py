@@ -25,7 +25,9 @@ class Numbers(Aggregator):
         return {"numbers": []}
 
     def add(self, state, value):
-        return value | {"numbers": [*state["numbers"], value["n"]]}
+        before = value.get("numbers", [])  # the state of an earlier step, or of its copy in a fill
+        number = value["n"] if len({*before}) == len(before) else -1
+        return value | {"numbers": [*state["numbers"], number]}
 
 
 def built(shop, program, settings):

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 
 PROGRAMS = {
     "two sources": [
-        [["orders"], [("numbers", "a")], "out-a"],
+        [["orders"], [("numbers", "a"), ("numbers", "a2")], "out-a"],
         [["more"], [("numbers", "b")], "out-b"],
     ],
     "a repartition": [[["orders"], [("numbers", "a"), ("x", ""), ("numbers", "b")], "out-a"]],
@@ -160,13 +160,10 @@ def deletes_the_next_step_with_a_dropped_one(patch):
 
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
-    ("mistake", "name"),
-    [
-        (fills_only_the_sources_of_the_last_new_step, "two sources"),
-        (deletes_the_next_step_with_a_dropped_one, "a join"),
-    ],
+    "mistake",
+    [fills_only_the_sources_of_the_last_new_step, deletes_the_next_step_with_a_dropped_one],
 )
-def test_a_planted_mistake_is_found(mistake, name, monkeypatch):
+def test_a_planted_mistake_is_found(mistake, monkeypatch):
     mistake(monkeypatch)
     with pytest.raises(AssertionError):
-        try_all_pairs(name, NEW_IN_CI[name])
+        try_all_pairs("two sources", NEW_IN_CI["two sources"])

@@ -235,6 +235,7 @@ class World:
     def run(self, steps):
         names = ["reserve"] * 3 + ["append", "append_reserved", "seal", "wait"] * 3
         names += ["commit", "commit", "free", "step_down"] + ["elect"] * self.rng.randint(0, 2)
+        names += ["come_late"]
         for _ in range(steps):
             is_deposed = self.deposed and self.rng.random() < 0.3
             leader = self.rng.choice(self.deposed) if is_deposed else self.leader
@@ -283,6 +284,13 @@ class World:
                 stamp = next_stamp(max(reserved, self.some_stamp(leader)), other)
             if all(call.stamp != stamp for call in leader.calls if call.kind == "append"):
                 leader.append_reserved(reserved, stamp)
+
+    def come_late(self, leader):
+        """A reader seals an expired reservation, so soon after a write that it needs none."""
+        self.append(leader)
+        self.reserve(leader)
+        self.now_ms += 200
+        leader.seal(self.reserved[-1] + self.rng.choice((-1, 0, 1)))
 
     def seal(self, leader):
         is_reserved = self.reserved and self.rng.random() < 0.3
