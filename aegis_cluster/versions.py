@@ -444,6 +444,9 @@ LIVENESS: Final = Addition(
 MUST_KEEP: Final = Addition(
     "requests that change a topic", "whether the change must not remove records", 5, True
 )
+WRITE_LINES: Final = Addition(
+    "requests to write", "the earlier batch behind which one without a sequence belongs", 5, True
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.client.connection.cluster import CONNECT_S
-from aegis_cluster.errors import AegisError, NotLeader, TopicNotFound, Unavailable
+from aegis_cluster.errors import AegisError, NotLeader, NotReady, TopicNotFound, Unavailable
 from aegis_cluster.ids import LogId, NodeId, is_internal_topic
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, read_only
 from aegis_cluster.kafka.shared_reads import SharedReads
@@ -38,6 +38,9 @@ LEADERS_ANSWER_S: Final = 0.25
 MANY_TOPICS: Final = 100
 """Looks at so many topics are shared."""
 METADATA_S: Final = 5.0
+ABSENT_S: Final = 2.0
+"""After a wait in vain for a link, requests fail at once for so long, unless it is ready. A client
+has many queued on its connection, and turns to the new leader only when all are answered."""
 LINKS_PER_SHARD: Final = 16
 """Links to each shard. It limits what it does for one link, and many clients share them."""
 
@@ -71,6 +74,8 @@ class Leaders:
         self._doubted: set[str] = set()
         """Topics to look at before their next request. They stay in the cluster's metadata, where
         absence means that there is no such topic."""
+        self._absent: dict[Link, float] = {}
+        """Until when nobody waits for a link."""
         self._rounds = SharedReads(gateway, self._look)
 
     async def topics(self, names: Sequence[str] | None) -> list[TopicInfo]:
@@ -133,6 +138,7 @@ class Leaders:
                 await self._gateway.brokers.ready()
                 await self.look(sorted(unknown), 0)
             except AegisError as error:
+                self._doubted -= unknown  # or each queued request would wait as long
                 return [error] * len(partitions)
         return [self._route(*partition) for partition in partitions]
 
@@ -154,16 +160,32 @@ class Leaders:
             self._doubted.add(route.topic.name)
             self._routes.clear()
 
+    def is_elsewhere(self, route: Route) -> bool:
+        """Whether another broker is known to serve a partition."""
+        lead = self._known.get(route.log)
+        return lead is not None and self._gateway.brokers.of(lead.node).node != self._gateway.node
+
     def link_of(self, endpoint: str, peer: Peer) -> Link:
         """Return this client's link to a shard, which may not be ready."""
         return self._cluster.link(endpoint, 1 + peer.number % LINKS_PER_SHARD)
 
     async def link(self, endpoint: str, peer: Peer) -> Link:
-        """Return this client's link to a shard, once it is ready. Raises `Unavailable`."""
+        """Return this client's link to a shard, once it is ready. Raises `Unavailable`,
+        `NotReady`."""
         link = self.link_of(endpoint, peer)
         if not link.is_ready:
-            await link.ready(self._cluster.now() + CONNECT_S)
+            await self._await_link(link, self._cluster.now() + CONNECT_S)
         return link
+
+    async def _await_link(self, link: Link, deadline: float) -> None:
+        now = self._cluster.now
+        if now() < self._absent.get(link, 0.0):
+            raise NotReady(f"The shard at {link.endpoint} does not answer.")
+        try:
+            await link.ready(deadline)
+        except Unavailable:
+            self._absent[link] = now() + ABSENT_S
+            raise
 
     def _route(self, topic: str, partition: int) -> Route | AegisError:
         metadata, own = self._cluster.metadata, self._gateway.node
@@ -220,8 +242,11 @@ class Leaders:
         names = request.topics
         count = len(self._cluster.metadata.topics) if names is None else len(names)
         wait_s = min(LEADERS_ANSWER_S * (1 + count // MANY_TOPICS), METADATA_S)
+        link, deadline = self._cluster.link(endpoint), self._cluster.now() + wait_s
         with contextlib.suppress(AegisError):
-            return await self._cluster.ask(endpoint, request, self._cluster.now() + wait_s)
+            if not link.is_ready:
+                await self._await_link(link, deadline)
+            return await self._cluster.ask(endpoint, request, deadline)
         return None
 
     def _learn(self, answer: Metadata) -> dict[LogId, Lead]:

@@ -162,10 +162,12 @@ def test_a_client_that_does_not_repeat_a_damaged_first_batch_goes_on(client):
 def test_a_first_batch_is_awaited_only_until_one_is_stored():
     firsts = FirstBatches()
     first, second = (batch_header(batch((7, 0), sequence)) for sequence in (0, 1))
-    assert [firsts.sending(1, first), firsts.sending(1, second)] == [False, True]
-    assert not firsts.sending(2, second)
-    firsts.stored(1, first)
-    assert not firsts.sending(1, second)
+    here, there = ("orders", 0), ("orders", 1)
+    assert [firsts.sending(here, first), firsts.sending(here, second)] == [None, first]
+    assert not firsts.sending(there, second)
+    assert not firsts.sending(here, first)
+    firsts.settled(here, first)
+    assert not firsts.sending(here, second)
 
 
 @pytest.mark.parametrize("version", range(5))

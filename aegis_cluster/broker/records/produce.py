@@ -4,7 +4,7 @@ request fields:  [[log, topic, partition], ...], with one batch for each entry a
                  optionally the acknowledgement level (see `Acks`) and the transactional id
 reply fields:    [[code, base_offset, time_ms] or [code, message, details], ...] in the same order
 
-The broker never decodes a record. It checks the header fields that it relies on
+The broker decodes no record that it appends. It checks the header fields that it relies on
 (`check_client_batch`).
 """
 
@@ -16,7 +16,15 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.exchange import Results
-from aegis_cluster.errors import AegisError, InvalidTopic, MessageTooLarge, PeerViolation
+from aegis_cluster.broker.records.lines import KEPT_MS, Lines, Place
+from aegis_cluster.broker.records.repeats import confirm_repeat
+from aegis_cluster.errors import (
+    AegisError,
+    InvalidTopic,
+    MessageTooLarge,
+    PeerViolation,
+    UnknownProducer,
+)
 from aegis_cluster.ids import LATER_TOPIC, is_internal_topic
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.topic_roles import NAMED
@@ -49,6 +57,7 @@ if TYPE_CHECKING:
 
 OWN_IDS_FROM: Final = 2**62
 """Above all producer ids that the controller will ever grant."""
+FIRST_TERM: Final = 1
 
 
 class ProduceCall(Results):
@@ -63,6 +72,7 @@ class ProduceCall(Results):
         self.acks = Acks.QUORUM
         self.any_sequence = False
         self.joins = False
+        self.place: Place | None = None
         self.take_later: TakeLater | None = None
         self.size = sum(map(len, exchange.parts))
         self._exchange = exchange
@@ -94,7 +104,12 @@ class ProduceCall(Results):
         """
         if not partition.serving:
             raise partition.unable()
-        decision = partition.state.producers.decide(header, self.any_sequence)
+        if self.place is not None:
+            self.place.check(slot, partition)
+        decision = partition.state.producers.decide(header)
+        is_unknown = decision.error is not None and isinstance(decision.error, UnknownProducer)
+        if is_unknown and self.any_sequence and _is_oldest(partition, header):
+            decision = partition.state.producers.decide(header, any_sequence=True)
         refuse = partial(self.refuse, slot)
         if decision.error is not None:
             settle = partial(refuse, decision.error)
@@ -102,9 +117,12 @@ class ProduceCall(Results):
             return
         if decision.known is not None:
             result: list[Any] = [0, decision.known.offset, decision.known.time_ms]
-            if header.producer_id >= OWN_IDS_FROM and not partition.is_internal:
-                result.append(True)
             settle = partial(self.settle, slot, result)
+            if header.producer_id < OWN_IDS_FROM:
+                index = decision.known.index
+                settle = partial(confirm_repeat, partition, index, batch, settle, refuse)
+            elif not partition.is_internal:
+                result.append(True)  # such a producer compares the records itself
             partition.on_commit(decision.wait_for, settle, refuse, own=False)
             return
         if stamps:
@@ -116,6 +134,8 @@ class ProduceCall(Results):
             else:
                 stamp = partition.append(batch, header)
             time_ms = stamp.time_ms
+        if self.place is not None:
+            self.place.appended(partition)
         settle = partial(self.settle, slot, [0, stamp.base_offset, time_ms])
         if self.acks is Acks.QUORUM:
             partition.on_commit(stamp.index, settle, refuse)
@@ -148,14 +168,22 @@ class Produce:
         self._clients = clients
         self._admit = admit
         self._elections = elections
-        env.parts.register(handlers={messages.Produce: self.handle})
+        self._lines = Lines()
+        env.parts.register(
+            handlers={messages.Produce: self.handle}, jobs=[(KEPT_MS, self._lines.age)]
+        )
 
     def handle(self, exchange: Exchange, request: messages.Produce) -> None:
         """Append each batch to its partition, in order."""
         parts, name = exchange.parts, request.transactional_id or None
         if len(parts) != len(request.batches):
             raise PeerViolation("A produce request needs one raw part for each batch it names.")
+        line = request.line if isinstance(request.line, messages.Line) else None
+        if line is not None and len(line.ahead) != len(parts):
+            raise PeerViolation("The line of a produce request needs one number for each batch.")
         call = ProduceCall(exchange, self._clients, len(parts))
+        if line is not None:
+            call.place = Place(self._lines, exchange.client.origin, line)
         if isinstance(request.acks, Acks):
             call.acks = request.acks
         call.any_sequence = request.any_sequence is True
@@ -212,6 +240,12 @@ class Produce:
         if partition.name.topic in NAMED and not partition.is_internal:
             check_takes_messages(self._env.table.topics[partition.name.topic])
         return settings
+
+
+def _is_oldest(partition: Partition, header: BatchHeader) -> bool:
+    """Whether an unknown producer has no earlier batch under way to another leader. Java's producer
+    sends new batches to a new leader before the last one has answered."""
+    return partition.replica.term == FIRST_TERM or partition.state.producers.has_gone_back(header)
 
 
 def check_takes_messages(topic: TopicInfo) -> None:

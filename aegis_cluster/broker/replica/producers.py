@@ -142,6 +142,8 @@ class ProducerTable:
         """Ordered by `last`."""
         self._captures = 0
         """The number of snapshots started so far; see `slices`."""
+        self._strangers: dict[int, tuple[int, int]] = {}
+        """The epoch and sequence that unknown producers have last sent to this leader."""
 
     def decide(self, batch: BatchHeader, any_sequence: bool = False) -> Decision:
         """Decide on a client's batch, by the committed and uncommitted state.
@@ -159,6 +161,21 @@ class ProducerTable:
         if decision.error is None or ahead is None:
             return decision
         return decision._replace(wait_for=ahead.index)
+
+    def has_gone_back(self, batch: BatchHeader) -> bool:
+        """Note the batch of an unknown producer, and return whether it is sent again.
+
+        Producers repeat their batches from the oldest on, so then no earlier one is under way.
+        """
+        last = self._strangers.pop(batch.producer_id, None)
+        epoch, sequence = last or (-1, 0)
+        is_not_later = (sequence - batch.base_sequence) % SEQUENCES < SEQUENCES // 2
+        if epoch == batch.producer_epoch and is_not_later:
+            return True
+        self._strangers[batch.producer_id] = batch.producer_epoch, batch.base_sequence
+        if len(self._strangers) > self._producers_max:
+            del self._strangers[next(iter(self._strangers))]
+        return False
 
     def _room_for_another(self, producer: ProducerId) -> Decision:
         full = len(self._open) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX
@@ -333,6 +350,7 @@ class ProducerTable:
     def drop_overlay(self) -> None:
         """Discard the uncommitted state, after a loss of leadership."""
         self._overlay.clear()
+        self._strangers.clear()
 
     def slices(self) -> Iterator[list[Any]]:
         """Yield the committed table as it is at the time of the call, in pieces of limited size.

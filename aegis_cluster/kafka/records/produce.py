@@ -5,7 +5,8 @@ Every write waits for a majority, whatever `acks` asks for.
 The idea: a write whose routes and links are ready is sent as soon as it is read, and answered as
 soon as the shard's reply is. A task and its turns of the loop would cost more than all the rest.
 
-The rule it protects: the batches of one connection reach a shard in the order of their requests.
+The rule it protects: the batches of one connection are stored in the order of their requests, and
+none behind one that has failed for a passing reason (`first_batches`, `plain_batches`).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from aegis_cluster.errors import (
     AegisError,
     NoOpenTransaction,
     NotReady,
-    OutcomeUnknown,
+    OutOfOrderSequence,
     UnknownProducer,
 )
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, leader_code_of
@@ -40,12 +41,13 @@ from aegis_cluster.kafka.messages.records import (
     TopicProduceResponse,
 )
 from aegis_cluster.kafka.records.batch_checks import BadRecords, check
+from aegis_cluster.kafka.records.plain_batches import PlainBatches
 from aegis_cluster.kafka.records.write_rules import TopicRules
 from aegis_cluster.kafka.security.access import Rules
 from aegis_cluster.kafka.shards import results_of, sub_requests_of
-from aegis_cluster.kafka.transactions.first_batches import FirstBatches
+from aegis_cluster.kafka.transactions.first_batches import FirstBatches, follows
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, batch_header
-from aegis_cluster.wire.messages.records import Batch, Produce, Produced
+from aegis_cluster.wire.messages.records import Batch, Line, Produce, Produced
 from aegis_cluster.wire.protocol import Acks
 
 if TYPE_CHECKING:
@@ -68,25 +70,46 @@ _NO_ACKS: Final = 0
 _ACKS: Final = (-1, _NO_ACKS, 1)
 _QUORUM: Final = Acks.QUORUM
 _REFUSED: Final = AegisError("The batch is rejected here.")
+_BEHIND: Final = NotReady("An earlier batch for this partition is missing; send both again.")
+_OUT_OF_STEP: Final = (
+    "A write has failed, and later ones would overtake it. The client connects again; with"
+    " enable.idempotence, it could stay."
+)
+_PASSING: Final = frozenset(
+    {
+        ErrorCode.KAFKA_STORAGE_ERROR,
+        ErrorCode.NOT_ENOUGH_REPLICAS,
+        ErrorCode.NOT_LEADER_OR_FOLLOWER,
+        ErrorCode.REQUEST_TIMED_OUT,
+        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    }
+)
+"""The failures after which clients send a batch again."""
 WAIT_MS_MIN: Final = 1_000
 CHECKED_BYTES_MAX: Final = 16 * limits.MIB
 """Other connections go first when so many bytes of this one were checked without a pause."""
 
 
 class Item(msgspec.Struct):
-    """One batch of a request. response: its row, which is filled in when the outcome is known."""
+    """One batch of a request.
 
+    given: as the client has sent it. batch: as its check has left it. response: its row, which is
+    filled in when the outcome is known. ahead: its producer's batch before it that may be missing.
+    """
+
+    given: Part
     batch: Part
     response: PartitionProduceResponse
     header: BatchHeader | None = None
     is_stamped: bool = False
+    ahead: BatchHeader | None = None
 
 
 class Write(msgspec.Struct):
     """A request under way.
 
     partitions: topic and number of each item. routes: of the items that are checked. unanswered:
-    the sub-requests without a reply.
+    the sub-requests without a reply. number: counts the writes of its connection.
     """
 
     version: int
@@ -97,6 +120,7 @@ class Write(msgspec.Struct):
     done: Done
     routes: list[Route | AegisError]
     unanswered: int = 0
+    number: int = 0
 
 
 class Writer:
@@ -110,6 +134,10 @@ class Writer:
         self._rights = gateway.state(Rules)
         self._access: Access | None = None
         self._firsts = FirstBatches()
+        self._plain = PlainBatches(gateway.cluster.now)
+        self._writes = 0
+        self._was_unknown = False
+        """Whether a partition has not known a producer of this connection."""
         self._checked_bytes = 0
         self._waiting: deque[Write] = deque()
         """Writes that wait for a route, a link, rules or their check, and all after them."""
@@ -198,32 +226,61 @@ class Writer:
                 self._checked_bytes += (
                     CHECKED_BYTES_MAX  # a few bytes may have taken long to unpack
                 )
-                if len(item.batch) >= BATCH_HEADER_BYTES:
-                    is_damaged = item.response.error_code == ErrorCode.CORRUPT_MESSAGE
-                    self._firsts.refused(route.log, batch_header(item.batch), is_damaged=is_damaged)
         return True
 
     def _send(self, write: Write) -> None:
-        subs = sub_requests_of(write.routes)
+        self._writes = write.number = self._writes + 1
+        for index, item in enumerate(write.items):
+            self._line_up(write, index, item)
+        subs = _firsts_apart(write) if self._was_unknown else sub_requests_of(write.routes)
         write.unanswered = len(subs)
         for sub in subs:
             self._forward(write, sub)
         if not subs:
             _finish(write)
 
+    def _line_up(self, write: Write, index: int, item: Item) -> None:
+        """Give a batch its place behind the earlier ones of its partition, also a refused one."""
+        if item.header is None:
+            if len(item.given) < BATCH_HEADER_BYTES:
+                return
+            item.header = batch_header(item.given)
+        partition, route = write.partitions[index], write.routes[index]
+        if item.header.producer_id >= 0:
+            item.ahead = self._firsts.sending(partition, item.header)
+        elif not isinstance(route, AegisError) and not self._plain.admit(partition, item.given):
+            _fail(item, _BEHIND)
+            write.routes[index] = _REFUSED
+            if not self._leaders.is_elsewhere(route):  # else the client leaves by itself
+                self._peer.refusal = _OUT_OF_STEP
+        if item.response.error_code:
+            self._note_failure(partition, item, item.header)
+
+    def _note_failure(self, partition: tuple[str, int], item: Item, header: BatchHeader) -> None:
+        code = item.response.error_code
+        if header.producer_id < 0:
+            if code in _PASSING:
+                self._plain.failed(partition, item.given)
+        elif code not in _PASSING and code != ErrorCode.CORRUPT_MESSAGE and item.ahead is None:
+            self._firsts.settled(partition, header)  # no client repeats it
+
     def _forward(self, write: Write, sub: SubRequest) -> None:
         named, batches, any_sequence = [], [], True
-        for index, route in sub.routes.items():
-            item = write.items[index]
+        line: Line | None = None
+        for slot, (index, route) in enumerate(sub.routes.items()):
+            item, partition = write.items[index], write.partitions[index]
             assert item.header is not None
-            named.append(Batch(route.log, *write.partitions[index]))
+            named.append(Batch(route.log, *partition))
             batches.append(item.batch)
-            if self._firsts.sending(route.log, item.header):
+            if item.ahead is not None:
                 any_sequence = False
+            elif item.header.producer_id < 0:
+                line = line or Line(self._peer.number, write.number, [0] * len(sub.routes))
+                line.ahead[slot] = self._plain.sending(partition, write.number)
         request = write.request
         joins = _joins(write)  # such a transaction begins with sequence 0 in each partition
         any_sequence = any_sequence and not joins
-        forwarded = Produce(named, _QUORUM, request.transactional_id, any_sequence, joins)
+        forwarded = Produce(named, _QUORUM, request.transactional_id, any_sequence, joins, line)
         wait_ms = min(max(request.timeout_ms, WAIT_MS_MIN), limits.REQUEST_WAIT_MS_MAX)
         deadline = self._gateway.cluster.now() + wait_ms / 1_000
         done = partial(self._replied, write, sub)
@@ -238,24 +295,20 @@ class Writer:
         try:
             results = iter(_results(sub, reply))
             for index, route in sub.routes.items():
-                item, result = write.items[index], next(results)
+                item, partition, result = write.items[index], write.partitions[index], next(results)
                 assert item.header is not None
+                if item.header.producer_id < 0:
+                    self._plain.answered(partition, write.number)
                 if isinstance(result, Produced):
                     item.response.base_offset = result.offset
                     if item.is_stamped:
                         item.response.log_append_time_ms = result.time_ms
-                    self._firsts.stored(route.log, item.header)
-                elif isinstance(result, UnknownProducer) and _joins(write):
-                    _refuse(item, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, str(result))
-                elif isinstance(result, NoOpenTransaction) and write.version >= _ABORTABLE_SINCE:
-                    _refuse(item, ErrorCode.TRANSACTION_ABORTABLE, str(result))
-                elif isinstance(result, UnknownProducer):  # the client sends both again, in order
-                    _fail(item, NotReady("An earlier batch of this producer is missing."))
+                    self._firsts.settled(partition, item.header)
                 else:
-                    _fail(item, result)
+                    _fail_as_shard(write, item, item.header, result)
+                    self._was_unknown |= isinstance(result, UnknownProducer)
                     self._leaders.doubt(route, result)
-                    if not result.retriable and not isinstance(result, OutcomeUnknown):
-                        self._firsts.refused(route.log, item.header)
+                    self._note_failure(partition, item, item.header)
             write.unanswered -= 1
             if not write.unanswered:
                 _finish(write)
@@ -272,7 +325,8 @@ def _write_of(version: int, request: ProduceRequest, done: Done) -> Write:
             row = PartitionProduceResponse(partition.index)
             rows.append(row)
             partitions.append((topic.name, partition.index))
-            items.append(Item(partition.records or b"", row))
+            batch = partition.records or b""
+            items.append(Item(batch, batch, row))
         topics.append(TopicProduceResponse(topic.name, rows))
     return Write(version, request, ProduceResponse(topics), partitions, items, done, [])
 
@@ -294,6 +348,15 @@ def _forbid(write: Write, refusal: Refusal) -> None:
     _fail(item, refusal)
     item.response.log_start_offset = -1
     write.routes.append(_REFUSED)
+
+
+def _firsts_apart(write: Write) -> list[SubRequest]:
+    """Return the sub-requests, so that a first batch shares none with a later one of another
+    partition. It could not begin its sequence there, for as long as that partition is busy."""
+    pairs = list(zip(write.items, write.routes, strict=True))
+    firsts = [route if item.ahead is None else _REFUSED for item, route in pairs]
+    others = [_REFUSED if item.ahead is None else route for item, route in pairs]
+    return sub_requests_of(firsts) + sub_requests_of(others)
 
 
 def _joins(write: Write) -> bool:
@@ -320,6 +383,20 @@ def _finish(write: Write) -> None:
         write.done(None)
     else:
         write.done(HangUp(f"A write with acks=0 has failed: {failed.error_message}"))
+
+
+def _fail_as_shard(write: Write, item: Item, header: BatchHeader, error: AegisError) -> None:
+    """Pass a shard's refusal on, as the code at which clients do the right thing."""
+    if isinstance(error, OutOfOrderSequence | UnknownProducer) and follows(header, item.ahead):
+        _fail(item, _BEHIND)
+    elif isinstance(error, UnknownProducer) and _joins(write):
+        _refuse(item, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, str(error))
+    elif isinstance(error, UnknownProducer):
+        _fail(item, _BEHIND)
+    elif isinstance(error, NoOpenTransaction) and write.version >= _ABORTABLE_SINCE:
+        _refuse(item, ErrorCode.TRANSACTION_ABORTABLE, str(error))
+    else:
+        _fail(item, error)
 
 
 def _fail(item: Item, error: AegisError | Refusal) -> None:

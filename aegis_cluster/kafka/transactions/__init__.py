@@ -8,7 +8,7 @@ see it. In Kafka's second protocol (KIP-890), a write adds its own partition and
 epoch. A producer shows which one it speaks only by the version of each request.
 
 - `producers`: gives out producer ids and epochs.
-- `first_batches`: keeps the order of a producer's first batches in a partition.
+- `first_batches`: keeps the order of a producer's batches when one of them fails.
 - `steps`: adds partitions and groups to a transaction, and ends it.
 - `queries`: describes and lists transactions.
 - `partitions`: an administrator's requests to partitions, for their producers or to delete records.

@@ -1,10 +1,14 @@
-"""Decides when a partition may accept a producer that it does not know, with any sequence number.
+"""Tells whether a batch is the first that its idempotent producer still has to get stored.
 
-Kafka's producers expect that: their topic may have been created again, or the partition may have
-forgotten them. But they also send five batches without waiting. If the very first is refused, by a
-leader that is not ready yet, the second must not take its place.
+Kafka's producers send five batches without waiting. If one fails for a passing reason, those behind
+it must fail likewise. A partition that does not know the producer would otherwise store the second
+in the place of the first, and librdkafka would count both as stored. One that knows it would answer
+that a batch is missing, at which librdkafka numbers all its batches anew, also the stored ones.
 
-The rule it protects: no batch overtakes the first batch of its producer.
+The idea: a producer repeats its batches from the oldest on. So a batch whose sequence goes back is
+the first, even if the producer has given up an earlier one.
+
+The rule it protects: only the first batch may begin a sequence, or be told of a gap before it.
 """
 
 from __future__ import annotations
@@ -12,59 +16,40 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.layout import BatchHeader
 
 MISSING_MAX: Final = 10_000
-
-
-class _Missing:
-    """A first batch. follower: the sequence of the first batch that came after it; 0: none."""
-
-    def __init__(self, epoch: int) -> None:
-        self.epoch = epoch
-        self.was_damaged = False
-        self.follower = 0
+_SEQUENCES: Final = 2**31
 
 
 class FirstBatches:
-    """The first batches of producers that came on one connection, and are not stored yet."""
+    """The batches of idempotent producers that came on one connection, and are not stored yet."""
 
     def __init__(self) -> None:
-        self._missing: dict[tuple[LogId, int], _Missing] = {}
-        """The missing batches by log and producer id; the oldest first."""
+        self._missing: dict[tuple[tuple[str, int], int], BatchHeader] = {}
+        """By partition and producer id, the latest batch, if it is under way or has failed."""
 
-    def sending(self, log: LogId, batch: BatchHeader) -> bool:
-        """Note a batch, and return whether it follows a first batch that may be missing."""
-        key = (log, batch.producer_id)
-        if batch.base_sequence == 0:
-            self._missing[key] = _Missing(batch.producer_epoch)
-            if len(self._missing) > MISSING_MAX:
-                del self._missing[next(iter(self._missing))]
-            return False
-        first = self._missing.get(key)
-        if first is None or first.epoch != batch.producer_epoch:
-            return False
-        if first.was_damaged and first.follower == batch.base_sequence:
-            del self._missing[key]  # the client repeats this one, so it has given up the first
-            return False
-        first.follower = first.follower or batch.base_sequence
-        return True
+    def sending(self, partition: tuple[str, int], batch: BatchHeader) -> BatchHeader | None:
+        """Note a batch. Returns the one ahead of it that may be missing; None: it is the first."""
+        key = (partition, batch.producer_id)
+        ahead = self._missing.pop(key, None)
+        self._missing[key] = batch
+        if len(self._missing) > MISSING_MAX:
+            del self._missing[next(iter(self._missing))]
+        if ahead is None or ahead.producer_epoch != batch.producer_epoch:
+            return None
+        distance = (batch.base_sequence - ahead.base_sequence) % _SEQUENCES
+        return ahead if 0 < distance < _SEQUENCES // 2 else None
 
-    def refused(self, log: LogId, batch: BatchHeader, *, is_damaged: bool = False) -> None:
-        """Note that a batch is refused for good, so that nothing waits for it any longer.
+    def settled(self, partition: tuple[str, int], batch: BatchHeader) -> None:
+        """Note that no later batch has to wait for this one, or for any before it."""
+        key = (partition, batch.producer_id)
+        if self._missing.get(key) is batch:
+            del self._missing[key]
 
-        is_damaged: it has failed its checksum. Only some clients then send it again.
-        """
-        key = (log, batch.producer_id)
-        if batch.base_sequence == 0 and is_damaged:
-            self.sending(log, batch)
-            self._missing[key].was_damaged = True
-        elif batch.base_sequence == 0:
-            first = self._missing.get(key)
-            if first is not None and first.epoch == batch.producer_epoch:
-                del self._missing[key]
 
-    def stored(self, log: LogId, batch: BatchHeader) -> None:
-        """Note that a batch is stored, so that the partition knows its producer."""
-        self._missing.pop((log, batch.producer_id), None)
+def follows(batch: BatchHeader, ahead: BatchHeader | None) -> bool:
+    """Whether the producer has left no gap between two batches."""
+    if ahead is None:
+        return False
+    return batch.base_sequence == (ahead.base_sequence + ahead.last_offset_delta + 1) % _SEQUENCES

@@ -450,11 +450,24 @@ class Batch(Message):
     partition: Number = 0
 
 
+class Line(Message):
+    """The place of a write among those of one connection to a gateway.
+
+    write: its number, from 1 on. ahead: for each batch, the write whose batch has to be appended
+    before it; 0: none.
+    """
+
+    connection: Number
+    write: Number
+    ahead: Annotated[list[Number], Meta(max_length=REQUEST_PARTS_MAX)]
+
+
 class Produce(Request[Results]):
     """Append batches. The results are `Produced`.
 
     any_sequence: a producer that a partition does not know may begin with any sequence number, as
-    in Kafka. joins: each batch of a transaction adds its partition to that (KIP-890).
+    in Kafka. joins: each batch of a transaction adds its partition to that (KIP-890). line: keeps
+    the order of batches without sequence numbers.
     """
 
     api = Api.PRODUCE
@@ -463,6 +476,7 @@ class Produce(Request[Results]):
     transactional_id: TransactionalId | UnsetType | None = UNSET
     any_sequence: bool | UnsetType = UNSET
     joins: bool = False
+    line: Line | UnsetType | None = UNSET
 
 
 class Produced(Message):
