@@ -62,6 +62,9 @@ GATEWAY_FAULT: Final = "kill_gateway"
 PARTIAL_FAULTS: Final = ("hung_sync", "block")
 """A node's syncs hang, or its connections in one direction pass nothing, while the rest works."""
 
+SHARD_FAULT: Final = "pause_shard"
+"""One shard stands still, and the other processes of its node continue."""
+
 GROWTH_FAULT: Final = "growth"
 """The power or the disk's space fails when a journal grows."""
 
@@ -260,6 +263,8 @@ HIDDEN_SHARE: Final = 1 / 4
 """The share of those seeds that have faults."""
 PARTIAL_SHARE: Final = 1 / 4
 """The same."""
+PAUSED_SHARD_SHARE: Final = 1 / 4
+"""The same."""
 WORKLOAD_SHARE: Final = 1 / 8
 GROWING_SHARE: Final = 1 / 4
 """The share of seeds whose journals begin small and grow."""
@@ -292,6 +297,8 @@ def draw_additions(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
         plan.faults[CLIENT_FAULT] = rng.choice((1, 3))
     if plan.faults and (rng := generator("partial")).random() < PARTIAL_SHARE:
         plan.faults[rng.choice(PARTIAL_FAULTS)] = rng.choice((1, 3))
+    if plan.faults and (rng := generator("paused shards")).random() < PAUSED_SHARD_SHARE:
+        plan.faults[SHARD_FAULT] = rng.choice((1, 3))
     if (rng := generator("workload")).random() < WORKLOAD_SHARE:
         plan.workloads = (rng.choice(workloads),)
     if generator("journals").random() < GROWING_SHARE:

@@ -193,6 +193,12 @@ class Adversary:
     def _pause(self) -> None:
         self._pause_for(self._some_node(), 100, 700, 2_000)
 
+    def _pause_shard(self) -> None:
+        """Pause one shard beside its running gateways, mostly until their links give it up."""
+        node = self._some_node()
+        node.pause_shard(self._rng.randrange(node.shards))
+        self._scheduler.after(self._rng.choice((300, 1_300, 2_000, 3_000)) * MS, node.resume)
+
     def _pause_for(self, node: SimulatedNode, *choices_ms: int) -> None:
         node.pause()
         self._scheduler.after(self._rng.choice(choices_ms) * MS, node.resume)

@@ -208,8 +208,13 @@ class SimulatedNode(Machine):
         for gateway in self.gateways:
             gateway.pause()
 
+    def pause_shard(self, number: int) -> None:
+        """Stop one shard until `resume`, while the gateways and the other shards continue."""
+        for process in self._processes[number : number + 1]:
+            process.paused_alone = True
+
     def resume(self) -> None:
-        if self.paused:
+        if self.paused or any(process.paused_alone for process in self._processes):
             self.paused = False
             for process in self._processes:
                 process.wake()

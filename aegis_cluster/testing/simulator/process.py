@@ -79,6 +79,8 @@ class SimulatedProcess:
         self.number = number
         self.port = Port(node.number, number)
         self.up = False
+        self.paused_alone = False
+        """Whether it stands still while the other processes of its node continue."""
         self.boot = 0
         """The number of its start; all starts on one machine have different numbers."""
         self.shard: Shard | None = None
@@ -101,12 +103,16 @@ class SimulatedProcess:
     # ---- start and end
 
     @property
+    def paused(self) -> bool:
+        return self.paused_alone or self.node.paused
+
+    @property
     def accepts(self) -> bool:
-        return self.up and not self.node.paused
+        return self.up and not self.paused
 
     def start(self, boot: int) -> None:
         """Recover the files and start to serve."""
-        self.up = True
+        self.up, self.paused_alone = True, False
         self.boot = boot
         self._inbox, self._links, self._reads = [], {}, deque()
         self._syncing = self._checkpointing = self._turn_planned = self._is_stuck = False
@@ -146,7 +152,8 @@ class SimulatedProcess:
                 partition.step_aside()
 
     def wake(self) -> None:
-        """Handle what has waited during a pause."""
+        """End a pause, and handle what has waited during it."""
+        self.paused_alone = False
         if self.up:
             self._plan_turn()
 
@@ -161,13 +168,13 @@ class SimulatedProcess:
         self._plan_turn()
 
     def _plan_turn(self) -> None:
-        if not self._turn_planned and not self.node.paused:
+        if not self._turn_planned and not self.paused:
             self._turn_planned = True
             self._scheduler.after(STEP_US, self._turn, self.boot)
 
     def _plan_tick(self) -> None:
         if self.shard is not None:
-            hurries = self.shard.has_more_to_do and not self.node.paused
+            hurries = self.shard.has_more_to_do and not self.paused
             due_ms = self.node.now_ms if hurries else self.shard.next_turn_ms
             wait_ms = max(0, due_ms - self.node.now_ms) + 1
             self._scheduler.after(
@@ -184,7 +191,7 @@ class SimulatedProcess:
         if boot != self.boot or not self.up:
             return
         self._turn_planned = False
-        if self.node.paused:
+        if self.paused:
             return
         self.node.guarded(self.number, self._handle_inbox)
         if self.up and self._on_turn is not None:
@@ -323,7 +330,7 @@ class SimulatedProcess:
         """Run the work of a helper thread at one moment; it waits while the process is paused."""
         if boot != self.boot or not self.up:
             return
-        if self.node.paused:
+        if self.paused:
             self._scheduler.after(10 * MS, self._in_thread, boot, work, *arguments)
             return
         self.node.guarded(self.number, self.node.run_job, self, partial(work, *arguments))

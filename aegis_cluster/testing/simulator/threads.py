@@ -76,7 +76,7 @@ class Interruptions:
         if job not in self._standing:
             return
         node = job.process.node
-        if node.paused and job.lives:
+        if job.process.paused and job.lives:
             self._scheduler.after(10 * MS, self._wake, job)
         else:
             node.guarded(job.process.number, self._continue, job)
