@@ -6,10 +6,11 @@ import random
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.testing.load.workloads import WORKLOADS
-from aegis_cluster.testing.plan import draw_additions, draw_plan
+from aegis_cluster.testing.plan import SHARD_FAULT, draw_additions, draw_plan
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.gateways.kafka.groups import KafkaGroups
+from chaos.gateways.kafka.pipelining.workload import KafkaPipelining
 from chaos.gateways.kafka.records import KafkaRecords, KafkaTables
 from chaos.gateways.kafka.requests.workload import KafkaRequests
 from chaos.gateways.kafka.transactions import KafkaTransactions
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 THROUGH_GATEWAYS: Final[dict[str, type[Workload]]] = {
     "kafka_groups": KafkaGroups,
+    "kafka_pipelining": KafkaPipelining,
     "kafka_records": KafkaRecords,
     "kafka_requests": KafkaRequests,
     "kafka_tables": KafkaTables,
@@ -39,6 +41,7 @@ class GatewaySimulation(Simulation):
         workload = super()._new_workload(name)
         if isinstance(workload, GatewayWorkload):
             workload.nodes = self.nodes
+            workload.can_spare_a_node = not (self.plan.needs_all or self.plan.down_after_heal)
         return workload
 
 
@@ -50,4 +53,6 @@ def run_seed(seed: int, workload: str) -> Report:
     if workload in THROUGH_GATEWAYS:
         plan.transactions = None  # an operator of either may abort any transaction
         plan.safety_us = max(plan.safety_us, 4 * SECOND)
+    if workload == "kafka_pipelining":
+        plan.faults[SHARD_FAULT] = 3
     return GatewaySimulation(seed, plan).run()

@@ -21,6 +21,8 @@ class GatewayWorkload(Workload):
 
     nodes: Sequence[SimulatedNode]
     """The simulation sets them."""
+    can_spare_a_node = False
+    """Whether all logs keep a majority without any one node, once the faults have ended."""
     longer_us = 2 * SECOND
 
     def disturb(self, name: str) -> None:

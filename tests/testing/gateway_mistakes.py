@@ -9,11 +9,21 @@ import __future__
 import inspect
 import textwrap
 
+from aegis_cluster.broker.records import lines, repeats
+from aegis_cluster.broker.records import produce as appending
 from aegis_cluster.broker.transactions import decisions as transaction_decisions
 from aegis_cluster.broker.transactions.table import Transaction
+from aegis_cluster.kafka import leaders
 from aegis_cluster.kafka.groups import classic, consumer, host
 from aegis_cluster.kafka.groups import offsets as group_offsets
-from aegis_cluster.kafka.records import batch_checks, fetch, offsets, produce, reading
+from aegis_cluster.kafka.records import (
+    batch_checks,
+    fetch,
+    offsets,
+    plain_batches,
+    produce,
+    reading,
+)
 from aegis_cluster.kafka.transactions import first_batches, producers, steps
 from aegis_cluster.schemas import decisions, registry, store
 from tests.tiers import does_not_apply
@@ -75,7 +85,7 @@ def the_stable_end_is_the_high_watermark(patch):
 
 
 def a_refused_write_is_acknowledged(patch):
-    edit(patch, produce.Writer._replied, "_fail(item, result)", "pass")
+    edit(patch, produce.Writer._replied, "_fail_as_shard(write, item, item.header, result)", "pass")
 
 
 def a_write_loses_its_producer(patch):
@@ -95,7 +105,35 @@ def a_write_overtakes_those_that_wait(patch):
 
 def a_batch_overtakes_the_first_of_its_producer(patch):
     sending = first_batches.FirstBatches.sending
-    edit(patch, sending, "return True", "return False")
+    edit(patch, sending, "return ahead if", "return None if")
+
+
+def a_batch_that_meets_no_link_does_not_hold_back_the_next(patch):
+    edit(patch, produce.Writer._line_up, "len(item.given) < BATCH_HEADER_BYTES", "True")
+
+
+def a_batch_behind_a_failed_one_is_told_of_a_gap(patch):
+    edit(patch, produce._fail_as_shard, "follows(header, item.ahead)", "False")
+
+
+def a_new_leader_takes_any_batch_for_the_first(patch):
+    edit(patch, appending._is_oldest, "partition.replica.term == FIRST_TERM", "True")
+
+
+def a_plain_batch_overtakes_a_failed_one(patch):
+    edit(patch, plain_batches.PlainBatches.admit, "return False", "return True")
+
+
+def a_shard_appends_a_plain_batch_behind_a_refused_one(patch):
+    edit(patch, lines.Place.check, "if ahead and", "if False and")
+
+
+def other_records_count_as_a_repeat(patch):
+    edit(patch, repeats.is_same, "return all(", "return True or all(")
+
+
+def each_queued_request_waits_for_a_shard_that_stands_still(patch):
+    edit(patch, leaders.Leaders._await_link, "now() + ABSENT_S", "0.0")
 
 
 def a_compacted_topic_takes_records_without_keys(patch):

@@ -7,7 +7,7 @@ import pytest
 from aegis_cluster.testing.plan import Plan
 from aegis_cluster.testing.simulation import Verdict
 from aegis_cluster.testing.simulator.scheduler import SECOND
-from chaos.gateways.simulation import GatewaySimulation
+from chaos.gateways.simulation import GatewaySimulation, run_seed
 from tests.planted import find
 from tests.testing import gateway_mistakes as planted
 
@@ -41,6 +41,7 @@ MISTAKES = {
         planted.a_write_loses_its_producer,
         planted.a_write_overtakes_those_that_wait,
         planted.a_batch_overtakes_the_first_of_its_producer,
+        planted.other_records_count_as_a_repeat,
         planted.a_member_of_an_old_generation_counts,
         planted.a_rebalance_does_not_wait_for_the_members,
         planted.a_changed_member_is_not_stored,
@@ -73,6 +74,23 @@ def run(seed, name):
     nodes = 3 if name == "schemas" else 1
     plan = Plan(nodes=nodes, producers=1, readers=0, write_every_us=SECOND, workloads=(name,))
     return GatewaySimulation(seed, plan).run()
+
+
+OF_PIPELINES = [
+    planted.a_batch_behind_a_failed_one_is_told_of_a_gap,
+    planted.a_batch_that_meets_no_link_does_not_hold_back_the_next,
+    planted.a_new_leader_takes_any_batch_for_the_first,
+    planted.a_plain_batch_overtakes_a_failed_one,
+    planted.a_shard_appends_a_plain_batch_behind_a_refused_one,
+    planted.each_queued_request_waits_for_a_shard_that_stands_still,
+]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("mistake", OF_PIPELINES, ids=lambda mistake: mistake.__name__)
+def test_pipelining_producers_find_the_planted_mistake_under_random_faults(mistake, monkeypatch):
+    mistake(monkeypatch)
+    find(mistake, lambda seed: run_seed(seed, "kafka_pipelining").verdict is Verdict.SAFETY)
 
 
 @pytest.mark.release

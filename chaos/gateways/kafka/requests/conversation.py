@@ -96,10 +96,15 @@ class Line:
     """A connection to one gateway, on which requests may follow each other without waiting."""
 
     def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, versions: Versions
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        versions: Versions,
+        answer_s: float = ANSWER_S,
     ) -> None:
         """versions: of the requests that are not sent in their newest."""
         self._reader, self._writer, self._versions = reader, writer, versions
+        self._answer_s = answer_s
         self._numbers = itertools.count()
         self._unanswered: deque[tuple[int, Request[Any], int]] = deque()
 
@@ -129,7 +134,7 @@ class Line:
 
     async def receive_any(self) -> Any:
         number, request, version = self._unanswered.popleft()
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(self._answer_s):
             (size,) = struct.unpack(">i", await self._reader.readexactly(4))
             body = await self._reader.readexactly(size)
         expect("the number of a response", struct.unpack_from(">i", body), (number,))

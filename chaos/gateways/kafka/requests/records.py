@@ -10,6 +10,7 @@ from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import records
 from aegis_cluster.kafka.messages.transactions import InitProducerIdRequest
 from aegis_cluster.kafka.records.offsets import EARLIEST, LATEST, NEWEST_TIME
+from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.layout import BATCH_UNCOVERED_BYTES
 from chaos.gateways.kafka.requests.conversation import (
     MISSING,
@@ -24,6 +25,7 @@ from chaos.gateways.kafka.requests.conversation import (
 )
 
 if TYPE_CHECKING:
+    from aegis_cluster.wire.batch import Row
     from chaos.gateways.kafka.requests.conversation import Line
 
 TIMES: Final = ((30, 10, 20), (20,), (40, 90, 50), (60, 90), (70,))
@@ -61,6 +63,9 @@ class Writes(Conversation):
         expect("five batches at once", offsets, [0, 2, 4, 6, 8])
         write = partial(self._write, line)
         expect("a repeated batch", await write("a repeated batch", numbered(4)), 4)
+        other: list[Row] = [(1, b"key", b"other", [])] * 2
+        reused = encode_batch(other, producer_id=producer, producer_epoch=0, base_sequence=4)
+        await write("other records as a repeat", reused, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER)
         await write("a gap", numbered(12), ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER)
         expect("the next epoch", await write("the next epoch", numbered(0, 1)), 10)
         await write("the last epoch", numbered(10), ErrorCode.INVALID_PRODUCER_EPOCH)
@@ -75,7 +80,8 @@ class Writes(Conversation):
         expect("it is not overtaken", any(codes_in(await line.receive_any())), True)
         # The partition may have forgotten a producer, which goes on with its numbers.
         other = await self.dial(self._host)
-        expect("an unknown producer", await self._write(other, "an unknown producer", second), 12)
+        stored = await other.insist("an unknown producer", self.write({self._led[0]: second}))
+        expect("an unknown producer", offsets_of(stored), [12])
 
     async def _without_a_producer(self, line: Line) -> None:
         first = self._led[0]
