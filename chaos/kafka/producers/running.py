@@ -1,0 +1,126 @@
+"""Runs a numbered producer in a process of its own, and judges its outcomes by what is stored."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
+
+from aegis_cluster.testing.verdicts import checkers
+from aegis_cluster.testing.verdicts.history import History, Outcome, Write
+from peers import kafka
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from aegis_cluster.client.message import ReceivedMessage
+
+CLIENTS: Final = ("librdkafka", "java")
+_JAVA: Final = ("java", "-Xmx128M", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
+
+
+class Told(NamedTuple):
+    """The outcome of a record. offset: -1 if unknown. error: "" if it was acknowledged. at: when
+    it was told, by `time.monotonic`."""
+
+    number: int
+    partition: int
+    offset: int
+    error: str
+    at: float
+
+
+def program(client: str) -> list[str]:
+    """The command of one of `CLIENTS`, without its arguments."""
+    if client == "java":
+        source = Path(__file__).with_name("NumberedProducer.java")
+        return [*_JAVA, "-cp", f"{kafka.libraries()}/*", str(source)]
+    return [sys.executable, str(Path(__file__).with_name("librdkafka.py"))]
+
+
+class NumberedProducer:
+    """An idempotent producer that writes from now on until `finish`. Leaving its block kills it."""
+
+    def __init__(
+        self,
+        client: str,
+        bootstrap: str,
+        topic: str,
+        name: str,
+        *,
+        pause_ms: int = 10,
+        settings: Mapping[str, object] | None = None,
+        prefix: Sequence[str] = (),
+    ) -> None:
+        """name: begins its values. settings: the client's own. prefix: a command that runs the
+        program, in a network namespace for example."""
+        self.name = name
+        self.told: list[Told] = []
+        self._sent: int | None = None
+        options = [f"{key}={value}" for key, value in (settings or {}).items()]
+        command = [*prefix, *program(client), bootstrap, topic, name, str(pause_ms), *options]
+        self._process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+        self._reading = threading.Thread(target=self._read, daemon=True)
+        self._reading.start()
+
+    def _read(self) -> None:
+        for line in self._process.stdout or ():
+            match line.split():
+                case ["ok", number, partition, offset]:
+                    now = time.monotonic()
+                    self.told.append(Told(int(number), int(partition), int(offset), "", now))
+                case ["failed", number, partition, error]:
+                    self.told.append(Told(int(number), int(partition), -1, error, time.monotonic()))
+                case ["sent", count]:
+                    self._sent = int(count)
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
+    def acknowledged_since(self, moment: float) -> set[int]:
+        """The partitions that have acknowledged a record since this time."""
+        return {told.partition for told in self.told[:] if told.at >= moment and not told.error}
+
+    def finish(self, timeout_s: float) -> None:
+        """Write no more, and wait for the last outcomes. Raises `subprocess.TimeoutExpired`."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        self._process.wait(timeout_s)
+        self._reading.join()
+
+    def problems(self, stored: Iterable[ReceivedMessage]) -> list[str]:
+        """After `finish`, return a sentence for each record that has failed, or is lost, doubled
+        or out of order. stored: all messages of the topic."""
+        if self._process.returncode or self._sent != len(self.told):
+            return [
+                f"{self.name} has ended with code {self._process.returncode}, and told"
+                f" {len(self.told)} outcomes of {self._sent} records"
+            ]
+        history, own = History(), f"{self.name}-".encode()
+        for told in sorted(self.told):
+            outcome = Outcome.UNKNOWN if told.error else Outcome.OK
+            values = (b"%s%d" % (own, told.number),)
+            history.writes.append(Write(0, told.partition, values, 0, outcome, told.offset))
+            history.final[told.partition] = []
+        for message in sorted(stored, key=lambda message: message.offset):
+            value = message.payload
+            value = value.encode() if isinstance(value, str) else value
+            if isinstance(value, bytes) and value.startswith(own):
+                history.final.setdefault(message.partition, []).append((message.offset, value))
+        checks = (checkers.lost_write, checkers.duplicate, checkers.nonmonotonic_send)
+        failed = [f"{self.name}-{told.number}: {told.error}" for told in self.told if told.error]
+        return [*(what for check in checks for what in check(history)), *failed]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._reading.join()
+        self._process.__exit__(None, None, None)
