@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 GREETING_S: Final = 30.0
-"""The time in which a client must send its first request, and log in if it has to."""
+"""The time in which a client must finish its TLS handshake, and log in if it has to."""
 IDLE_S: Final = 600.0
 """A connection without requests is closed after this time, as in Kafka; clients open another."""
 READ_BYTES: Final = 1_100 * limits.KIB
@@ -121,8 +121,8 @@ class Client(asyncio.Protocol):
         self._is_advancing = False
         self._is_reading = True
         self._may_write = True
-        self._active_at: float | None = None
-        """When the last request has ended; None: none has yet."""
+        self._active_at = self._loop.time()
+        """When the last request has ended, or else the connection has begun."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -260,13 +260,11 @@ class Client(asyncio.Protocol):
     def _check_silence(self) -> None:
         self.count_held()
         before, self._unsent_before = self._unsent_before, self._unsent
-        if self._active_at is None and self._connection.is_idle and self._is_reading:
-            self.drop()
-        elif 0 < before == self._unsent and not self._room.for_records():
+        if 0 < before == self._unsent and not self._room.for_records():
             self.drop(f"The client has read nothing for {GREETING_S:.0f} s, and others wait.")
         elif self._peer.user is None:
             self.drop(f"The client has not authenticated within {GREETING_S:.0f} s.")
-        elif self._connection.is_idle and self._loop.time() > (self._active_at or 0) + IDLE_S:
+        elif self._connection.is_idle and self._loop.time() > self._active_at + IDLE_S:
             self.drop()
         else:
             self._timer = self._loop.call_later(GREETING_S, self._check_silence)

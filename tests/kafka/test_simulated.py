@@ -121,5 +121,6 @@ def test_silent_connections_are_closed_and_so_is_the_one_that_holds_most(monkeyp
     with simulated(1, nodes=1) as world:
         world.start(serve(world.bootstrap), "gateway")
         silent, small, large, idle = world.run(main(), timeout=1_000)
-    assert (silent, small, large) == (server.GREETING_S, server.GREETING_S, 0)
-    assert server.IDLE_S <= idle <= server.IDLE_S + server.GREETING_S
+    assert large == 0
+    for seconds in silent, small, idle:
+        assert server.IDLE_S <= seconds <= server.IDLE_S + server.GREETING_S
