@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
@@ -42,6 +43,9 @@ async def acknowledge(
     """Return the code of each partition. renews: the request may renew locks."""
     codes: dict[Partition, ErrorCode] = {}
     by_topic: dict[bytes, dict[int, tuple[Route, Outcomes]]] = {}
+    if renews:
+        with contextlib.suppress(AegisError):  # the coordinator then takes no renewal either
+            await session.current_configs()
     for partition, route in (await session.routes(list(batches))).items():
         outcomes = _outcomes(batches[partition], renews=renews)
         if isinstance(route, ErrorCode) or outcomes is None:

@@ -26,6 +26,7 @@ from aegis_cluster.kafka.share.loading import Load
 from aegis_cluster.kafka.share.queues import is_committed
 from aegis_cluster.kafka.share.scanning import offer_of
 from aegis_cluster.kafka.share.sessions import Sessions
+from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.subscriptions import LOST, Offer
 
 if TYPE_CHECKING:
@@ -177,7 +178,7 @@ class Acquiring:
                     starts[topic, number] = start
                 else:
                     until = 0
-        tokens = (holder.queue.opened.token for holder in holders.values())
+        tokens = [holder.queue.opened.token for holder in holders.values()]
         committed = any(is_committed(token, session.configs) for token in tokens)
         reading.isolate(READ_COMMITTED if committed else 0)
         for key in [key for key in reading.cursors if key not in starts]:
@@ -204,7 +205,20 @@ class Acquiring:
                     cursor.rank = next(reading.ranks)  # the others come first next time
         finally:
             reading.end()
+        if not await self._has_read_rightly(tokens, committed=committed):
+            offers, self._read = {}, {}
         return offers | await self._losses({key: starts[key] for key in outside})
+
+    async def _has_read_rightly(self, tokens: Sequence[str], *, committed: bool) -> bool:
+        """Whether the isolation level of a scan still holds, or makes no difference to it."""
+        batches = (batch for _, read in self._read.values() for batch in read)
+        if not any(batch_header(batch).is_transactional for batch in batches):
+            return True
+        try:
+            configs = await self._session.current_configs()
+        except AegisError:
+            return False
+        return committed == any(is_committed(token, configs) for token in tokens)
 
     async def _losses(self, starts: Mapping[Partition, int]) -> dict[Partition, Offer]:
         """Skip what retention has removed. A queue that begins beyond the end waits for that."""

@@ -38,7 +38,7 @@ OPENS: Final = 0
 CLOSES: Final = -1
 EPOCH_MAX: Final = 2**31 - 1
 CONFIGS_S: Final = 2.0
-"""A session uses its group's configs for this time."""
+"""A session asks for its group's configs this often, and whenever an answer depends on them."""
 ALIVE_S: Final = 3.0
 """A member sends nothing while it works on records, so the gateway speaks for it this often."""
 
@@ -78,7 +78,12 @@ class Session:
 
     async def _renew_aside(self) -> None:
         with contextlib.suppress(AegisError):
-            self.configs = await queues.configs_of(self.gateway, self.group)
+            await self.current_configs()
+
+    async def current_configs(self) -> dict[str, str]:
+        """Return the configs with every change that is acknowledged. Raises `AegisError`."""
+        self.configs = await queues.configs_of(self.gateway, self.group)
+        return self.configs
 
     async def routes(self, partitions: Sequence[Partition]) -> dict[Partition, Route | ErrorCode]:
         """Return where each partition is read, or else its code."""
@@ -124,7 +129,7 @@ class Session:
             return holder
         gateway, group = self.gateway, self.group
         await queues.check_permission(gateway, self.access, Operation.READ, info.name, group)
-        self.configs = await queues.configs_of(gateway, group)
+        await self.current_configs()
         try:
             opened = await queues.configured(gateway, info.name, group, self.configs)
         except (SubscriptionNotFound, TopicNotFound):

@@ -12,6 +12,7 @@ from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import records
 from aegis_cluster.kafka.messages import share as m
 from aegis_cluster.kafka.messages import topics as admin
+from aegis_cluster.kafka.share import sessions
 from aegis_cluster.kafka.share.acknowledging import ACCEPT, REJECT, RELEASE, RENEW
 from tests.kafka.share.members import Member, offsets, prepare, rows_of, set_configs, write
 
@@ -89,6 +90,36 @@ def test_a_batch_may_be_larger_than_an_offer(broker, wire):
     write(wire, *[b""] * 4_200)
     a = Member(broker)
     assert [*a.take(1), *a.take(1)] == list(range(4_200))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "values"),
+    [
+        ("read_uncommitted", "read_committed", [b"good"]),
+        ("read_committed", "read_uncommitted", [b"aborted", b"good"]),
+    ],
+)
+def test_a_changed_isolation_level_holds_once_it_is_acknowledged(
+    broker, wire, monkeypatch, before, after, values
+):
+    async def transact():
+        async with broker.engine._inner.producer(transactional_id="id") as producer:
+            with contextlib.suppress(KeyError):
+                async with producer.transaction() as transaction:
+                    await transaction.send("t", b"aborted")
+                    await asyncio.sleep(0.5)
+                    raise KeyError
+            async with producer.transaction() as transaction:
+                await transaction.send("t", b"good")
+        await asyncio.sleep(0.5)
+
+    monkeypatch.setattr(sessions, "CONFIGS_S", 1_000)
+    prepare(wire, isolation_level=before)
+    a = Member(broker)
+    assert a.records() == a.records() == []
+    assert set_configs(wire, isolation_level=after) == 0
+    broker.call(transact)
+    assert [value for *_, value in a.records() + a.records()] == values
 
 
 @pytest.mark.parametrize(
