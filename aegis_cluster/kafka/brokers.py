@@ -36,6 +36,10 @@ NODE_ANSWER_S: Final = 0.5
 """The longest wait for one node."""
 MISSES_MAX: Final = 4
 """A node is down once it has missed so many looks in a row, or a gateway's first one."""
+REMEMBERED_S: Final = 1_200.0
+"""librdkafka is still told of a broker that is down for so long. It remembers a coordinator for 15
+minutes after its last use, and hangs if that has left the metadata (librdkafka#5511). Other clients
+are not told, because their tools fail unless every broker answers."""
 STARTING_S: Final = 3.0
 """How long a new gateway tries to learn all addresses, before it names those that it has."""
 
@@ -64,6 +68,7 @@ class Brokers:
         self._cluster = cluster
         self._is_ready = asyncio.Event()
         self._misses: dict[NodeId, int] = {}
+        self._down_since: dict[NodeId, float] = {}
         self._announced: dict[NodeId, Mapping[str, tuple[str, int]]] = {}
         """The listeners that the cluster view has told."""
         self._brokers: dict[NodeId, Broker] = {}
@@ -77,6 +82,13 @@ class Brokers:
     def reached_by(self, listener: str) -> list[tuple[NodeId, str, int]]:
         """Return the brokers that a client of this listener is told of."""
         return [address for broker in self.all() if (address := broker.reached_by(listener))]
+
+    def lately_reached_by(self, listener: str) -> list[tuple[NodeId, str, int]]:
+        """Return the same for the brokers that are down, but for less than `REMEMBERED_S`."""
+        nodes, since = self._cluster.metadata.nodes, self._cluster.now() - REMEMBERED_S
+        lately = (node for node, at in self._down_since.items() if at > since and node in nodes)
+        brokers = (self._broker_of(nodes[node]) for node in lately)
+        return [address for broker in brokers if (address := broker.reached_by(listener))]
 
     def of(self, leader: NodeId) -> Broker:
         """Return the broker that serves what this node leads."""
@@ -92,6 +104,7 @@ class Brokers:
             if self.is_down(node):
                 self._made_from = None
             self._misses[node] = 0
+            self._down_since.pop(node, None)
 
     def _by_node(self) -> dict[NodeId, Broker]:
         nodes = self._cluster.metadata.nodes
@@ -148,6 +161,8 @@ class Brokers:
             before = 0 if self._is_ready.is_set() else MISSES_MAX
             for node in sorted(others.keys() - up):
                 self._misses[node] = self._misses.get(node, before) + 1
+                if self.is_down(node):
+                    self._down_since.setdefault(node, self._cluster.now())
         unregistered = {node for node, info in others.items() if info.listeners is None}
         for endpoint in (self.endpoint, *map(endpoints.__getitem__, up)) if unregistered else ():
             if await self._read_view(endpoint):

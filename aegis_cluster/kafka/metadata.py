@@ -71,6 +71,8 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
     brokers = gateway.brokers.reached_by(listener)
     if len(brokers) < len(gateway.brokers.all()):
         _hide_leaders(topics, {node for node, _, _ in brokers}, caller.version)
+    if caller.connection.is_librdkafka:
+        brokers = sorted(brokers + gateway.brokers.lately_reached_by(listener))
     for topic in topics if caller.version < _NAMELESS_SINCE else ():
         topic.name = topic.name or ""
     for topic in topics if request.include_topic_authorized_operations else ():

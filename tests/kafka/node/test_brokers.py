@@ -9,7 +9,8 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import NotReady
-from aegis_cluster.kafka.messages.cluster import MetadataRequest
+from aegis_cluster.kafka import brokers
+from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, MetadataRequest
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.supervisor import SimulatedSupervisor
 from aegis_cluster.wire.descriptions import Listener
@@ -145,6 +146,33 @@ def test_a_broker_stays_one_while_its_gateway_starts_again_and_while_it_pauses_b
         await asyncio.sleep(NOTICED_S)
         assert [*await brokers_of("node-1")] == [1, 2]
 
+    with simulated(1) as world:
+        world.run(main())
+
+
+def test_librdkafka_is_told_of_a_cut_off_broker_until_it_has_forgotten_its_coordinators(
+    monkeypatch,
+):
+    async def told_to_librdkafka():
+        with conversation("node-1") as talk:
+            line = await talk.dial()
+            await line.ask("versions", ApiVersionsRequest("librdkafka", "2.15.0"))
+            told = await line.ask("metadata", MetadataRequest([]))
+        return [broker.node_id for broker in told.brokers]
+
+    async def main():
+        assert await told_to_librdkafka() == [1, 2, 3]
+        world.network.cut([(1, 3), (2, 3), (3, 1), (3, 2)], break_after_us=1)
+        await asyncio.sleep(NOTICED_S)
+        assert [*await brokers_of("node-1")] == [1, 2]
+        assert await told_to_librdkafka() == [1, 2, 3]
+        await asyncio.sleep(brokers.REMEMBERED_S)
+        assert await told_to_librdkafka() == [1, 2]
+        world.network.mend()
+        await asyncio.sleep(NOTICED_S)
+        assert await told_to_librdkafka() == [1, 2, 3]
+
+    monkeypatch.setattr(brokers, "REMEMBERED_S", 10)
     with simulated(1) as world:
         world.run(main())
 
