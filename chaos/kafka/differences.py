@@ -56,6 +56,22 @@ _RECORDS: Final = (
         "Waits for the leader alone.",
     ),
     Difference(
+        "batches in flight behind one that has failed for a passing reason",
+        "Fail with a retriable code, too. Without idempotence, the connection is then closed,"
+        " unless the partition has moved or the client repeats just that batch.",
+        "`OUT_OF_ORDER_SEQUENCE_NUMBER`. Without idempotence, they may overtake it.",
+    ),
+    Difference(
+        "other records under the sequence numbers of a stored batch",
+        "`OUT_OF_ORDER_SEQUENCE_NUMBER`, unless retention or compaction has removed that batch.",
+        "Acknowledged, and not stored.",
+    ),
+    Difference(
+        "a producer that a partition does not know, with a sequence above 0",
+        "After the partition's first term, it is accepted once it repeats the batch.",
+        "Accepted at once, even ahead of its first batch.",
+    ),
+    Difference(
         "records that cannot be decoded",
         "`INVALID_RECORD`.",
         "Often `UNKNOWN_SERVER_ERROR`.",
@@ -236,6 +252,21 @@ _GROUPS: Final = (
         "librdkafka resumes at its old offsets, as it does here with the classic protocol.",
     ),
     Difference(
+        "DescribeGroups for a group of KIP-848",
+        "Lists its members in the classic form. `describeGroups` of @platformatic/kafka 1.35"
+        " crashes on that; 2.12 does not.",
+        "`Dead`, or `GROUP_ID_NOT_FOUND`.",
+    ),
+    Difference("a classic member's session timeout", "1 s to an hour.", "6 s to 30 minutes."),
+    Difference(
+        "the wait of an empty group for more members", "0.5 s (`kafka_first_join`).", "3 s."
+    ),
+    Difference(
+        "the heartbeat interval of KIP-848",
+        "1 s, and 0.2 s while a member waits for partitions.",
+        "5 s.",
+    ),
+    Difference(
         "KIP-848",
         r"A session lasts 45 s, and patterns have no `\p{…}` and `\Q…\E`.",
         "The session can be configured, and patterns are those of RE2.",
@@ -243,6 +274,12 @@ _GROUPS: Final = (
 )
 
 _SHARE_GROUPS: Final = (
+    Difference(
+        "a change of `share.isolation.level`",
+        "Holds for all records that are written after its answer. Members may see open"
+        " transactions up to 2 s late.",
+        "Holds once the broker has learned of it.",
+    ),
     Difference(
         "assignments",
         "Each member gets all partitions of its topics.",
@@ -337,10 +374,30 @@ _RIGHTS: Final = (
         "Its connections are closed within 2 s.",
         "They stay.",
     ),
+    Difference(
+        "a changed ACL or quota",
+        "Reaches every broker within about a second.",
+        "Usually within milliseconds.",
+    ),
     Difference("a quota", "Applies to the whole cluster.", "Applies to each broker."),
 )
 
+_BROKERS: Final = (
+    Difference(
+        "a broker that is down or cut off",
+        "Leaves the metadata after about 5 s. librdkafka is told of it for 20 more minutes, to"
+        " avoid [its bug 5511](../guides/kafka.md#failures).",
+        "Leaves the metadata after 9 s.",
+    ),
+    Difference(
+        "a TLS handshake or a login that takes over 30 s",
+        "The connection is closed.",
+        "It is closed after 10 idle minutes.",
+    ),
+)
+
 DIFFERENCES: Final = {
+    "Brokers and connections": _BROKERS,
     "Records": _RECORDS,
     "Topics": _TOPICS,
     "Topic configs": _CONFIGS,
