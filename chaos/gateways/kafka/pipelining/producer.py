@@ -211,8 +211,8 @@ class PipeliningProducer:
             return []
         ready = [self._next_of(queue) for queue in self._queues if queue.host == host]
         batches = [batch for batch in ready if batch is not None]
-        if batches and self._style is not Style.JAVA:
-            batches = [self._workload.rng.choice(batches)]
+        if self._style is not Style.JAVA:
+            del batches[1:]
         for batch in batches:
             queue, batch.is_in_flight = self._queues[batch.write.partition], True
             if batch.sequence < 0:

@@ -1,8 +1,8 @@
 """Producers come and go, and write bursts of batches without waiting for the answers.
 
 The rule it protects: every batch is acknowledged, and stored in order; that of an idempotent
-producer only once. With `acks=0`, a connection loses only its last batches. And while one node
-stands still beside its gateway, the producers go on with the others.
+producer only once. With `acks=0`, a connection loses only its last batches. And while one node's
+shards or disk stand still beside its gateway, the producers go on with the others.
 """
 
 from __future__ import annotations
@@ -148,8 +148,11 @@ class KafkaPipelining(GatewayWorkload):
         await asyncio.sleep(BACKOFF_S)
         await self.until(lambda: checkers.settled(self._history.writes[before:]))
         await asyncio.sleep(idle_s)
-        for shard in range(node.shards):
-            node.pause_shard(shard)
+        if self.rng.random() < 0.5:
+            node.hang_syncs(in_loop=self.rng.random() < 0.5)
+        else:
+            for shard in range(node.shards):
+                node.pause_shard(shard)
         stopped.set()
         began_us = self.now_us
         await self.until(lambda: writers.done() or self.now_us > began_us + GO_ON_US)
@@ -158,6 +161,7 @@ class KafkaPipelining(GatewayWorkload):
             late = next(one for one in self._history.writes[before:] if one.outcome is Outcome.OPEN)
             self.broken(f"{self._styles[late.producer]} waits for {node.name} with {late}")
         node.resume()
+        node.end_hang()
         await writers
 
     def _check(self) -> Iterator[str]:
