@@ -177,9 +177,11 @@ class Writer:
                 self._send(write)
             except HangUp as reason:
                 write.done(reason)
+                return  # it stays in the queue, so that no later write takes its place
             except Exception:  # noqa: BLE001 - the writes behind it would wait for ever
                 _log.exception("A write could not be sent.")
                 write.done(HangUp())
+                return
             self._waiting.popleft()
 
     async def _open(self, partitions: Sequence[tuple[str, int]]) -> list[Route | AegisError]:
