@@ -24,5 +24,5 @@ def create_audit_topic(table: MetadataTable, down: Container[NodeId] = ()) -> Cr
     nodes = len(table.holders())
     if AUDIT_TOPIC in table.topics or not nodes:
         return None
-    partitions = new_partitions(table, 0, 1, size_for(table, nodes), down)
+    partitions = new_partitions(table, 1, size_for(table, nodes), down)
     return CreateTopic(TopicInfo(AUDIT_TOPIC, SETTINGS, partitions, epoch_base=table.epoch_base))

@@ -134,7 +134,7 @@ def create_topic(
     if replicas is None:
         _check_registered(table, name, factor)
     _check_folders(table, name, 0, count, release)
-    infos = new_partitions(table, 0, count, factor, down)
+    infos = new_partitions(table, count, factor, down)
     random_id = b""
     if token and versions.may_write(versions.RANDOM_TOPIC_IDS, release):
         random_id = _random_id(token, infos[0].log_id)
@@ -210,7 +210,7 @@ def alter_topic(
     added: tuple[PartitionInfo, ...] = ()
     if want > have:
         _check_folders(table, name, have, want - have, release)
-        added = new_partitions(table, have, want - have, factor, down)
+        added = new_partitions(table, want - have, factor, down, moved or info.partitions)
     return AlterTopic(name, settings, have if added else 0, _placements(added), _placements(moved))
 
 
@@ -286,7 +286,7 @@ def internal_topic(
         nodes = min(DEFAULT_REPLICATION, nodes + len(awaited))
     replicas = 1 if nodes <= 2 and founders < 2 else max(1, size_for(table, nodes))
     _check_registered(table, name, replicas)
-    infos = new_partitions(table, 0, INTERNAL_PARTITIONS, replicas, down)
+    infos = new_partitions(table, INTERNAL_PARTITIONS, replicas, down)
     return CreateTopic(TopicInfo(name, settings, infos))
 
 

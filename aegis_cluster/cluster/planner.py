@@ -1,9 +1,10 @@
 """Plans which replicas move where, as a pure function of the metadata and a survey of the nodes.
 
 The idea: nodes that leave are emptied first. A rebalance then parts replicas that share a rack,
-evens out bytes, then the number of the partitions that are almost empty, and at last the
-preferred leaders, which moves no data. No stage undoes an earlier one, and each begins only beyond
-a tenth of the mean, so a second plan is empty.
+spreads each topic over the nodes, evens out bytes, then the number of the partitions that are
+almost empty, and at last the preferred leaders, which moves no data: those of each topic, then all.
+No stage undoes an earlier one, and totals count as even within a tenth of the mean, so a second
+plan is empty.
 
 The rule it protects: no move puts a partition on fewer racks for the sake of balance, and no move
 goes to a node that is down or lacks the room.
@@ -13,11 +14,12 @@ from __future__ import annotations
 
 import zlib
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster.cluster.evening import Shift, evening_path
 from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.cluster.placement import rack_of
 from aegis_cluster.limits import KIB
@@ -25,6 +27,7 @@ from aegis_cluster.limits import KIB
 if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import LogId, Member, NodeId
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 TOLERANCE: Final = 0.1
 """Two nodes are even if they differ by no more than this share of the mean."""
@@ -72,13 +75,9 @@ def plan(table: MetadataTable, facts: Facts) -> Plan:
     room = dict(facts.room)
     # Apart, or a node could get its share from the cluster's own partitions alone.
     for are_own in (False, True):
-        logs = {
-            partition.log_id: partition.replicas
-            for topic in table.topics.values()
-            if (topic.role.replicas != "user") == are_own
-            for partition in topic.partitions
-        }
-        layout = _Layout(table, logs, facts.sizes, room)
+        topics = [t for t in table.topics.values() if (t.role.replicas != "user") == are_own]
+        logs = {p.log_id: p.replicas for topic in topics for p in topic.partitions}
+        layout = _Layout(table, topics, facts.sizes, room)
         blocked |= layout.evacuate(may_shrink=are_own)
         if table.is_rebalancing:
             layout.rebalance()
@@ -90,16 +89,30 @@ def plan(table: MetadataTable, facts: Facts) -> Plan:
     return Plan(steps, blocked, blocked.keys() - facts.sizes.keys())
 
 
+class _Topic(NamedTuple):
+    """The logs of a topic, and how many of them each node holds and leads."""
+
+    logs: list[LogId]
+    holds: Counter[NodeId]
+    leads: Counter[NodeId]
+
+
 class _Layout:
     """The replicas of some logs as they will be, and what each node has of them."""
 
     def __init__(
         self,
         table: MetadataTable,
-        logs: Mapping[LogId, tuple[Member, ...]],
+        topics: list[TopicInfo],
         sizes: Mapping[LogId, int],
         room: dict[NodeId, int],
     ) -> None:
+        logs = {p.log_id: p.replicas for topic in topics for p in topic.partitions}
+        self._topics = [
+            _Topic([partition.log_id for partition in topic.partitions], Counter(), Counter())
+            for topic in topics
+        ]
+        self._topic_of = {log_id: topic for topic in self._topics for log_id in topic.logs}
         self.replicas = {log_id: list(members) for log_id, members in logs.items()}
         self._table, self._sizes, self._room = table, sizes, room
         self._racks = {node: rack_of(table, node) for node in table.nodes}
@@ -116,9 +129,10 @@ class _Layout:
         self._empties: Counter[NodeId] = Counter()
         """The replicas without a weight."""
         self._moved: Counter[LogId] = Counter()
-        self._leads = Counter(members[0].node for members in logs.values())
+        self._leads: Counter[NodeId] = Counter()
         self._held: dict[NodeId, set[LogId]] = {node: set() for node in table.nodes}
         for log_id, members in logs.items():
+            self._count_leader(log_id, 1)
             for member in members:
                 self._count(log_id, member.node, 1)
 
@@ -127,17 +141,23 @@ class _Layout:
     def _count(self, log_id: LogId, node: NodeId, change: int) -> None:
         self._bytes[node] += change * self._weights[log_id]
         self._counts[node] += change
+        self._topic_of[log_id].holds[node] += change
         self._empties[node] += 0 if self._weights[log_id] else change
         held = self._held.setdefault(node, set())
         (held.add if change > 0 else held.discard)(log_id)
 
+    def _count_leader(self, log_id: LogId, change: int) -> None:
+        node = self.replicas[log_id][0].node
+        self._leads[node] += change
+        self._topic_of[log_id].leads[node] += change
+
     def _move(self, log_id: LogId, source: NodeId, target: NodeId | None) -> None:
         """Move a replica, or without a target drop it."""
         members = self.replicas[log_id]
-        self._leads[members[0].node] -= 1
+        self._count_leader(log_id, -1)
         at = self._nodes_of(log_id).index(source)
         members[at : at + 1] = [] if target is None else [self._members[target]]
-        self._leads[members[0].node] += 1
+        self._count_leader(log_id, 1)
         self._count(log_id, source, -1)
         self._moved[log_id] += 1
         if target is not None:
@@ -146,9 +166,9 @@ class _Layout:
 
     def _prefer(self, log_id: LogId, node: NodeId) -> None:
         members = self.replicas[log_id]
-        self._leads[members[0].node] -= 1
+        self._count_leader(log_id, -1)
         members.insert(0, members.pop(self._nodes_of(log_id).index(node)))
-        self._leads[node] += 1
+        self._count_leader(log_id, 1)
 
     # ---- what is allowed
 
@@ -158,7 +178,7 @@ class _Layout:
     def _fits(self, log_id: LogId, node: NodeId) -> bool:
         return log_id not in self._held[node] and self._room.get(node, 0) > self._sizes[log_id]
 
-    def _connection_limit(self, log_id: LogId, source: NodeId, node: NodeId) -> int:
+    def _crowd(self, log_id: LogId, source: NodeId, node: NodeId) -> int:
         """Count the replicas in the rack of `node`, apart from the one on `source`."""
         racks = self._racks
         others = (other for other in self._nodes_of(log_id) if other != source)
@@ -168,13 +188,20 @@ class _Layout:
         return (
             log_id in self._held[source]
             and self._fits(log_id, target)
-            and self._connection_limit(log_id, source, target)
-            <= self._connection_limit(log_id, source, source)
+            and self._crowd(log_id, source, target) <= self._crowd(log_id, source, source)
         )
 
-    def _movable(self, node: NodeId) -> Iterator[LogId]:
-        """Yield the logs of a node that have a leader to copy from."""
-        return (log_id for log_id in sorted(self._held[node]) if log_id in self._sizes)
+    def _stays_spread(self, log_id: LogId, source: NodeId, target: NodeId) -> bool:
+        """Whether the move of a replica leaves its topic at least as even."""
+        holds = self._topic_of[log_id].holds
+        return holds[source] > holds[target]
+
+    def _with_leader(self, logs: Iterable[LogId]) -> list[LogId]:
+        """Return the logs that have a leader to copy from."""
+        return [log_id for log_id in logs if log_id in self._sizes]
+
+    def _movable(self, node: NodeId) -> list[LogId]:
+        return self._with_leader(sorted(self._held[node]))
 
     def _best(self, log_id: LogId, source: NodeId, nodes: Iterable[NodeId]) -> NodeId | None:
         """Return the node that should get the replica of `source`; None if it fits nowhere."""
@@ -182,9 +209,10 @@ class _Layout:
         return min(
             (node for node in nodes if self._fits(log_id, node)),
             key=lambda node: (
-                self._connection_limit(log_id, source, node),
+                self._crowd(log_id, source, node),
                 not self._table.may_lead(node),
                 node not in had_it,
+                self._topic_of[log_id].holds[node],
                 (self._bytes if self._weights[log_id] else self._empties)[node],
                 self._counts[node],
             ),
@@ -204,6 +232,9 @@ class _Layout:
             for log_id in sorted(logs, key=lambda log_id: (-self._weights[log_id], log_id)):
                 if why := self._leave(log_id, node, may_shrink=may_shrink):
                     blocked[log_id] = why
+        for topic in self._topics if self._even else ():
+            if moved := [log_id for log_id in topic.logs if self._moved[log_id]]:
+                self._spread_leaders(topic, moved)
         return blocked
 
     def _leave(self, log_id: LogId, node: NodeId, *, may_shrink: bool) -> str:
@@ -217,8 +248,10 @@ class _Layout:
         self._move(log_id, node, target)
         able = [other for other in self._nodes_of(log_id) if other in self._even]
         if nodes[0] == node and able:
-            first = self._nodes_of(log_id)[0]
-            self._prefer(log_id, min(able, key=lambda n: self._leads[n] - (n == first)))
+            self._count_leader(log_id, -1)
+            leader = min(able, key=lambda n: (self._topic_of[log_id].leads[n], self._leads[n]))
+            self._count_leader(log_id, 1)
+            self._prefer(log_id, leader)
         return ""
 
     def _why_not(self, free: list[NodeId]) -> str:
@@ -235,19 +268,27 @@ class _Layout:
         if len(self._even) < 2:
             return
         self._part_racks()
-        self._level(self._bytes, partial(self._weighted, heavy=True), self._shift_bytes)
-        for load in (self._empties, self._counts):
-            self._level(load, partial(self._weighted, heavy=False), self._shift_empty)
-        self._level(self._leads, self._led_by, self._shift_leader)
-        while self._pass_on_a_leader():
-            pass
+        moves = -1
+        while moves < (moves := self._moved.total()):  # one move may allow another
+            for topic in self._topics:
+                self._level(topic.holds, partial(self._of_topic, topic), self._shift_replica, 1)
+            for shift in (self._shift_bytes, self._swap_bytes):
+                self._level(self._bytes, partial(self._weighted, heavy=True), shift)
+            for load in (self._empties, self._counts):
+                self._level(load, partial(self._weighted, heavy=False), self._shift_empty)
+        logs = self._with_leader(self.replicas)
+        for topic in self._topics:
+            self._spread_leaders(topic, self._with_leader(topic.logs))
+        self._level(self._leads, partial(self._led_by, logs), self._shift_leader)
+        while path := self._path_for_totals(logs):
+            self._pass_on(path)
 
     def _part_racks(self) -> None:
         for node in sorted(self._even, key=lambda node: -self._bytes[node]):
             for log_id in self._movable(node):
-                crowd = self._connection_limit(log_id, node, node)
+                crowd = self._crowd(log_id, node, node)
                 target = self._best(log_id, node, self._even) if crowd else None
-                if target is not None and self._connection_limit(log_id, node, target) < crowd:
+                if target is not None and self._crowd(log_id, node, target) < crowd:
                     self._move(log_id, node, target)
 
     def _level(
@@ -255,12 +296,14 @@ class _Layout:
         load: Counter[NodeId],
         candidates_of: Callable[[NodeId], list[LogId]],
         shift: Callable[[list[LogId], NodeId, NodeId], bool],
+        slack: float = 0,
     ) -> None:
         """Shift load from the fullest nodes to the emptiest, while that makes them more even.
 
-        shift: does it once, and takes out of the candidates what it has tried.
+        shift: does it once, and takes out of the candidates what it has tried. slack: the
+        difference that counts as even, unless it is the usual share.
         """
-        slack = self._slack(load)
+        slack = slack or self._slack(load)
         has_shifted = any(self._uneven(load, slack))
         slack = max(1, slack / 3)  # so that the next write does not make them uneven again
         while has_shifted:
@@ -282,7 +325,7 @@ class _Layout:
         return sum(load[node] for node in self._even) / len(self._even)
 
     def _uneven(self, load: Counter[NodeId], slack: float) -> Iterator[tuple[NodeId, NodeId]]:
-        ranked = sorted(self._even, key=load.__getitem__)
+        ranked = sorted(self._even, key=lambda n: (load[n], self._bytes[n], self._counts[n]))
         for full in reversed(ranked):
             for empty in ranked:
                 if load[full] - load[empty] <= slack:
@@ -292,14 +335,18 @@ class _Layout:
     def _weighted(self, node: NodeId, *, heavy: bool) -> list[LogId]:
         """Return a node's logs with a weight, by weight; or those without, topics mixed."""
         logs = [log_id for log_id in self._movable(node) if bool(self._weights[log_id]) == heavy]
+        return self._by_weight(logs, node)
+
+    def _of_topic(self, topic: _Topic, node: NodeId) -> list[LogId]:
+        held = (log_id for log_id in topic.logs if log_id in self._held[node])
+        return self._by_weight(self._with_leader(held), node)
+
+    def _by_weight(self, logs: Iterable[LogId], node: NodeId) -> list[LogId]:
         return sorted(logs, key=lambda log_id: (self._weights[log_id], _shuffled(log_id, node)))
 
-    def _led_by(self, node: NodeId) -> list[LogId]:
-        logs = [log_id for log_id in self._movable(node) if self.replicas[log_id][0].node == node]
-        return sorted(logs, key=lambda log_id: _shuffled(log_id, node))
-
-    def _shift_bytes(self, logs: list[LogId], full: NodeId, empty: NodeId) -> bool:
-        """Move the log whose size evens out the two nodes' bytes and replicas alike."""
+    def _fittest(self, logs: list[LogId], full: NodeId, empty: NodeId) -> Iterator[LogId]:
+        """Take out and yield the logs that may move, first those whose size evens out the two
+        nodes' bytes and replicas alike."""
         gap = self._bytes[full] - self._bytes[empty]
         more = self._counts[full] - self._counts[empty] - self._empties[full] + self._empties[empty]
         ideal = gap / max(2, more)
@@ -311,44 +358,101 @@ class _Layout:
         while logs:
             at = bisect_left(logs, ideal, key=self._weights.__getitem__)
             near = range(max(0, min(at, len(logs)) - NEAR), min(at + NEAR, len(logs)))
-            log_id = logs.pop(min(near, key=rank))
-            is_worth_it = self._weights[log_id] < gap * (1 - TOLERANCE)
-            if is_worth_it and self._may_move(log_id, full, empty):
+            if self._may_move(log_id := logs.pop(min(near, key=rank)), full, empty):
+                yield log_id
+
+    def _shift_replica(self, logs: list[LogId], full: NodeId, empty: NodeId) -> bool:
+        for log_id in self._fittest(logs, full, empty):
+            self._move(log_id, full, empty)
+            return True
+        return False
+
+    def _shift_bytes(self, logs: list[LogId], full: NodeId, empty: NodeId) -> bool:
+        most = (self._bytes[full] - self._bytes[empty]) * (1 - TOLERANCE)
+        for log_id in self._fittest(logs, full, empty):
+            if self._weights[log_id] < most and self._stays_spread(log_id, full, empty):
                 self._move(log_id, full, empty)
                 return True
+        return False
+
+    def _swap_bytes(self, logs: list[LogId], full: NodeId, empty: NodeId) -> bool:
+        """Exchange a log for a clearly smaller one of its topic, which so stays as it is spread."""
+        gap, weight_of = self._bytes[full] - self._bytes[empty], self._weights.__getitem__
+        offers: defaultdict[LogId, list[LogId]] = defaultdict(list)  # by their topic's first log
+        for other in sorted(self._movable(empty), key=weight_of):
+            if self._may_move(other, empty, full):
+                offers[self._topic_of[other].logs[0]].append(other)
+        while logs:
+            weight = weight_of(log_id := logs.pop())
+            others = offers[self._topic_of[log_id].logs[0]]
+            at = bisect_left(others, weight - gap / 2, key=weight_of)
+            for other in others[max(0, at - 1) : at + 1]:
+                is_worth_it = weight * TOLERANCE < weight - weight_of(other) < gap * (1 - TOLERANCE)
+                if is_worth_it and self._may_move(log_id, full, empty):
+                    self._move(log_id, full, empty)
+                    self._move(other, empty, full)
+                    return True
         return False
 
     def _shift_empty(self, logs: list[LogId], full: NodeId, empty: NodeId) -> bool:
         while logs and self._empties[full] > self._empties[empty]:
-            if self._may_move(log_id := logs.pop(), full, empty):
+            log_id = logs.pop()
+            if self._may_move(log_id, full, empty) and self._stays_spread(log_id, full, empty):
                 self._move(log_id, full, empty)
                 return True
         return False
 
+    # ---- leaders
+
+    def _spread_leaders(self, topic: _Topic, logs: list[LogId]) -> None:
+        """Even out the leaders of a topic, by changing those of these logs."""
+        self._level(topic.leads, partial(self._led_by, logs), self._shift_leader, 1)
+        while path := evening_path(topic.leads, self._even, partial(self._other_leaders, logs)):
+            self._pass_on(path)
+
+    def _led_by(self, logs: list[LogId], node: NodeId) -> list[LogId]:
+        led = [log_id for log_id in logs if self.replicas[log_id][0].node == node]
+        return sorted(led, key=lambda log_id: _shuffled(log_id, node))
+
+    def _may_prefer(self, shift: Shift) -> bool:
+        """Whether another leader leaves the topic at least as even."""
+        leads = self._topic_of[shift.log_id].leads
+        return leads[shift.source] > leads[shift.target]
+
     def _shift_leader(self, logs: list[LogId], full: NodeId, empty: NodeId) -> bool:
         while logs:
             log_id = logs.pop()
-            if log_id in self._held[empty] and self.replicas[log_id][0].node == full:
+            is_possible = log_id in self._held[empty] and self.replicas[log_id][0].node == full
+            if is_possible and self._may_prefer(Shift(log_id, full, empty)):
                 self._prefer(log_id, empty)
                 return True
         return False
 
-    def _pass_on_a_leader(self) -> bool:
-        """Even out two nodes that share no partition, by way of others. Returns whether it did."""
-        slack, leads = self._slack(self._leads), self._leads
-        for full in dict.fromkeys(full for full, _ in self._uneven(leads, slack)):
-            ways: dict[NodeId, list[tuple[LogId, NodeId]]] = {full: []}
-            for node in (reached := [full]):
-                if leads[full] - leads[node] > slack:
-                    for log_id, leader in ways[node]:
-                        self._prefer(log_id, leader)
-                    return True
-                for log_id in self._led_by(node):
-                    for other in self._nodes_of(log_id):
-                        if other not in ways and other in self._even:
-                            ways[other] = [*ways[node], (log_id, other)]
-                            reached.append(other)
-        return False
+    def _other_leaders(self, logs: list[LogId], node: NodeId) -> Iterator[Shift]:
+        for log_id in self._led_by(logs, node):
+            yield from (Shift(log_id, node, other) for other in self._nodes_of(log_id)[1:])
+
+    def _path_for_totals(self, logs: list[LogId]) -> list[Shift]:
+        """Return changes of leaders that even out two nodes and keep each topic as even: either
+        each change does so, or all are within one topic."""
+        slack = self._slack(self._leads)
+
+        def harmless(node: NodeId) -> Iterator[Shift]:
+            return filter(self._may_prefer, self._other_leaders(logs, node))
+
+        if path := evening_path(self._leads, self._even, harmless, slack):
+            return path
+        for full, empty in self._uneven(self._leads, slack):
+            for topic in self._topics:
+                if topic.leads[full] > topic.leads[empty]:
+                    shifts = partial(self._other_leaders, self._with_leader(topic.logs))
+                    if path := evening_path(Counter({full: 1, empty: -1}), self._even, shifts):
+                        return path
+        return []
+
+    def _pass_on(self, path: list[Shift]) -> None:
+        for log_id, _, leader in path:
+            self._prefer(log_id, leader)
 
 
 def _shuffled(log_id: LogId, node: NodeId) -> int:

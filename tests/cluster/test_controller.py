@@ -352,7 +352,9 @@ def test_the_number_of_replicas_can_be_raised_and_lowered() -> None:
     assert more is not None
     table.apply(LogIndex(12), more)
     after = table.topics["orders"].partitions
-    assert [placed.replicas for placed in after[:8]] == [p.replicas[:2] for p in info.partitions]
+    for placed, was in zip(after[:8], info.partitions, strict=True):
+        assert placed.replicas[0] == was.replicas[0]
+        assert {*placed.replicas} < {*was.replicas}
     assert len(after[8].replicas) == 2
     with pytest.raises(NotEnoughReplicas):
         altered(table, replicas=5)

@@ -36,7 +36,7 @@ def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | Non
         else:
             had = old.factors.get(topic.name, topic.replication_factor)
             count = replicas or replicas_for(had, len(old.holders()), len(nodes))
-        placed = new_partitions(table, 0, len(topic.partitions), count)
+        placed = new_partitions(table, len(topic.partitions), count)
         partitions = tuple(
             partition._replace(replicas=new.replicas)
             for partition, new in zip(topic.partitions, placed, strict=True)
