@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 TIMESTAMP_TYPE: Final = "message.timestamp.type"
 APPEND_TIME: Final = "LogAppendTime"
 SEGMENT_MS: Final = "segment.ms"
+SEGMENT_SIZE: Final = "segment.bytes"
 COMPACTION_LAG_MS: Final = "max.compaction.lag.ms"
 UNCOMPACTED_MS: Final = "min.compaction.lag.ms"
 DIRTY_RATIO: Final = "min.cleanable.dirty.ratio"

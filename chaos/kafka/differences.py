@@ -183,14 +183,16 @@ _CONFIGS: Final = (
         "The broker compresses batches again.",
     ),
     Difference(
-        "`segment.ms`, `max.compaction.lag.ms`, `min.cleanable.dirty.ratio`",
-        "A partition is compacted after 8 MB or an hour; these can only make that sooner. A segment"
-        " lasts at least a second, and a partition with 500 gets no more short ones.",
-        "After 1 GB or a week.",
+        "`segment.ms`, `segment.bytes`, `max.compaction.lag.ms`, `min.cleanable.dirty.ratio`",
+        "A partition is compacted after 8 MB or an hour, also without another write; these can only"
+        " make that sooner. A segment lasts at least a second or 1 MB, and a partition with 500"
+        " gets no more short ones.",
+        "After 1 GB or a week, and `segment.ms` waits for the next write.",
     ),
     Difference(
-        "`segment.bytes`, `min.insync.replicas`, and others that tune Kafka's files and replicas",
-        "Stored and described, without effect. Some values that Kafka rejects are taken.",
+        "`min.insync.replicas`, and others that tune Kafka's files and replicas",
+        "Stored and described, without effect. Some values that Kafka rejects are taken, also of"
+        " `segment.bytes`.",
         "Take effect.",
         _code(rf"{_CONFIGURE}(segment.bytes|compression.gzip.level).*", "NONE", "INVALID_CONFIG"),
         parts=True,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.broker import machine_clock
-from aegis_cluster.broker.maintenance import compaction, retention
+from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.storage.compaction.replaced import temporary_paths
 from aegis_cluster.wire.batch import decode_batch, encode_batch
@@ -202,7 +202,7 @@ def test_a_segment_time_that_is_long_or_makes_no_sense_changes_nothing(text: str
 
 
 def test_the_number_of_short_segments_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "SHORT_SEGMENTS_MAX", 3)
+    monkeypatch.setattr(compaction, "SHORT_SEGMENTS_MAX", 3)
     cluster, log_id = slowly_written({"segment.ms": "100", "min.compaction.lag.ms": "60000"})
     assert [len(host.partition(log_id).log.segments) for host in cluster.alive] == [3] * 3
 

@@ -185,7 +185,7 @@ def test_every_config_is_described_as_it_was_set(broker, wire):
     (created,) = wire.ask(create("tuned", configs=configs)).topics
     assert {one.name: one.value for one in created.configs if one.config_source == 1} == configs
     assert own() == configs
-    assert "no effect" in described(wire, "tuned")["segment.bytes"].documentation
+    assert "no effect" in described(wire, "tuned")["flush.ms"].documentation
     assert "no effect" not in described(wire, "tuned")["segment.ms"].documentation
     throttled = "leader.replication.throttled.replicas"
     assert alter(wire, "tuned", ("segment.ms", DELETE, None), (throttled, APPEND, "0:1")) == 0

@@ -4,7 +4,8 @@ The idea: each replica compacts its own closed segments, with one pass at a time
 The pass runs elsewhere (`transport.compact_later`), in a child process if there is one. It is due
 when half of the closed data was never compacted, when some has waited for an hour, or when
 tombstones have expired; Kafka's configs can make it due sooner or later. The new segments replace
-the old ones from the oldest on, and each is durable before the next.
+the old ones from the oldest on, and each is durable before the next. No write is needed for any of
+this: each replica also closes its growing segment when that is due.
 
 The rules it protects: only data is compacted that is committed here and covered by a checkpoint.
 Frames only go if a durable snapshot has their effect on the state. What other replicas may still
@@ -14,26 +15,29 @@ need only goes once it is settled (`settling.py`).
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.maintenance.ages import age_from, age_of, all_older
 from aegis_cluster.broker.maintenance.scavenging import Closed, hides_events, is_worth_a_pass
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.broker.replica.settled import NOTHING_SETTLED, Settled
-from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
+from aegis_cluster.errors import Corruption, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_MEMORY_BYTES, INDEX_INTERVAL_BYTES
 from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Shrinking
 from aegis_cluster.storage.compaction.replaced import BYTES_OF_A_RECORD
 from aegis_cluster.storage.compaction.segments import segments_of
-from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.wire.kafka_configs import (
     COMPACTION_LAG_MS,
     DIRTY_RATIO,
+    SEGMENT_SIZE,
     UNCOMPACTED_MS,
     at_most,
     number_of,
@@ -61,6 +65,9 @@ QUIET_BYTES = 32 * 1024
 """A segment of at least this size may end after this time without a record or a pass."""
 FULL_ROLL_BYTES: Final = 1024 * 1024
 """On a full disk, a segment of this size ends at once, because no write will end it."""
+SHORT_SEGMENTS_MAX: Final = 500
+"""A log with so many segments ignores Kafka's configs for shorter ones. They could otherwise
+add a file each second, for as long as nothing joins or deletes them."""
 ROLLS_PER_RETENTION: Final = 4
 """A segment spans at most the retention time divided by this."""
 UNSETTLED_SHARE: Final = 10
@@ -143,6 +150,12 @@ class Compaction:
         self._on_removed = on_removed
         self._rotation = CheckRotation(env.partitions)
         self._states: dict[LogId, _State] = {}
+        self._queued: set[LogId] = set()
+        """The replicas to look at, as soon as no pass runs."""
+        self._watched: set[LogId] = set()
+        """Those that have closed segments and do not rest. Every check looks at them."""
+        self._resting: dict[LogId, LogIndex] = {}
+        """Those that have nothing to do until they apply a frame after this one."""
         self._busy = False
         self._count = 0
         self._is_full = False
@@ -150,21 +163,38 @@ class Compaction:
         env.parts.register(jobs=[(EVERY_MS, self.tick)])
 
     def tick(self) -> None:
-        """Start a pass if one is due."""
-        # During a backup, a record after its cut could replace one that it has yet to copy.
-        if self._busy or self._env.is_pinned:
-            return
-        for log_id in [log_id for log_id in self._states if log_id not in self._env.partitions]:
+        """Look at the next share of the replicas, and run the passes that are due."""
+        partitions = self._env.partitions
+        for log_id in self._states.keys() - partitions.keys():
             del self._states[log_id]
+            self._resting.pop(log_id, None)
+            self._watched.discard(log_id)
         was_full, self._is_full = self._is_full, self._env.store.space.is_full
         for state in self._states.values() if self._is_full and not was_full else ():
             state.not_before_ms = 0  # a pass that lacked room gets more now; see `_room`
-        due = self._rotation.due(everyone=self._is_full, also=self._states)
+        for partition in self._rotation.due(everyone=self._is_full, also=self._watched):
+            rests = self._resting.get(partition.log_id) == partition.applied
+            if not rests and self._settings(partition) is not None:
+                self._queued.add(partition.log_id)
+        self._begin_next()
+
+    def _begin_next(self) -> None:
+        # During a backup, a record after its cut could replace one that it has yet to copy.
+        if self._busy or self._env.is_pinned:
+            return
+        partitions = self._env.partitions
+        self._queued = {log_id for log_id in self._queued if log_id in partitions}
+        queued = [partitions[log_id] for log_id in sorted(self._queued)]
         # Those that have waited longest come first, so that a busy partition holds up no other.
-        for partition in sorted(due, key=self._passed_ms):
+        for partition in sorted(queued, key=self._passed_ms):
+            self._queued.remove(partition.log_id)
             settings = self._settings(partition)
             if settings is not None and self._begin(partition, settings):
                 return
+
+    def _watch(self, partition: Partition) -> None:
+        self._watched.add(partition.log_id)
+        self._resting.pop(partition.log_id, None)
 
     def _passed_ms(self, partition: Partition) -> int:
         last = self.last_pass(partition)
@@ -178,8 +208,8 @@ class Compaction:
         return state.last
 
     def passed(self) -> Iterator[tuple[Partition, Passed]]:
-        """Yield the replicas that have had a pass, each with the last one."""
-        for log_id in self._states:
+        """Yield the replicas that have had a pass and do not rest, each with the last pass."""
+        for log_id in sorted(self._watched):
             partition = self._env.partitions.get(log_id)
             if partition is not None and (last := self.last_pass(partition)) is not None:
                 yield partition, last
@@ -189,6 +219,7 @@ class Compaction:
         last, log_ = self.last_pass(partition), partition.log
         if not log_.resetting and offset <= partition.high_watermark:
             self._state(partition).wanted_to = offset
+            self._watch(partition)
             if log_.segments[-1].header.before.offset < offset:
                 self._env.store.compactions.roll(partition.log_id)
         return RecordOffset(0) if last is None else last.clean_to
@@ -212,7 +243,8 @@ class Compaction:
         log_ = partition.log
         if partition.is_internal or partition.replica.damaged or partition.damage is not None:
             return None
-        if log_.resetting or log_.damage is not None or len(log_.segments) < 2 - self._is_full:
+        is_empty = not log_.segments or (len(log_.segments) == 1 and log_.end_offset == 0)
+        if log_.resetting or log_.damage is not None or is_empty:
             return None
         topic = self._env.topic_of(partition.log_id)
         if topic is None or topic.role.keeps_records:
@@ -238,14 +270,19 @@ class Compaction:
         state = self._state(partition)
         if self._env.now_ms < state.not_before_ms or self._room(partition) <= 0:
             return False
-        if self._is_full and partition.log.segments[-1].end >= FULL_ROLL_BYTES:
+        if self._is_complete(partition, state, settings):
             self._env.store.compactions.roll(partition.log_id)
+        if len(partition.log.segments) < 2:
+            return False
+        self._watch(partition)
         # A record of an open transaction may still be aborted, so it must replace nothing.
         below = min(partition.last_stable_offset, _aged_to(partition, state, settings))
         specs = segments_of(partition.log, partition.applied, below)
         settled = partition.settled if self._shrinks else _settled_alone(partition, state, settings)
         if not (specs and self._is_due(partition, state, settings, specs, settled)):
-            self._end_quiet_segment(partition, state, settings)
+            if self._may_rest(partition, state, settings):
+                self._resting[partition.log_id] = partition.applied
+                self._watched.remove(partition.log_id)
             return False
         if self._shrinks:
             # A restart cannot apply removed frames, so a snapshot comes first. Its index is fixed
@@ -327,7 +364,7 @@ class Compaction:
         has_hidden = partition.state.of(EventFold).hidden_events > state.hidden_events
         if self._is_full and (dirty > 0 or has_hidden):
             return True
-        waited_ms = self._env.now_ms - (state.since_ms if last is None else last.at_ms)
+        waited_ms = self._waited_ms(partition, state, specs[-1].after.offset)
         if not settings.compacts:
             closed = Closed(total, dirty, partition.log.end_offset - partition.log_start_offset)
             return is_worth_a_pass(
@@ -337,6 +374,17 @@ class Compaction:
         is_late = waited_ms >= at_most(settings, COMPACTION_LAG_MS, WAITED_MS)
         return last is None or (dirty > 0 and (is_much or is_late))
 
+    def _waited_ms(self, partition: Partition, state: _State, end: RecordOffset) -> int:
+        """Return the time since the last pass, or the age of records below `end` that none has
+        seen. Those have their age by the log's clock, so restarts put off no pass."""
+        seen_to: int = max(state.clean_to, partition.settled.clean_to)
+        if state.last is None and partition.state.of(EventFold).has_max_ages:
+            seen_to = 0  # any event may have expired since the last pass of an earlier process
+        since_ms = state.since_ms if state.last is None else state.last.at_ms
+        return max(
+            self._env.now_ms - since_ms, age_from(partition, seen_to) if seen_to < end else 0
+        )
+
     def _is_dirty(self, state: _State, spec: SegmentSpec) -> bool:
         """Whether a segment has records or, if they could go, frames that no pass has seen."""
         is_new = (
@@ -344,21 +392,38 @@ class Compaction:
         )
         return is_new or spec.after.offset > state.clean_to
 
-    def _end_quiet_segment(
-        self, partition: Partition, state: _State, settings: TopicSettings
-    ) -> None:
-        """End the last segment if writes have stopped, and it is most of what readers have to read.
+    def _is_complete(self, partition: Partition, state: _State, settings: TopicSettings) -> bool:
+        """Whether the growing segment should end now, without waiting for another write."""
+        log_, now_ms = partition.log, self._env.now_ms
+        *closed, growing = log_.segments
+        if self._is_full:
+            return growing.end >= FULL_ROLL_BYTES
+        if log_.written.offset <= growing.header.before.offset:
+            return False  # a pass leads to frames of its own, which must not lead to the next
+        if log_.roll_ms is not None and age_of(partition, growing) >= log_.roll_ms:
+            return True
+        if not settings.compacts:
+            return False
+        if growing.end >= at_most(settings, SEGMENT_SIZE, math.inf):
+            return len(log_.segments) < SHORT_SEGMENTS_MAX
+        # Writes have stopped, and it is most of what readers have to read.
+        if state.quiet[0] != log_.end_offset:
+            state.quiet = (log_.end_offset, now_ms)
+        quiet_ms = now_ms - max(state.quiet[1], 0 if state.last is None else state.last.at_ms)
+        is_most = growing.end >= max(QUIET_BYTES, sum(segment.end for segment in closed))
+        return state.shrinks and is_most and quiet_ms >= QUIET_MS
 
-        Retention knows the age of a segment only by a frame after it, so its logs are left alone.
-        """
-        now_ms, (*closed, growing) = self._env.now_ms, partition.log.segments
-        if state.quiet[0] != partition.log.end_offset:
-            state.quiet = (partition.log.end_offset, now_ms)
-        if state.last is None or not (state.shrinks and settings.compacts) or settings.deletes:
-            return
-        is_quiet = now_ms - max(state.quiet[1], state.last.at_ms) >= QUIET_MS
-        if is_quiet and growing.end >= max(QUIET_BYTES, sum(segment.end for segment in closed)):
-            self._env.store.compactions.roll(partition.log_id)
+    def _may_rest(self, partition: Partition, state: _State, settings: TopicSettings) -> bool:
+        """Whether all records are compacted on all replicas, and no tombstone has time left."""
+        last, settled = state.last, partition.settled
+        return (
+            last is not None
+            and settings.compacts
+            and min(last.clean_to, settled.clean_to) >= partition.log.end_offset
+            and (last.last_tombstone is None or last.last_tombstone < settled.expired_to)
+            and not settled.waiting
+            and not has_old_terms(partition)
+        )
 
     def _room(self, partition: Partition) -> int:
         """Return the number of bytes that a pass may write without filling the disk.
@@ -389,9 +454,9 @@ class Compaction:
         store, job = self._env.store, under_way.job
         rewritten = next(left, None)
         if rewritten is None:
-            self._busy = False
             if result.has_room:
                 self._end(under_way, result)
+            self._idle(None)
             return
         olds = [under_way.segments[base] for base in rewritten.replaces]
         if not self._still_stands(under_way) or not store.compactions.put(job, olds, rewritten):
@@ -417,6 +482,7 @@ class Compaction:
 
     def _idle(self, _: None) -> None:
         self._busy = False
+        self._begin_next()
 
     def _end(self, under_way: _Pass, result: CompactionResult) -> None:
         state, job, now_ms = under_way.state, under_way.job, self._env.now_ms
@@ -424,6 +490,9 @@ class Compaction:
         state.clean_to, state.shrinks = result.clean_to, job.shrinking is not None
         if job.hidden is not None:
             self._on_removed(job.log_id, result.removed_events)
+            if job.hidden.before_ms and result.rewritten and self._env.has(under_way.partition):
+                # A restarted follower's clock stands where the last frame has left it.
+                under_way.partition.tell_time()
             if result.clean_to >= end.offset:
                 state.hidden_events = under_way.hidden_events
             else:  # another pass for the rest, by the same rule
@@ -444,6 +513,12 @@ class Compaction:
             len(result.rewritten),
             result.keys,
         )
+
+
+def has_old_terms(partition: Partition) -> bool:
+    """Whether Raft still tells several terms apart in the closed segments."""
+    terms, closed = partition.replica.log, partition.log.segments[-1].header.before
+    return closed.index >= terms.first_index and terms.term_at(terms.first_index) < closed.term
 
 
 def _settled_alone(partition: Partition, state: _State, settings: TopicSettings) -> Settled:
@@ -480,14 +555,15 @@ def _aged_to(partition: Partition, state: _State, settings: TopicSettings) -> Re
     lag_ms = number_of(settings, UNCOMPACTED_MS) if settings.compacts else None
     if not lag_ms:
         return partition.log.end_offset
-    aged_to, limit_ms = state.clean_to, partition.time.ago(int(lag_ms))
-    with suppress(CorruptRecord):  # the scrub job reports the damage
-        for following in partition.log.segments:
-            start = following.header.before.offset
-            if start > aged_to:
-                if following.end <= HEADER_BYTES or following.first_append_ms() >= limit_ms:
+    aged_to = state.clean_to
+    with suppress(Corruption):  # the scrub job reports the damage
+        for segment, following in pairwise(partition.log.segments):
+            end = following.header.before
+            if end.offset > aged_to:
+                is_committed = end.index <= partition.applied
+                if not (is_committed and all_older(partition, segment, following, int(lag_ms))):
                     break
-                aged_to = start
+                aged_to = end.offset
     return aged_to
 
 

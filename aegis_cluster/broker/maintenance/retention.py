@@ -2,11 +2,11 @@
 
 The idea: only whole segments are deleted, from the oldest on. The leader appends a LOG_START frame
 with the new start of the log. Once that is committed, every replica deletes the segments below it.
-A segment is too old if the frame after it was *appended* before the limit, so records with a wrong
+A segment is too old if its last record was *appended* before the limit, so records with a wrong
 date have no effect.
 
 Partitions with few writes also have to delete their old records. So a segment only spans a part of
-the time limit. If even the newest frame is too old, the log starts at its end, and the LOG_START
+the time limit. If even the newest record is too old, the log starts at its end, and the LOG_START
 frame begins the next segment. The cluster's own logs are cut to their snapshots in the same way.
 
 A follower whose disk is full lags, so it does not get that frame. It asks its leader for the start.
@@ -20,23 +20,22 @@ from __future__ import annotations
 import itertools
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.maintenance import compaction, scavenging
+from aegis_cluster.broker.maintenance.ages import all_older
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
-from aegis_cluster.errors import AegisError, Corruption, PeerViolation, Refused
+from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, PeerViolation, Refused
 from aegis_cluster.ids import METADATA_LOG, RecordOffset
-from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.wire import kafka_configs
-from aegis_cluster.wire.frame import decode_header
 from aegis_cluster.wire.messages.base import Results, read, read_result
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import LogId, LogIndex
+    from aegis_cluster.ids import LogId
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.wire.descriptions import TopicSettings
     from aegis_cluster.wire.protocol import Reply
@@ -49,9 +48,8 @@ FULL_SNAPSHOT_MS: Final = 5_000
 """On a full disk, coordinators' state is saved so often, since only that frees what was deleted."""
 PINNED_RESERVES: Final = 4
 """With less free space than so many reserves, old segments go although a backup is reading."""
-SHORT_SEGMENTS_MAX: Final = 500
-"""A log with so many segments ignores Kafka's configs for shorter ones. They could otherwise
-add a file each second, for as long as nothing joins or deletes them."""
+ROLL_BYTES_MIN: Final = 1024 * 1024
+"""A write ends no smaller segment for its size, or one request could make thousands of files."""
 
 
 class Retention:
@@ -60,8 +58,6 @@ class Retention:
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._rotation = CheckRotation(env.partitions)
-        self._newest: dict[LogId, tuple[LogIndex, int]] = {}
-        """The index and append time of the newest frame, for partitions where it was read."""
         self._follower = Follower()
         self._starts = 0
         """On a full disk, the number of such starts."""
@@ -158,9 +154,9 @@ class Retention:
         kept_bytes = sum(segment.end for segment in segments)
         for segment, following in itertools.pairwise(segments):
             kept_bytes -= segment.end
-            if following.base_index > partition.applied or not (
+            if following.header.before.index > partition.applied or not (
                 self._is_too_much(kept_bytes, settings)
-                or self._is_too_old(partition, following, settings)
+                or self._is_too_old(partition, segment, following, settings)
             ):
                 return segment.header.before.offset
         if self._is_all_too_old(partition, settings):
@@ -172,33 +168,23 @@ class Retention:
         return settings.retention_bytes is not None and bytes_without >= settings.retention_bytes
 
     def _is_too_old(
-        self, partition: Partition, following: Segment, settings: TopicSettings
+        self,
+        partition: Partition,
+        segment: Segment,
+        following: Segment | None,
+        settings: TopicSettings,
     ) -> bool:
-        if settings.retention_ms is None or following.end <= HEADER_BYTES:
-            return False
-        return following.first_append_ms() < partition.time.ago(settings.retention_ms)
+        kept_ms = settings.retention_ms
+        return kept_ms is not None and all_older(partition, segment, following, kept_ms)
 
     def _is_all_too_old(self, partition: Partition, settings: TopicSettings) -> bool:
         """Whether all records of the last segment are committed and too old."""
         log = partition.log
-        if (
-            settings.retention_ms is None
-            or not log.segments
-            or partition.high_watermark <= log.segments[-1].header.before.offset
-            or not partition.applied == log.last_index == log.written.index
-        ):
-            return False
-        limit = partition.time.ago(settings.retention_ms)
-        return log.segments[-1].first_append_ms() < limit and self._newest_ms(partition) < limit
-
-    def _newest_ms(self, partition: Partition) -> int:
-        """Return the append time of the log's last frame."""
-        last = partition.log.last_index
-        known = self._newest.get(partition.log_id)
-        if known is None or known[0] != last:
-            time_ms = decode_header(partition.log.read(last, last, 1).data).time_ms
-            known = self._newest[partition.log_id] = (last, time_ms)
-        return known[1]
+        return (
+            bool(log.segments)
+            and partition.applied == log.last_index == log.written.index
+            and self._is_too_old(partition, log.segments[-1], None, settings)
+        )
 
     # ---- on every replica
 
@@ -210,7 +196,7 @@ class Retention:
                 return
             with suppress(Refused, PeerViolation, Corruption):  # the next check asks again
                 for result in read(Results, reply.fields).results:
-                    start = read_result(FetchResult, result).log_start
+                    start = _start_in(result)
                     self._carry_out(partition, RecordOffset(min(start, partition.high_watermark)))
 
         if leader is not None:
@@ -235,6 +221,14 @@ class Retention:
         return self._env.is_pinned and has_room and not store.space.is_full
 
 
+def _start_in(result: Any) -> int:
+    """Return the log's start from the result of a fetch, also of one that began below it."""
+    try:
+        return read_result(FetchResult, result).log_start
+    except OffsetOutOfRange as error:
+        return int(error.details.get("log_start", 0))
+
+
 def _is_cutting(partition: Partition) -> bool:
     """Whether a log that is led here has segments below its newest start."""
     log = partition.log
@@ -253,9 +247,11 @@ def _set_rolls(partition: Partition, settings: TopicSettings) -> None:
     else:
         log.roll_bytes = log.roll_ms = None
     roll_ms: float = log.roll_ms or math.inf
-    if settings.retention_ms is not None and not settings.compacts:
+    if settings.retention_ms is not None and settings.deletes:
         roll_ms = min(roll_ms, settings.retention_ms // compaction.ROLLS_PER_RETENTION)
-    if settings.kafka_configs and len(log.segments) < SHORT_SEGMENTS_MAX:
+    if settings.kafka_configs and len(log.segments) < compaction.SHORT_SEGMENTS_MAX:
+        if (size := kafka_configs.number_of(settings, kafka_configs.SEGMENT_SIZE)) is not None:
+            log.roll_bytes = int(min(max(size, ROLL_BYTES_MIN), log.roll_bytes or math.inf))
         roll_ms = kafka_configs.at_most(settings, kafka_configs.SEGMENT_MS, roll_ms)
         if settings.compacts:
             roll_ms = kafka_configs.at_most(settings, kafka_configs.COMPACTION_LAG_MS, roll_ms)

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.maintenance.compaction import AGAIN_MS
+from aegis_cluster.broker.maintenance.compaction import AGAIN_MS, has_old_terms
 from aegis_cluster.errors import AegisError, NotLeader
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.wire.messages.base import read
@@ -77,7 +77,7 @@ class Settling:
             settled = partition.settled
             if (timed := self._timed(partition, settled, own)) != settled:
                 self._write(partition, timed)
-            elif own.clean_to <= settled.clean_to and not _has_old_terms(partition):
+            elif own.clean_to <= settled.clean_to and not has_old_terms(partition):
                 self._asked_ms.pop(log_id, None)
             elif self._may_ask(partition):
                 self._ask(partition, own)
@@ -163,9 +163,3 @@ class Settling:
         done = partial(self._busy.discard, partition.log_id)
         self._busy.add(partition.log_id)
         partition.on_commit(index, done, lambda _: done())
-
-
-def _has_old_terms(partition: Partition) -> bool:
-    """Whether Raft still tells several terms apart in the closed segments."""
-    terms, closed = partition.replica.log, partition.log.segments[-1].header.before
-    return closed.index >= terms.first_index and terms.term_at(terms.first_index) < closed.term

@@ -657,6 +657,11 @@ class Partition:
     def keep_time(self) -> None:
         """Set the log's clock to the time of day if they differ."""
         if self.serving and self.time.is_off:
+            self.tell_time()
+
+    def tell_time(self) -> None:
+        """On the leader, set the log's clock on all replicas."""
+        if self.serving:
             with suppress(Refused):  # the next call tries again
                 self.replica.propose(FrameKind.NOOP, FRAME_HEADER_BYTES)
                 self.step()  # later frames use the new time

@@ -82,6 +82,7 @@ WITH_EFFECT: Final = {
     kafka_configs.COMPACTION_LAG_MS: _long(LONG_MAX, 1),
     kafka_configs.DIRTY_RATIO: Config(Type.DOUBLE, "0.5", 0, 1),
     kafka_configs.SEGMENT_MS: _long(604_800_000, 1),
+    kafka_configs.SEGMENT_SIZE: _int(134_217_728, 14),
     kafka_configs.TIMESTAMP_TYPE: _word("CreateTime", kafka_configs.APPEND_TIME),
     kafka_configs.UNCOMPACTED_MS: _long(0),
 }
@@ -107,7 +108,6 @@ WITHOUT_EFFECT: Final = {
     "remote.copy.lag.ms": _long(0, -1),
     "remote.log.copy.disable": _OFF,
     "remote.log.delete.on.disable": _OFF,
-    "segment.bytes": _int(134_217_728, 14),
     "segment.index.bytes": _int(10_485_760, 4),
     "segment.jitter.ms": _long(0),
     "unclean.leader.election.enable": _OFF,

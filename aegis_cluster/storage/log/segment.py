@@ -140,6 +140,8 @@ class Segment:
     """The file position up to which the page cache need not keep anything."""
     entry_due: int = 0
     """The file position from which the next frame gets an index entry."""
+    newest: tuple[int, int] | None = None
+    """The offset after its last committed record and that record's append time, once read."""
     _first_append_ms: int | None = None
     _file: File | None = None
     _index: SparseIndex | None = None
