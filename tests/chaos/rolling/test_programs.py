@@ -33,7 +33,7 @@ def where(program: Program, place: Path) -> str:
 def test_each_process_imports_the_package_of_its_release(old: Program, tmp_path: Path) -> None:
     assert where(old, tmp_path) == f"{old.source}/aegis_cluster/__init__.py\n"
     assert where(TODAY, tmp_path) == f"{TODAY.source}/aegis_cluster/__init__.py\n"
-    with pytest.raises(CommandFailed, match="holds no node files"):
+    with pytest.raises(CommandFailed, match="holds no configuration files"):
         old.aegis(tmp_path, "cluster", "down")
 
 
