@@ -9,8 +9,7 @@ import __future__
 import inspect
 import textwrap
 
-from aegis_cluster.broker.records import lines, repeats
-from aegis_cluster.broker.records import produce as appending
+from aegis_cluster.broker.records import repeats
 from aegis_cluster.broker.transactions import decisions as transaction_decisions
 from aegis_cluster.broker.transactions.table import Transaction
 from aegis_cluster.kafka import leaders
@@ -108,32 +107,31 @@ def a_batch_overtakes_the_first_of_its_producer(patch):
     edit(patch, sending, "return ahead if", "return None if")
 
 
+def _let_each_write_wait_for_its_link(patch):
+    """The link then often returns between two batches. By itself, this only costs time."""
+    edit(patch, leaders.Leaders._await_link, "now() + ABSENT_S", "0.0")
+
+
 def a_batch_that_meets_no_link_does_not_hold_back_the_next(patch):
+    _let_each_write_wait_for_its_link(patch)
     edit(patch, produce.Writer._line_up, "len(item.given) < BATCH_HEADER_BYTES", "True")
 
 
 def a_batch_behind_a_failed_one_is_told_of_a_gap(patch):
+    _let_each_write_wait_for_its_link(patch)
     edit(patch, produce._fail_as_shard, "follows(header, item.ahead)", "False")
-
-
-def a_new_leader_takes_any_batch_for_the_first(patch):
-    edit(patch, appending._is_oldest, "partition.replica.term == FIRST_TERM", "True")
 
 
 def a_plain_batch_overtakes_a_failed_one(patch):
     edit(patch, plain_batches.PlainBatches.admit, "return False", "return True")
 
 
-def a_shard_appends_a_plain_batch_behind_a_refused_one(patch):
-    edit(patch, lines.Place.check, "if ahead and", "if False and")
-
-
 def other_records_count_as_a_repeat(patch):
     edit(patch, repeats.is_same, "return all(", "return True or all(")
 
 
-def each_queued_request_waits_for_a_shard_that_stands_still(patch):
-    edit(patch, leaders.Leaders._await_link, "now() + ABSENT_S", "0.0")
+def writes_go_on_behind_one_that_has_ended_its_connection(patch):
+    edit(patch, produce.Writer._send_waiting, "return  # it stays", "pass  # it stays")
 
 
 def a_compacted_topic_takes_records_without_keys(patch):

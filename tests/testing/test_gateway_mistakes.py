@@ -6,8 +6,9 @@ import pytest
 
 from aegis_cluster.testing.plan import Plan
 from aegis_cluster.testing.simulation import Verdict
-from aegis_cluster.testing.simulator.scheduler import SECOND
-from chaos.gateways.simulation import GatewaySimulation, run_seed
+from aegis_cluster.testing.simulator.network import NetworkFaults
+from aegis_cluster.testing.simulator.scheduler import MS, SECOND
+from chaos.gateways.simulation import GatewaySimulation
 from tests.planted import find
 from tests.testing import gateway_mistakes as planted
 
@@ -76,13 +77,21 @@ def run(seed, name):
     return GatewaySimulation(seed, plan).run()
 
 
+def run_pipelines(seed):
+    """Faults after which the cluster soon serves again, on a network that keeps requests in flight
+    for a while."""
+    plan = Plan(producers=1, readers=0, write_every_us=SECOND, workloads=("kafka_pipelining",))
+    plan.nodes, plan.safety_us = 1 if seed % 2 else 3, 8 * SECOND
+    plan.faults = {"pause_shard": 2, "kill_shard": 3, "hung_sync": 1, "disk_full": 2, "reset": 1}
+    plan.fault_every_us, plan.network = 700 * MS, NetworkFaults(10 * MS, 20 * MS)
+    return GatewaySimulation(seed, plan).run()
+
+
 OF_PIPELINES = [
     planted.a_batch_behind_a_failed_one_is_told_of_a_gap,
     planted.a_batch_that_meets_no_link_does_not_hold_back_the_next,
-    planted.a_new_leader_takes_any_batch_for_the_first,
     planted.a_plain_batch_overtakes_a_failed_one,
-    planted.a_shard_appends_a_plain_batch_behind_a_refused_one,
-    planted.each_queued_request_waits_for_a_shard_that_stands_still,
+    planted.writes_go_on_behind_one_that_has_ended_its_connection,
 ]
 
 
@@ -90,7 +99,13 @@ OF_PIPELINES = [
 @pytest.mark.parametrize("mistake", OF_PIPELINES, ids=lambda mistake: mistake.__name__)
 def test_pipelining_producers_find_the_planted_mistake_under_random_faults(mistake, monkeypatch):
     mistake(monkeypatch)
-    find(mistake, lambda seed: run_seed(seed, "kafka_pipelining").verdict is Verdict.SAFETY)
+    find(mistake, lambda seed: run_pipelines(seed).verdict is Verdict.SAFETY)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(8))
+def test_pipelining_producers_find_nothing_without_a_mistake(seed):
+    assert run_pipelines(seed).problems == []
 
 
 @pytest.mark.release

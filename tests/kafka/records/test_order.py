@@ -7,12 +7,15 @@ import asyncio
 import pytest
 
 from aegis_cluster.broker.records.repeats import is_same
+from aegis_cluster.broker.replica.partition import Partition
+from aegis_cluster.errors import DiskFull
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.records import PartitionProduceData
 from aegis_cluster.kafka.records import plain_batches
 from aegis_cluster.wire.batch import batch_header, with_header
 from tests.kafka import batches
 from tests.kafka.requests import batch, create, produce, produced
+from tests.kafka.wire import framed
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -126,6 +129,21 @@ def test_without_idempotence_a_successor_ends_the_connection(broker, wire):
     fail_once(broker, wire, batch(b"0"))
     with pytest.raises(ConnectionError):
         codes(wire, batch(b"1"), batch(b"2"))
+    assert values(broker) == []
+
+
+def test_without_idempotence_a_shard_refuses_what_is_behind_a_refused_batch(
+    broker, wire, monkeypatch
+):
+    def refuse_once(_partition):
+        monkeypatch.undo()
+        raise DiskFull("There is room again at once.")
+
+    monkeypatch.setattr(Partition, "_check_room", refuse_once)
+    requests = [produce("t", batch(value)) for value in (b"0", b"1", b"2")]
+    wire.write(b"".join(map(framed, requests)))
+    answers = [produced(wire.receive(request)).error_code for request in requests]
+    assert answers == [ErrorCode.NOT_ENOUGH_REPLICAS, AGAIN, AGAIN]
     assert values(broker) == []
 
 
