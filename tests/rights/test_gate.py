@@ -8,9 +8,11 @@ import pytest
 
 from aegis_cluster.acl.authorizer import AccessResult
 from aegis_cluster.acl.model import Caller, Mode
+from aegis_cluster.broker.acl.authorization import Authorization
+from aegis_cluster.broker.parts import Parts
 from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.client.connection.cluster import ClusterClient
-from aegis_cluster.errors import Forbidden, NotReady, Refused
+from aegis_cluster.errors import Forbidden, NotReady, Refused, TopicExists
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.wire.batch import encode_batch
@@ -306,3 +308,28 @@ def test_the_operator_repairs_a_cluster_whose_last_administrators_key_was_withdr
     assert "no key of an administrator" in cluster.shards[0].damaged[0]["why"]
     cluster.change(allow("ann", "alter", "cluster"), user="operator")
     assert cluster.shards[0].damaged == []
+
+
+def test_a_withdrawn_right_ends_even_before_the_gate_is_told_of_the_change(monkeypatch):
+    right = Parts.register
+
+    def register(parts, **hooks):
+        if not isinstance(getattr(hooks.get("on_metadata"), "__self__", None), Authorization):
+            right(parts, **hooks)
+
+    monkeypatch.setattr(Parts, "register", register)
+    with keyed(nodes=1) as cluster:
+        cluster.topics("mine", partitions=1)
+        rules = allow("ann", "write", "topic", "mine")
+        cluster.enforce(rules + allow("ann", "describe", "topic", "mine"))
+        cluster.run("ann", publish("mine"))
+        cluster.change(removed=rules)
+        with pytest.raises(Forbidden):
+            cluster.run("ann", publish("mine"))
+
+
+def test_a_user_who_may_not_create_topics_learns_only_of_those_that_it_sees(cluster):
+    cluster.enforce(allow("ann", "describe", "topic", "mine"))
+    for topic, error in (("mine", TopicExists), ("theirs", Forbidden), ("new", Forbidden)):
+        with pytest.raises(error):
+            cluster.run("ann", lambda engine, topic=topic: engine.create_topic(topic))

@@ -85,7 +85,6 @@ def test_an_earlier_releases_application_goes_on_beside_unused_and_empty_changel
     assert shop.process(version())["totals"] == {"ann": 301}
 
 
-@pytest.mark.release
 def test_steps_change_only_once_the_workers_of_an_earlier_release_have_stopped(shop):
     running = shop.start(shop.totals())
     shop.until("it has results", lambda: len(shop.payloads("out")) == 2)
@@ -121,7 +120,6 @@ def test_steps_without_names_are_not_taken_for_each_other(shop):
     assert state == {"added": {"new": 2}, name: {"old": 2}}
 
 
-@pytest.mark.release
 def test_another_field_is_refused_unless_a_function_reads_it(shop):
     def version(field):
         return shop.app().source("orders").aggregate({"sum": Sum(field)}, name="a").sink("out")
@@ -142,7 +140,6 @@ def test_a_fill_over_expired_records_has_to_be_asked_for(shop):
     assert state == {"totals": {"ann": 301}, "counts": {"ann": 1}}
 
 
-@pytest.mark.release
 def test_windows_in_processing_time_are_not_filled(shop):
     def version(**settings):
         return shop.app(**settings).source("orders", PROCESSING_TIME)
@@ -201,7 +198,6 @@ def test_a_fill_goes_on_after_kills(shop, monkeypatch, rekeyed):
     assert shop.payloads("more") == [*range(1, 22)]
 
 
-@pytest.mark.release
 def test_an_unfinished_fill_has_to_end_or_be_dropped(shop):
     def third():
         return with_counts(shop.totals()).table("orders", name="last").changes.processor
