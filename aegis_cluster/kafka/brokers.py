@@ -64,6 +64,9 @@ class Brokers:
         """own: this gateway. endpoint: the control endpoint of its node."""
         self.endpoint = endpoint
         self.tasks = Tasks()
+        self.is_cut_off = False
+        """Whether there are other nodes, and none that knows a controller has answered the last
+        look."""
         self._own = own
         self._cluster = cluster
         self._is_ready = asyncio.Event()
@@ -156,7 +159,8 @@ class Brokers:
         # The own node does not know the release yet if it has just joined.
         metadata.release = max([metadata.release, *(told.release for told in replies)])
         # If nobody else knows a controller, it may be this node that is cut off.
-        if any(told.controller for told in replies):
+        self.is_cut_off = bool(others) and not any(told.controller for told in replies)
+        if not self.is_cut_off:
             # A new gateway has seen no node answer, and must not name one that is long dead.
             before = 0 if self._is_ready.is_set() else MISSES_MAX
             for node in sorted(others.keys() - up):

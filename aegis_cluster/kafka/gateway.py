@@ -66,6 +66,8 @@ class Peer:
     refusal: str = ""
     """Why the connection ends once its requests are answered; "": it does not."""
     is_librdkafka: bool = False
+    failed_searches: int = 0
+    """Its requests in a row that have found no coordinator."""
     is_closed: bool = False
     on_close: dict[object, Callable[[], None]] = field(default_factory=dict)
     """What ends with the connection, by its owner."""

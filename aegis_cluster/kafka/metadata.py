@@ -52,6 +52,8 @@ _BROKERS: Final = 1
 """The type of endpoint that clients use; the other one is for Kafka's controllers."""
 _REFUSED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 _NAMELESS_SINCE: Final = 12
+SEARCHES_MAX: Final = 3
+"""After so many failed searches for a coordinator, librdkafka waits until a connection changes."""
 CREATED_MAX: Final = 100
 """Topics that one request creates by naming them. The client asks again for the others."""
 
@@ -73,6 +75,9 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
         _hide_leaders(topics, {node for node, _, _ in brokers}, caller.version)
     if caller.connection.is_librdkafka:
         brokers = sorted(brokers + gateway.brokers.lately_reached_by(listener))
+        rows = (row for topic in topics for row in topic.partitions)
+        if gateway.brokers.is_cut_off and any(row.leader_id < 0 for row in rows):
+            _send_away(caller, "This node reaches no majority")
     for topic in topics if caller.version < _NAMELESS_SINCE else ():
         topic.name = topic.name or ""
     for topic in topics if request.include_topic_authorized_operations else ():
@@ -85,6 +90,12 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
         topics=topics,
         cluster_authorized_operations=_operations(access, request),
     )
+
+
+def _send_away(caller: Caller, why: str) -> None:
+    """End librdkafka's connection after this answer. It keeps asking the broker that it has used
+    last, however little that knows."""
+    caller.connection.refusal = f"{why}, so the client should ask another broker."
 
 
 def _rack(gateway: Gateway, node: NodeId) -> str | None:
@@ -236,6 +247,11 @@ async def find_coordinator(
                 access.require(resource, key)
             except Refusal as refusal:
                 coordinators[number] = _nobody(key, *refusal_of(refusal))
+    peer, codes = caller.connection, (coordinator.error_code for coordinator in coordinators)
+    has_failed = ErrorCode.COORDINATOR_NOT_AVAILABLE in codes
+    peer.failed_searches = peer.failed_searches + 1 if has_failed else 0
+    if peer.is_librdkafka and peer.failed_searches >= SEARCHES_MAX:
+        _send_away(caller, "This node knows no coordinator")
     if caller.version >= 4:
         return FindCoordinatorResponse(coordinators=coordinators)
     (only,) = coordinators

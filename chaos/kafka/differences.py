@@ -392,6 +392,11 @@ _BROKERS: Final = (
         "Leaves the metadata after 9 s.",
     ),
     Difference(
+        "a broker that finds no coordinator three times, or is cut off and knows no leader",
+        "Answers, and then closes librdkafka's connection, so that it asks another broker.",
+        "Only answers.",
+    ),
+    Difference(
         "a TLS handshake or a login that takes over 30 s",
         "The connection is closed.",
         "It is closed after 10 idle minutes.",

@@ -10,7 +10,12 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import NotReady
 from aegis_cluster.kafka import brokers
-from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, MetadataRequest
+from aegis_cluster.kafka.messages.cluster import (
+    ApiVersionsRequest,
+    FindCoordinatorRequest,
+    MetadataRequest,
+)
+from aegis_cluster.kafka.metadata import SEARCHES_MAX
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.supervisor import SimulatedSupervisor
 from aegis_cluster.wire.descriptions import Listener
@@ -173,6 +178,31 @@ def test_librdkafka_is_told_of_a_cut_off_broker_until_it_has_forgotten_its_coord
         assert await told_to_librdkafka() == [1, 2, 3]
 
     monkeypatch.setattr(brokers, "REMEMBERED_S", 10)
+    with simulated(1) as world:
+        world.run(main())
+
+
+@pytest.mark.parametrize(
+    "question", [MetadataRequest(None), FindCoordinatorRequest(coordinator_keys=["billing"])]
+)
+def test_a_cut_off_broker_sends_librdkafka_away(question):
+    async def keep_asking(line):
+        for _ in range(SEARCHES_MAX + 1):
+            line.send(question)
+            await line.receive_any()
+
+    async def main():
+        await create_orders(world, partitions=3)
+        await asyncio.sleep(2)
+        with conversation("node-3") as talk:
+            line = await talk.dial()
+            await line.ask("versions", ApiVersionsRequest("librdkafka", "2.15.0"))
+            await line.insist("before the cut", question)
+            world.network.cut([(1, 3), (2, 3), (3, 1), (3, 2)], break_after_us=1)
+            await asyncio.sleep(NOTICED_S)
+            with pytest.raises((ConnectionError, EOFError)):
+                await keep_asking(line)
+
     with simulated(1) as world:
         world.run(main())
 
