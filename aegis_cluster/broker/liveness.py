@@ -108,9 +108,10 @@ class Liveness:
 
     def link_up(self, key: PeerKey, member: Member) -> None:
         log.info("Linked to node %s, shard %s.", key.node, key.shard)
-        self._answered_ms[key] = self._clock_ms
         self._silent.discard(key)
-        self._tell(key)
+        if key != self._env.here:  # a message to this node's earlier incarnation opens one
+            self._answered_ms[key] = self._clock_ms
+            self._tell(key)
         self._replicas.link_up(key, member)
 
     def link_lost(self, key: PeerKey, member: Member) -> None:
@@ -124,7 +125,7 @@ class Liveness:
         env = self._env
         self._tell_at_ms = env.now_ms + (TELL_BUSY_EVERY_MS if self.is_busy else TELL_EVERY_MS)
         self._told_full = env.store.space.is_full
-        for key in env.links.ups():
+        for key in list(self._answered_ms):
             self._tell(key)
 
     def _tell(self, key: PeerKey) -> None:

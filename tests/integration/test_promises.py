@@ -164,7 +164,7 @@ def test_no_acknowledged_message_is_lost_when_all_nodes_are_killed_at_once(
             writer = Writer(engine, "power", 12)
             await writer.until(300)
             processes = whole.all_processes()
-            assert len(processes) == 6
+            assert len(processes) == 9, "each node has a supervisor, a shard and a view"
             for process in processes:
                 process.kill()
             await asyncio.to_thread(psutil.wait_procs, processes, 10)
