@@ -176,7 +176,7 @@ def test_all_interfaces_agree_also_for_a_restricted_user_and_in_an_outage(monkey
         call(site.allow, ANONYMOUS, *ACLS)
         ann.get("/ui/api/rates")
 
-        world.network.cut([(leader, behind)], break_after_us=None)
+        world.network.cut([(leader, behind), (witness, behind)], break_after_us=None)
         broker.engine.publish("t", bytes(70_000))
         cluster.sleep(3)
         ann.agree_on(2, billing=11, g=8, audit=10)
