@@ -206,14 +206,14 @@ def test_silence_is_measured_where_the_kernel_only_counts_bytes(ends, monkeypatc
     now, received = 100.0, 5
     monkeypatch.setattr(tcp_info, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(system, "tcp_counts", lambda _: system.TcpCounts(received, None))
-    pulse = tcp_info.Pulse(ends[0].fileno(), limit_ms=1_000)
-    assert pulse.left_ms() == 1_000
+    pulse = tcp_info.Pulse(ends[0].fileno())
+    assert pulse.left_ms(1_000) == 1_000
     now, received = 105.0, 6
-    assert pulse.left_ms() == 1_000
+    assert pulse.left_ms(1_000) == 1_000
     now = 105.75
-    assert pulse.left_ms() == 250
+    assert pulse.left_ms(1_000) == 250
     now = 106.0
-    assert pulse.left_ms() == 0
+    assert pulse.left_ms(1_000) == 0
 
 
 @pytest.mark.parametrize(("boot", "checkpoint"), [("a boot", 7), ("", 0)])
