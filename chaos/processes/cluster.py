@@ -15,6 +15,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -26,6 +27,7 @@ from aegis_cluster.node.directory.identity import PLAN_NAME, format_nodes
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
+    LocalNode,
     Wanted,
     ensure_nodes,
     load_nodes,
@@ -55,12 +57,23 @@ class ProcessCluster(Watched):
     """The nodes of one directory. Use it from the main thread only (see `orphans`)."""
 
     def __init__(
-        self, directory: Path, *, nodes: int = 3, shards: int = 1, keys: bool = False
+        self,
+        directory: Path,
+        *,
+        nodes: int = 3,
+        shards: int = 1,
+        keys: bool = False,
+        written: Sequence[LocalNode] = (),
     ) -> None:
+        """written: nodes whose files the caller has written, instead of the usual ones."""
         self.directory = directory
         self.settings = directory / "settings.json"
-        wanted = Wanted(nodes, shards, free_base_port(nodes, shards), secure=keys)
-        super().__init__(ensure_nodes(directory, wanted))
+        if not written:
+            wanted = Wanted(nodes, shards, free_base_port(nodes, shards), secure=keys)
+            written = ensure_nodes(directory, wanted)
+        super().__init__(written)
+        self.prefixes: dict[str, list[str]] = {}
+        """For a node, the command by which it runs on another host."""
         self.unexpected: list[str] = []
         """Nodes that ended unexpectedly."""
         self._running: dict[str, _Running] = {}
@@ -103,6 +116,7 @@ class ProcessCluster(Watched):
         with (self.directory / f"{name}.out").open("ab") as said:
             process = subprocess.Popen(
                 [
+                    *self.prefixes.get(name, ()),
                     sys.executable, "-m", "chaos.processes.node",
                     "--config", str(node.file),
                     "--parent-pid", str(os.getpid()),
@@ -115,6 +129,10 @@ class ProcessCluster(Watched):
                 start_new_session=True,
             )  # fmt: skip
         self._running[name] = _Running(process)
+
+    def family(self, name: str) -> list[psutil.Process]:
+        """The processes of a running node."""
+        return _family(self._running[name].process.pid)
 
     def stop(self, name: str) -> None:
         """Ask a node to stop gracefully; `start` waits until it has ended."""
@@ -129,7 +147,7 @@ class ProcessCluster(Watched):
         families = []
         hit = [name for name in names if self.alive(name)]
         for name in hit:
-            families += _family(self._running[name].process.pid)
+            families += self.family(name)
         for name in hit:
             os.killpg(self._running[name].process.pid, signal.SIGKILL)
         for name in hit:

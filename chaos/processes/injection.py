@@ -27,6 +27,11 @@ if TYPE_CHECKING:
 SETTINGS: Final = "AEGIS_CHAOS"
 """The environment variable with the path of the settings."""
 FAIL: Final = "fail"
+HANG: Final = "hang"
+"""No sync returns until the order changes."""
+INSTANT: Final = "instant"
+"""Syncs take no time, and do nothing."""
+_HANG_LOOK_S: Final = 0.02
 
 
 class Patch:
@@ -49,7 +54,7 @@ def write_settings(
 
 
 def disk_order(settings: Path, party: str) -> Path:
-    """The file that controls a node's disk: it contains milliseconds of delay, or `FAIL`."""
+    """The file that controls a node's disk: it contains milliseconds of delay, or a word."""
     return settings.parent / f"{party}.disk"
 
 
@@ -96,11 +101,17 @@ def _obey(order: Path) -> None:
 
     right = RealFile.fdatasync
 
-    def fdatasync(self: RealFile) -> None:
+    def ordered() -> str:
         try:
-            wanted = order.read_text(encoding="utf-8")
+            return order.read_text(encoding="utf-8")
         except FileNotFoundError:
-            wanted = ""
+            return ""
+
+    def fdatasync(self: RealFile) -> None:
+        while (wanted := ordered()) == HANG:
+            time.sleep(_HANG_LOOK_S)
+        if wanted == INSTANT:
+            return
         if wanted == FAIL:
             order.unlink(missing_ok=True)
             raise OSError(errno.EIO, "the run makes this sync fail")
