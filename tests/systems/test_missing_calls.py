@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil  # noqa: F401 - it needs the calls that the tests take away
 import pytest
 
 from aegis_cluster import sync
