@@ -12,6 +12,8 @@ from tests.kafka.caches.model import NAMES, USERS, Entry
 from tests.kafka.requests import batch, offset_at, produce, produced
 from tests.kafka.wire import ask_until
 
+PASSING = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+
 
 def is_served(response):
     return not response.error_code
@@ -21,13 +23,20 @@ class User:
     def __init__(self, model, name):
         self.model, self.chance, self.name = model, model.chance, name
         self.wires = model.connections(name)
+        self._to_repeat = {}
+        """As in real clients, a batch that has failed for a passing reason comes again first."""
 
     def write(self):
         model, value = self.model, self.chance.randbytes(self.chance.choice([4, 4, 300]))
-        name, number, node = model.some_partition()
+        place = name, number, node = model.some_partition()
+        value, packed = self._to_repeat.get(place) or (value, batch(value))
         version = model.some_version(records.ProduceRequest, 3)
-        response = self.wires[node].ask(produce(name, batch(value), number), version)
+        response = self.wires[node].ask(produce(name, packed, number), version)
         row, log = produced(response), model.log(name, number)
+        if row.error_code in PASSING:
+            self._to_repeat[place] = value, packed
+        elif not row.error_code:
+            self._to_repeat.pop(place, None)
         code = model.code(self.name, "write", node, name, number)
         configs = model.topics[name].configs if log and model.may(self.name, "write", name) else {}
         if len(value) > int(configs.get("max.message.bytes", 999)):
