@@ -39,6 +39,17 @@ def all_older(partition: Partition, segment: Segment, following: Segment | None,
     return segment.newest[1] < limit_ms
 
 
+def untouched_for(partition: Partition, following: Segment | None, ms: int) -> bool:
+    """Whether the frame after a segment is older than `ms`; for the growing one, its last frame.
+
+    A new leader writes a frame, so this is false again after a restart. Raises `Corruption`.
+    """
+    log, limit_ms = partition.log, partition.time.ago(ms)
+    if following is not None:
+        return following.end > HEADER_BYTES and following.first_append_ms() < limit_ms
+    return decode_header(log.read(log.last_index, log.last_index, 1).data).time_ms < limit_ms
+
+
 def age_of(partition: Partition, segment: Segment) -> int:
     """Return the age of a segment's first frame in ms; 0 if it has none."""
     with suppress(CorruptRecord):  # the scrub job reports the damage

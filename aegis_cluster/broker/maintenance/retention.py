@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.maintenance import compaction, scavenging
-from aegis_cluster.broker.maintenance.ages import all_older
+from aegis_cluster.broker.maintenance.ages import all_older, untouched_for
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, PeerViolation, Refused
 from aegis_cluster.ids import METADATA_LOG, RecordOffset
@@ -48,6 +48,7 @@ FULL_SNAPSHOT_MS: Final = 5_000
 """On a full disk, coordinators' state is saved so often, since only that frees what was deleted."""
 PINNED_RESERVES: Final = 4
 """With less free space than so many reserves, old segments go although a backup is reading."""
+REPARTITION_SUFFIX: Final = ".repartition"
 ROLL_BYTES_MIN: Final = 1024 * 1024
 """A write ends no smaller segment for its size, or one request could make thousands of files."""
 
@@ -175,7 +176,11 @@ class Retention:
         settings: TopicSettings,
     ) -> bool:
         kept_ms = settings.retention_ms
-        return kept_ms is not None and all_older(partition, segment, following, kept_ms)
+        if kept_ms is None or not all_older(partition, segment, following, kept_ms):
+            return False
+        # A processor that was off together with its nodes still needs its records in transit.
+        is_in_transit = partition.name.topic.endswith(REPARTITION_SUFFIX)
+        return not is_in_transit or untouched_for(partition, following, kept_ms)
 
     def _is_all_too_old(self, partition: Partition, settings: TopicSettings) -> bool:
         """Whether all records of the last segment are committed and too old."""
