@@ -77,8 +77,23 @@ def test_an_invalid_key_name_is_refused(name: str) -> None:
         new_pair(name)
 
 
-def test_a_secret_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
+def test_a_secret_key_may_be_open_to_a_group_of_the_process(tmp_path, monkeypatch) -> None:
     pair = written(tmp_path, "a")
+    group = (tmp_path / "a.key").stat().st_gid
+    monkeypatch.setattr("os.getegid", lambda: group + 1)
+    monkeypatch.setattr("os.getgroups", lambda: [group])  # as `fsGroup` adds it
+    for mode in (0o440, 0o660):
+        (tmp_path / "a.key").chmod(mode)
+        assert load_pair(tmp_path / "a.key") == pair
+    (tmp_path / "a.key").chmod(0o444)
+    with pytest.raises(ConfigError, match="mode 0444"):
+        load_pair(tmp_path / "a.key")
+
+
+def test_a_secret_key_that_others_can_read_is_refused(tmp_path: Path, monkeypatch) -> None:
+    pair = written(tmp_path, "a")
+    monkeypatch.setattr("os.getegid", lambda: (tmp_path / "a.key").stat().st_gid + 1)
+    monkeypatch.setattr("os.getgroups", list)
     for mode in (0o640, 0o604, 0o660):
         (tmp_path / "a.key").chmod(mode)
         with pytest.raises(ConfigError, match=f"mode {mode:04o}.*chmod 600") as caught:

@@ -370,6 +370,11 @@ def has_file_modes() -> bool:
     return hasattr(os, "getuid")
 
 
+def is_in_group(group: int) -> bool:
+    """Whether this process belongs to a group. Only where `has_file_modes`."""
+    return group == os.getegid() or group in os.getgroups()
+
+
 def is_root() -> bool:
     return hasattr(os, "geteuid") and os.geteuid() == 0
 

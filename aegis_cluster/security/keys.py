@@ -7,7 +7,7 @@ delete it to withdraw the key. The keys are those of CurveZMQ (Curve25519), writ
 characters.
 
 The rule it protects: a secret key is only in its file and in memory, never in an error, a log, a
-`repr` or on a command line. A key file that other users can read is refused.
+`repr` or on a command line. A key file that users outside our groups can read is refused.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ PUBLIC_SUFFIX: Final = ".pub"
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _NAME_ALLOWED: Final = 'letters, digits, ".", "_" and "-", at most 63 of them'
 _Z85: Final = re.compile(r"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%$#]{40}")
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 _SECRET_CONTENT: Final = """\
 # Secret key of {name} (Aegis Cluster). Whoever can read this file can act as {name}: keep it where
@@ -160,15 +159,27 @@ def _write(file: Path, content: str, mode: int) -> None:
         raise
 
 
+def is_open_to_others(status: os.stat_result) -> bool:
+    """Whether strangers have access to a file with a secret.
+
+    A group of this process counts as its own: that is how Kubernetes gives a pod its files
+    (`fsGroup`), in volumes where nobody can change a mode.
+    """
+    if not system.has_file_modes():
+        return False
+    is_foreign_group = status.st_mode & stat.S_IRWXG and not system.is_in_group(status.st_gid)
+    return bool(status.st_mode & stat.S_IRWXO or is_foreign_group)
+
+
 def load_pair(file: Path) -> KeyPair:
     """Read a key pair from its `.key` file. Raises `ConfigError`, which never shows the contents of
     the file."""
-    content, mode = _read(file, " `aegis keys new` makes one.")
-    if mode & _OTHERS and system.has_file_modes():
+    content, status = _read(file, " `aegis keys new` makes one.")
+    if is_open_to_others(status):
         raise ConfigError(
             f"The key file {file} can be read or written by other users (mode"
-            f" {stat.S_IMODE(mode):04o}). Run `chmod 600 {file}`, and make a new key if it has been"
-            " so for long.",
+            f" {stat.S_IMODE(status.st_mode):04o}). Run `chmod 600 {file}`, and make a new key if"
+            " it has been so for long.",
             file=str(file),
         )
     values = _values(content, file, ("name", "public", "secret"))
@@ -190,11 +201,11 @@ def load_public(file: Path) -> tuple[str, PublicKey]:
     return values["name"], PublicKey(values["public"])
 
 
-def _read(file: Path, hint: str = "") -> tuple[bytes, int]:
-    """The content of a key file, and its mode. Raises `ConfigError`, which ends with the hint."""
+def _read(file: Path, hint: str = "") -> tuple[bytes, os.stat_result]:
+    """The content of a key file, and its status. Raises `ConfigError`, which ends with the hint."""
     try:
         with file.open("rb") as opened:
-            return opened.read(KEY_FILE_BYTES_MAX + 1), os.fstat(opened.fileno()).st_mode
+            return opened.read(KEY_FILE_BYTES_MAX + 1), os.fstat(opened.fileno())
     except OSError as error:
         raise ConfigError(
             f"The key file {file} cannot be read: {error.strerror}.{hint}", file=str(file)
