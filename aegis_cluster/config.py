@@ -27,6 +27,7 @@ from aegis_cluster.basics.options import (
     Kind,
     duration,
     integer,
+    list_from_text,
     one_of,
     or_unlimited,
     setting,
@@ -42,6 +43,11 @@ from aegis_cluster.ids import NodeId, ShardId
 
 DEFAULT_FILE: Final = Path("aegis.toml")
 ENVIRONMENT_PREFIX: Final = "AEGIS_STREAMING__"
+ENVIRONMENT: Final = "environment"
+"""The source of a value that is in no file."""
+_MISSPELT: Final = 0.8
+"""A variable that resembles a setting's this much is refused. Others belong to somebody else:
+Kubernetes gives every pod `AEGIS_PORT` if there is a service `aegis`."""
 
 Table = TypeVar("Table")
 
@@ -418,15 +424,18 @@ LISTENERS: Final = Kind(
     ' [{name = "host", address = "0.0.0.0:19092", advertised = "127.0.0.1:9092"}]; `advertised` may'
     " be left out",
     _listeners,
+    list_from_text,
 )
 PEERS: Final = Kind(
     'the base address of every node, this one included, once each: ["127.0.0.1:7100", …] or '
     '["[::1]:7100", …]',
     _addresses,
+    list_from_text,
 )
 JOIN: Final = Kind(
     'the `host` and `base_port` of a node of the cluster, such as "10.0.0.1:7100", or a list',
     lambda value: _addresses([value] if isinstance(value, str) else value),
+    list_from_text,
 )
 
 
@@ -625,6 +634,60 @@ def load_node_config(file: Path) -> NodeConfig:
     return _node_config(_written_in_file(file), file)
 
 
+def own_node_config(file: Path | None, environ: Mapping[str, str] | None = None) -> NodeConfig:
+    """Read the settings of the node that this process runs or serves: its file, if it has one, and
+    the environment, which wins. Raises `ConfigError`."""
+    variables = _node_variables(os.environ if environ is None else environ)
+    if file is None and not variables:
+        raise ConfigError(
+            "This node has no settings. Name its file with --config, or set variables such as"
+            " AEGIS_PEERS and AEGIS_DATA."
+        )
+    return _node_config(({} if file is None else _written_in_file(file)) | variables, file)
+
+
+def variable_of(key: str) -> str:
+    """`node.tls.key` is `AEGIS_TLS__KEY`."""
+    return "AEGIS_" + key.removeprefix("node.").replace(".", "__").upper()
+
+
+def without_node_settings(environ: Mapping[str, str]) -> dict[str, str]:
+    """The environment of a node that must follow its file alone."""
+    return {name: text for name, text in environ.items() if _meant_key(name) is None}
+
+
+def _meant_key(name: str) -> str | None:
+    """The key of `[node]` that a variable sets, or would set if it were spelt right."""
+    if not name.startswith("AEGIS_"):
+        return None
+    import difflib
+
+    keys = {variable_of(key).removeprefix("AEGIS_"): key for key in _kinds(NodeConfig, "node")}
+    word = re.sub("^NODE_+", "", name.removeprefix("AEGIS_").upper())
+    close = difflib.get_close_matches(word, keys, n=1, cutoff=_MISSPELT)
+    return keys[close[0]] if close else None
+
+
+def _node_variables(environ: Mapping[str, str]) -> dict[str, _Written]:
+    """An empty variable counts as not set, since templates cannot leave one out."""
+    kinds = _kinds(NodeConfig, "node")
+    written = {}
+    for name, text in environ.items():
+        if not text or (key := _meant_key(name)) is None:
+            continue
+        if name != variable_of(key):
+            raise ConfigError(
+                f"{ENVIRONMENT}: `{name}` is not a setting (did you mean `{variable_of(key)}`?)",
+                file=ENVIRONMENT,
+                key=name,
+            )
+        given = _Written(kinds[key].from_text(text), ENVIRONMENT, name)
+        if kinds[key] is PATH:
+            given = given._replace(value=os.path.abspath(_checked(given, PATH)))
+        written[key] = given
+    return written
+
+
 def node_config_of(text: str, file: Path) -> NodeConfig:
     """The same as `load_node_config`, for a file that is still to be written with this text."""
     import tomllib
@@ -633,27 +696,29 @@ def node_config_of(text: str, file: Path) -> NodeConfig:
     return _node_config({key: _Written(value, str(file), key) for key, value in pairs}, file)
 
 
-def _node_config(written: dict[str, _Written], file: Path) -> NodeConfig:
+def _node_config(written: dict[str, _Written], file: Path | None) -> NodeConfig:
     if not written:
         raise ConfigError(f"{file}: there are no settings in it; a node needs `[node]`.")
     config = _build(NodeConfig, "node", written)
-    _check_ports(config, file)
-    _check_security(config, file)
-    _check_gateways(config, file)
-    security, tls = _with_paths_from(file, config.security), _with_paths_from(file, config.tls)
+    sources = " and ".join(dict.fromkeys(given.source for given in written.values()))
+    _check_ports(config, sources)
+    _check_security(config, sources)
+    _check_gateways(config, sources)
+    folder = Path() if file is None else file.parent
+    security, tls = _with_paths_from(folder, config.security), _with_paths_from(folder, config.tls)
     # Release 0.1.0 used "~" as the name of a folder. A node that has its log there keeps it.
-    literal = file.parent / str(written["node.data"].value)
-    data = literal if literal.is_dir() else file.parent / config.data
+    literal = folder / str(written["node.data"].value)
+    data = literal if literal.is_dir() else folder / config.data
     return replace(config, data=Path(os.path.abspath(data)), security=security, tls=tls)
 
 
-def _with_paths_from(file: Path, table: Table) -> Table:
-    """Resolve the paths in a table relative to its file."""
+def _with_paths_from(folder: Path, table: Table) -> Table:
+    """Resolve the paths in a table relative to the folder of its file."""
     paths = [getattr(table, item.name) for item in fields(table)]  # type: ignore[arg-type]
-    return type(table)(*(path and Path(os.path.abspath(file.parent / path)) for path in paths))
+    return type(table)(*(path and Path(os.path.abspath(folder / path)) for path in paths))
 
 
-def _check_security(config: NodeConfig, file: Path) -> None:
+def _check_security(config: NodeConfig, file: str) -> None:
     """Check that all keys are given or none, and that a node without keys is only reachable from
     this machine."""
     security = config.security
@@ -683,7 +748,7 @@ def _check_security(config: NodeConfig, file: Path) -> None:
             raise _refusal(_Written(str(peer), str(file), key), allowed)
 
 
-def _check_gateways(config: NodeConfig, file: Path) -> None:
+def _check_gateways(config: NodeConfig, file: str) -> None:
     """Check that the gateways have the keys they need, and that other machines reach them only if
     clients log in over TLS, or if the file allows it."""
     tls = config.tls
@@ -722,7 +787,7 @@ def _check_gateways(config: NodeConfig, file: Path) -> None:
             raise _refusal(_Written(str(served_at), str(file), f"node.{name}"), allowed)
 
 
-def _check_ports(config: NodeConfig, file: Path) -> None:
+def _check_ports(config: NodeConfig, file: str) -> None:
     """Check that this node is among its peers, and that the ports of nodes do not overlap."""
     span = port_span(config.shards)
     if not (config.peers or config.join):
@@ -789,7 +854,7 @@ def _written_in_environment(environ: Mapping[str, str]) -> dict[str, _Written]:
         if name.startswith(ENVIRONMENT_PREFIX):
             key = name.removeprefix("AEGIS_").replace("__", ".").lower()
             value = kinds[key].from_text(text) if key in kinds else text
-            written[key] = _Written(value, "environment", name)
+            written[key] = _Written(value, ENVIRONMENT, name)
     return written
 
 
@@ -828,8 +893,9 @@ def _fill(of: type[Table], prefix: str, written: Mapping[str, _Written]) -> Tabl
         elif item.default is MISSING:
             source = next(iter(written.values())).source if written else "the file"
             allowed = item.metadata["kind"].allowed
+            name = variable_of(key) if source == ENVIRONMENT else key
             raise ConfigError(
-                f"{source}: `{key}` is missing; allowed: {allowed}",
+                f"{source}: `{name}` is missing; allowed: {allowed}",
                 file=source, key=key, allowed=allowed,
             )  # fmt: skip
     return of(**values)

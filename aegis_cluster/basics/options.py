@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -201,6 +202,20 @@ def _boolean(value: object) -> bool:
 
 def _boolean_from_text(text: str) -> object:
     return {"true": True, "false": False}.get(text.lower(), text)
+
+
+def list_from_text(text: str) -> object:
+    """Read a list as TOML or JSON write it, or with commas between its items."""
+    import json
+    import tomllib
+
+    with suppress(ValueError, RecursionError):
+        if isinstance(items := json.loads(text), list):
+            return items
+    with suppress(ValueError, RecursionError):
+        if isinstance(items := tomllib.loads(f"items = {text}")["items"], list):
+            return items
+    return [item.strip() for item in text.split(",")]
 
 
 def some_text(value: object) -> str:

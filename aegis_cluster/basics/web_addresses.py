@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from aegis_cluster.basics.options import Kind
+from aegis_cluster.basics.options import Kind, list_from_text
 
 _URL: Final = re.compile(
     r"(https?)://([\w.-]+|\[[0-9a-f:]+\])(?::(\d{1,5}))?((?:/[\w~-][\w.~-]*)*)/?",
@@ -48,7 +48,7 @@ def _list_of(allowed: str, parse: Callable[[str], object]) -> Kind:
         items = value if isinstance(value, list) else [value]
         return tuple(str(parse(str(item))) for item in items)
 
-    return Kind(allowed, each)
+    return Kind(allowed, each, list_from_text)
 
 
 PUBLIC_URL: Final = Kind(

@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from aegis_cluster.basics import children, system
-from aegis_cluster.config import load_node_config
+from aegis_cluster.config import own_node_config
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.directory.copies import settle
@@ -71,10 +71,13 @@ _START_OR_END: Final = re.compile(r"\S+ supervisor: (\S+ starts: |(?P<end>\S+ ha
 _LAST_LINES: Final = 20
 
 
-def run_node(config_file: Path, *, step_down: StepDown) -> bool:
-    """Run the node until it is asked to stop. Returns False if it ended for another reason."""
+def run_node(config_file: Path | None, *, step_down: StepDown) -> bool:
+    """Run the node until it is asked to stop. Returns False if it ended for another reason.
+
+    config_file: None: all its settings are in the environment.
+    """
     system.require_nodes()
-    config = identified(load_node_config(config_file))
+    config = identified(own_node_config(config_file))
     disk, directory, boot_id = RealDisk(), str(config.data), uuid.uuid4().hex
     load_identity(disk, config)
     require_member(config.data)
@@ -91,7 +94,7 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
             say(CUT_SHORT)
         say(f"{config.name} starts: pid {os.getpid()}, boot {boot_id}")
         _require_ports(config)
-        mark = mark_of(os.getpid(), str(config_file))
+        mark = mark_of(os.getpid(), str(config_file or "run"))
         announce = _Announcer(config, mark, boot_id)
         announce()
         settle(config, config_file, say)
@@ -180,13 +183,17 @@ def _require_ports(config: NodeConfig) -> None:
         )
 
 
+def _config_option(config_file: Path | None) -> list[str]:
+    return [] if config_file is None else ["--config", str(config_file)]
+
+
 def view_command(
-    config_file: Path, identity: Identity, boot_id: str, board: ShardBoard
+    config_file: Path | None, identity: Identity, boot_id: str, board: ShardBoard
 ) -> list[str]:
     """Return the command line of the view's process, without the descriptor of its line."""
     return [
         *children.python_command(VIEW_MODULE),
-        "--config", str(config_file),
+        *_config_option(config_file),
         "--node", str(identity.node),
         "--cluster-id", identity.cluster_id,
         "--boot-id", boot_id,
@@ -196,12 +203,12 @@ def view_command(
 
 
 def shard_command(
-    config_file: Path, shard: ShardId, boot_id: str, operator: PublicKey | None = None
+    config_file: Path | None, shard: ShardId, boot_id: str, operator: PublicKey | None = None
 ) -> list[str]:
     """Return the command line of a shard's process. boot_id: identifies this start."""
     return [
         *children.python_command("aegis_cluster.node.shard_main"),
-        "--config", str(config_file),
+        *_config_option(config_file),
         "--shard", str(shard),
         "--boot-id", boot_id,
         *([] if operator is None else [f"--operator={operator}"]),

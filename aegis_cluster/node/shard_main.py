@@ -34,7 +34,7 @@ from aegis_cluster.config import (
     NodeConfig,
     control_endpoint,
     data_endpoint,
-    load_node_config,
+    own_node_config,
     peers_endpoint,
 )
 from aegis_cluster.errors import AegisError, ConfigError, Refused, StorageFailed
@@ -209,7 +209,7 @@ def run(
 def main(arguments: list[str] | None = None) -> int:
     """Parse the command line and run the shard. Returns its exit code."""
     parser = argparse.ArgumentParser(prog="aegis-shard", description=__doc__)
-    parser.add_argument("--config", type=Path, required=True)
+    parser.add_argument("--config", type=Path)
     parser.add_argument("--shard", type=int, required=True)
     parser.add_argument("--boot-id", required=True)
     parser.add_argument("--supervisor-fd", type=int)
@@ -221,7 +221,7 @@ def main(arguments: list[str] | None = None) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     system.raise_open_files_limit()  # each partition keeps segments open
     try:
-        config = identified(load_node_config(options.config))
+        config = identified(own_node_config(options.config))
         run(
             config,
             ShardId(options.shard),

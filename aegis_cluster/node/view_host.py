@@ -27,7 +27,7 @@ import zmq
 
 from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.cluster.address_book import at_start
-from aegis_cluster.config import load_node_config, view_endpoint
+from aegis_cluster.config import own_node_config, view_endpoint
 from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViolation
 from aegis_cluster.ids import METADATA_VOTERS
 from aegis_cluster.network.packet_line import PacketLine
@@ -236,7 +236,7 @@ def _wall_ms() -> int:
 def main() -> None:
     """Parse the command line, and run the view until SIGTERM."""
     parser = argparse.ArgumentParser(prog="aegis-view", description=__doc__)
-    parser.add_argument("--config", type=Path, required=True)
+    parser.add_argument("--config", type=Path)
     for name in ("--cluster-id", "--boot-id"):
         parser.add_argument(name, required=True)
     for name in ("--node", "--since-ms", "--board-fd"):
@@ -244,7 +244,7 @@ def main() -> None:
     parser.add_argument("line", type=int)
     given = parser.parse_args()
     log_to_parent()
-    config = replace(load_node_config(given.config), id=given.node)
+    config = replace(own_node_config(given.config), id=given.node)
     host = ViewHost(
         Who(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
         PacketLine(socket.socket(fileno=given.line)),

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def shard_command(
-    config_file: Path, shard: ShardId, boot_id: str, operator: PublicKey | None = None
+    config_file: Path | None, shard: ShardId, boot_id: str, operator: PublicKey | None = None
 ) -> list[str]:
     """The product's command with another module."""
     command = product_command(config_file, shard, boot_id, operator)

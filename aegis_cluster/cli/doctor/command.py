@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,7 +17,7 @@ from aegis_cluster.cli.connection import ask_now, bootstrap_option, json_option,
 from aegis_cluster.cli.doctor.checks import Check, judge
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import load_node_config
+from aegis_cluster.config import own_node_config, variable_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.explain.findings import counted, listed
 from aegis_cluster.ids import NodeId
@@ -49,8 +50,8 @@ def doctor(
     """Check limits, clock, disk, ports and listeners, and say what to do.
 
     PATH is a node's configuration file or data directory, or a directory with ./nodes (default: the
-    current one). The nodes need not be running. With --bootstrap, it checks a running cluster. The
-    exit code is 1 if there is a problem.
+    node of AEGIS_DATA, or the current directory). The nodes need not be running. With --bootstrap,
+    it checks a running cluster. The exit code is 1 if there is a problem.
 
     \b
     Examples:
@@ -58,7 +59,11 @@ def doctor(
       aegis doctor /etc/aegis/node.toml
       aegis doctor --bootstrap tcp://10.0.0.1:7101 --json
     """
-    if path is None and bootstrap:
+    if path is None and os.environ.get(variable_of("node.data")) and not _names_bootstrap():
+        config = own_node_config(None)
+        system.raise_open_files_limit()  # as a node does
+        checks = {config.name: _of_node(config, timeout_ms / 1000)}
+    elif path is None and bootstrap:
         checks = asyncio.run(ask_now(_of_cluster))
     else:
         checks = _of_path((path or Path.cwd()).absolute(), timeout_ms / 1000)
@@ -72,6 +77,11 @@ def doctor(
         verdict = f"{counted(problems, 'problem')} and {counted(warnings, 'warning')}"
         say(f"{verdict} in {len(levels)} checks.")
     return FAILED if problems or (strict and warnings) else 0
+
+
+def _names_bootstrap() -> bool:
+    source = click.get_current_context().get_parameter_source("bootstrap")
+    return source is click.core.ParameterSource.COMMANDLINE
 
 
 def _show(checks: Mapping[str, list[Check]], *, with_ok: bool) -> None:
@@ -111,7 +121,7 @@ def _of_path(path: Path, timeout: float) -> Checks:
     if path.is_dir() and any((path / NODES_DIRECTORY).glob("*.toml")):
         configs = [node.config for node in load_nodes(path)]
     elif file := file_of(path) if path.is_dir() else path:
-        configs = [load_node_config(file)]
+        configs = [own_node_config(file)]
     else:
         checks = [*judge(machine_facts(path), replicas_in(path)), *check_directory(path)]
         return {"this machine": checks}

@@ -22,7 +22,7 @@ from aegis_cluster.cli.connection import (
 from aegis_cluster.cli.nodes import move_report
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import NodeConfig, control_endpoint, is_loopback, load_node_config
+from aegis_cluster.config import NodeConfig, control_endpoint, is_loopback, own_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.explain.findings import counted
 from aegis_cluster.node.local_cluster.discovery import runs_here
@@ -101,7 +101,7 @@ def add(
                 "With --config, set `rack` and `shards` in the configuration file."
             )
         require_nodes(bootstrap)
-        config = load_node_config(config_file.absolute())
+        config = own_node_config(config_file.absolute())
         others = ",".join(control_endpoint(*other) for other in config.others)
         if not (bootstrap or others):
             raise ConfigError(f"{config_file} names no other node. Set `join`, or say --bootstrap.")

@@ -14,7 +14,7 @@ from aegis_cluster.cli.nodes import move_commands
 from aegis_cluster.cli.nodes.node_add import add
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import load_node_config
+from aegis_cluster.config import own_node_config
 from aegis_cluster.errors import AegisError
 from aegis_cluster.explain.findings import counted
 from aegis_cluster.ids import ShardId
@@ -22,6 +22,12 @@ from aegis_cluster.node.directory.formatting import format_files
 from aegis_cluster.node.log import LOG_NAME, stuck_line
 
 CONFIG_TYPE: Final = UserPath(exists=True, dir_okay=False, path_type=Path)
+config_option: Final = click.option(
+    "--config",
+    "config_file",
+    type=CONFIG_TYPE,
+    help="The configuration file. Variables such as AEGIS_SHARDS override it, or replace it.",
+)
 
 
 @click.group()
@@ -39,10 +45,8 @@ node.add_command(move_commands.decommission)
 
 
 @node.command("run")
-@click.option(
-    "--config", "config_file", type=CONFIG_TYPE, required=True, help="The configuration file."
-)
-def run(config_file: Path) -> None:
+@config_option
+def run(config_file: Path | None) -> None:
     """Run a node in the foreground until SIGTERM or Ctrl-C. A second signal ends it immediately.
 
     \b
@@ -51,8 +55,8 @@ def run(config_file: Path) -> None:
     """
     from aegis_cluster.node.run import run_node
 
-    config_file = config_file.absolute()
-    config = load_node_config(config_file)
+    config_file = config_file and config_file.absolute()
+    config = own_node_config(config_file)
     log = config.data / LOG_NAME
     note(f"{config.name} starts; its log is {log}")
     if not run_node(config_file, step_down=step_down):
@@ -60,11 +64,9 @@ def run(config_file: Path) -> None:
 
 
 @node.command("health")
-@click.option(
-    "--config", "config_file", type=CONFIG_TYPE, required=True, help="The configuration file."
-)
+@config_option
 @timeout_option("5s")
-def health(config_file: Path, timeout_ms: int) -> None:
+def health(config_file: Path | None, timeout_ms: int) -> None:
     """Check whether every shard of a node on this machine serves; if not, the exit code is 1.
 
     A node does not serve while its cluster has no majority; restarting it does not help then.
@@ -79,7 +81,7 @@ def health(config_file: Path, timeout_ms: int) -> None:
     from aegis_cluster.node.local_cluster.discovery import runs_here
     from aegis_cluster.node.node_security import operator_links
 
-    config = load_node_config(config_file.absolute())
+    config = own_node_config(config_file and config_file.absolute())
     links = operator_links(config)
     if runs_here(config.data) is False:  # the original of a copy may answer at its ports
         raise CommandFailed(f"{config.name} does not run.")

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 from aegis_cluster import limits, versions
 from aegis_cluster.basics import children, system
 from aegis_cluster.cluster.internal_logs import USUAL_MAX
+from aegis_cluster.config import without_node_settings
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -374,7 +375,10 @@ class LocalCluster:
         self._tell(f"starting {node.name}")
         log_end = size_of_log(node.config.data)
         pid = system.start_detached(
-            self._command(node.file), output, STOP_SIGNALS, children.environment()
+            self._command(node.file),
+            output,
+            STOP_SIGNALS,
+            without_node_settings(children.environment()),
         )
         with contextlib.suppress(OSError):  # the node itself reports what is wrong, or frees space
             write_run_file(node.config.data, processes.mark_of(pid, str(node.file)), boot_id="")
