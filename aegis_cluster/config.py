@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster import limits
+from aegis_cluster.basics import sizing
+from aegis_cluster.basics.control_group import ControlGroup
 from aegis_cluster.basics.options import (
     ANY_DURATION,
     BOOLEAN,
@@ -439,6 +441,15 @@ JOIN: Final = Kind(
 )
 
 
+_SHARD_COUNT: Final = integer(1, limits.SHARDS_PER_NODE_MAX)
+_AUTO: Final = 0
+SHARDS: Final = Kind(
+    f'{_SHARD_COUNT.allowed}, or "auto"',
+    lambda value: _AUTO if value == "auto" else _SHARD_COUNT.parse(value),
+    _SHARD_COUNT.from_text,
+)
+
+
 @dataclass(frozen=True, slots=True)
 class NodeSecurity:
     """`[node.security]`: a node's keys, all three or none. Paths are relative to the file."""
@@ -479,7 +490,7 @@ class NodeConfig:
     """The host at which clients and other nodes reach this node."""
     bind: str | None = setting(BIND, default=None)
     """The address at which it listens; None: `host`."""
-    shards: int = setting(integer(1, limits.SHARDS_PER_NODE_MAX), default=1)
+    shards: int = setting(SHARDS, default=1)
     durability: str = setting(one_of("fsync", "memory"), default="fsync")
     page_cache_bytes: int = setting(
         size(0, 1 << 50), default=limits.PAGE_CACHE_BYTES_DEFAULT, key="page_cache"
@@ -544,6 +555,23 @@ class NodeConfig:
         key="link_timeout",
     )
     """How long a connection may be silent; None: 1.2 s, or twice the election timeout."""
+    memory_bytes: int | None = setting(size(128 * limits.MIB, 1 << 50), default=None, key="memory")
+    """What all its processes may use together; None: what its control group allows."""
+    log_format: str = setting(one_of("text", "json"), default="text")
+
+    @property
+    def memory_limit(self) -> int | None:
+        """`memory`, or the limit of this process's control group if that is lower."""
+        return min(filter(None, (self.memory_bytes, ControlGroup().memory_bytes())), default=None)
+
+    @property
+    def gateway_count(self) -> int:
+        return bool(self.kafka) + bool(self.http or self.http_metrics)
+
+    @property
+    def memory_share(self) -> float:
+        """The factor for its caches and buffers; see `sizing`."""
+        return sizing.share_of(self.memory_limit, self.shards, self.gateway_count)
 
     @property
     def serves_data(self) -> bool:
@@ -700,6 +728,9 @@ def _node_config(written: dict[str, _Written], file: Path | None) -> NodeConfig:
     if not written:
         raise ConfigError(f"{file}: there are no settings in it; a node needs `[node]`.")
     config = _build(NodeConfig, "node", written)
+    if config.shards == _AUTO:
+        shards = sizing.shards_for(ControlGroup().cores(), config.memory_limit)
+        config = replace(config, shards=shards)
     sources = " and ".join(dict.fromkeys(given.source for given in written.values()))
     _check_ports(config, sources)
     _check_security(config, sources)

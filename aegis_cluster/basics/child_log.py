@@ -13,6 +13,8 @@ from contextlib import suppress
 from typing import Final
 
 _STDERR: Final = 2
+LINE_BREAK: Final = "\x1e"
+"""Stands for a new line within a record."""
 
 
 class PipeHandler(logging.Handler):
@@ -48,7 +50,15 @@ class PipeHandler(logging.Handler):
                 self._rest = self._rest[os.write(self._descriptor, self._rest) :]
 
 
+class _OneLine(logging.Formatter):
+    """Keeps a record with a traceback together on its way to the parent."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return super().format(record).replace("\n", LINE_BREAK)
+
+
 def log_to_parent() -> None:
     """Send the log of this process to standard error."""
-    handlers = [PipeHandler(_STDERR)]
-    logging.basicConfig(level=logging.INFO, handlers=handlers, format="%(levelname)s %(message)s")
+    handler = PipeHandler(_STDERR)
+    handler.setFormatter(_OneLine("%(levelname)s %(message)s"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from aegis_cluster import limits
 from aegis_cluster.basics import orphans
+from aegis_cluster.basics.child_log import LINE_BREAK
 
 if TYPE_CHECKING:
     import asyncio
@@ -34,6 +35,14 @@ LARGE_BUFFERS: Final = {
 kilobytes. By default, glibc returns such memory to the kernel and requests it again page by page
 for each batch, which took a tenth of a shard's CPU time.
 """
+
+
+def keep_less_memory(share: float) -> None:
+    """Let the servers that start from now on keep less of what they have freed; see `sizing`."""
+    if share < 1:
+        for name, size in LARGE_BUFFERS.items():
+            os.environ.setdefault(name, str(max(int(int(size) * share), 2 * limits.MIB)))
+        os.environ.setdefault("MALLOC_ARENA_MAX", "1")
 
 
 def python_command(module: str, *arguments: str, outlives_parent: bool = False) -> list[str]:
@@ -118,11 +127,11 @@ def start_pool(count: int) -> ProcessPoolExecutor:
 
 
 def follow(child: Process, log: Callable[[str], None]) -> int:
-    """Log each line of a child's output, and then return its exit code."""
+    """Log each record of a child's output, and then return its exit code."""
     assert child.stdout is not None
     with child.stdout as lines:
         while line := lines.readline(limits.NODE_LOG_LINE_BYTES_MAX):
-            log(line.decode(errors="replace"))
+            log(line.decode(errors="replace").replace(LINE_BREAK, "\n"))
     return child.wait()
 
 

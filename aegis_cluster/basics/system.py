@@ -370,6 +370,13 @@ def has_file_modes() -> bool:
     return hasattr(os, "getuid")
 
 
+def usable_processors() -> int:
+    """The processors on which this process may run."""
+    if sys.platform == "linux":
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
 def is_in_group(group: int) -> bool:
     """Whether this process belongs to a group. Only where `has_file_modes`."""
     return group == os.getegid() or group in os.getgroups()

@@ -86,6 +86,8 @@ class ShardContext:
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None
     """Answers requests about leases and the view on a node without a supervisor."""
     timeouts: Timeouts = field(default_factory=Timeouts)
+    memory_share: float = 1.0
+    """The factor for its caches and buffers; see `sizing`."""
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""

@@ -174,6 +174,7 @@ class Shard:
             on_lost=lambda key, member: self.liveness.link_lost(key, member),
             on_refused=self._link_refused,
             on_large=lambda: self.liveness.become_busy(),
+            memory_share=context.memory_share,
         )
         partitions: dict[LogId, Partition] = {}
         self.env = env = Environment(
@@ -214,7 +215,7 @@ class Shard:
             election_ticks=context.timeouts.election_ms // RAFT_TICK_MS,
         )
         env.parts.register(tick=self._tick)
-        self.clients = clients = Clients(transport)
+        self.clients = clients = Clients(transport, context.memory_share)
         self.delays = Delays(env, clients)
         self.client_api = ClientListeners(env, self.violations, clients, self.delays)
         self.peer_api = PeerListener(env, self.violations, lambda: self.finalizing.release)

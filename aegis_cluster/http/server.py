@@ -112,7 +112,7 @@ class HttpGateway:
             engines = Engines(partial(cluster_of, given))
             self._close.append(engines.close)
             more = self._dashboard(session) if given.serves_ui else []
-            self._routes = DataRoutes(engines, more).routes() + self._routes
+            self._routes = DataRoutes(engines, more, given.memory_share).routes() + self._routes
 
     def _dashboard(self, session: Session) -> list[Described]:
         """Add the pages, and return the routes that they use."""

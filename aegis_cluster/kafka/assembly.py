@@ -22,5 +22,7 @@ def assemble(given: GatewayArguments) -> Server:
     own = Broker(given.node, {FIRST_LISTENER: given.advertised, **others})
     brokers = Brokers(own, cluster, given.nodes[0])
     security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
-    settings = Settings(given.create_topics, given.partitions, given.first_join_ms, security)
+    settings = Settings(
+        given.create_topics, given.partitions, given.first_join_ms, security, given.memory_share
+    )
     return Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)

@@ -39,12 +39,14 @@ class Settings:
     partitions: of a topic that a client creates without giving a number.
     first_join_ms: how long an empty group waits for more members before it gives out partitions.
     security: Kafka's name for how clients connect.
+    memory_share: the factor for its buffers; see `sizing`.
     """
 
     create_topics: bool = True
     partitions: int = KAFKA_PARTITIONS_DEFAULT
     first_join_ms: int = 500
     security: str = "PLAINTEXT"
+    memory_share: float = 1.0
 
 
 @dataclass(eq=False)

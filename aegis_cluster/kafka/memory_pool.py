@@ -21,6 +21,8 @@ PROGRESS_S: Final = 1.0
 PROGRESS_BYTES_MIN: Final = 64 * limits.KIB
 """A request that gets fewer bytes in this time no longer holds up others."""
 _SHARES: Final = 4
+_SHARE_MIN: Final = 1 / 12
+"""The smallest pool still holds a request and a response with the largest message."""
 
 
 class Reader(Protocol):
@@ -33,10 +35,11 @@ class MemoryPool:
     """A gateway's memory. held: the bytes of unfinished requests and unsent responses. unsent: of
     the latter."""
 
-    def __init__(self, _gateway: Gateway) -> None:
+    def __init__(self, gateway: Gateway) -> None:
         self.held = 0
         self.unsent = 0
-        self._total = limits.READ_AHEAD_BYTES_TOTAL_MAX
+        share = max(gateway.settings.memory_share, _SHARE_MIN)
+        self.total = int(limits.READ_AHEAD_BYTES_TOTAL_MAX * share)
         self._has_room = asyncio.Event()
         self._reading: dict[Reader, int] = {}
         self._waiting: dict[Reader, int] = {}
@@ -56,11 +59,11 @@ class MemoryPool:
 
     def for_records(self) -> int:
         """Return the most bytes for the response to a fetch; 0: not even one batch."""
-        return max(0, self._total // 2 - self.unsent) // _SHARES
+        return max(0, self.total // 2 - self.unsent) // _SHARES
 
     def may_gather(self, size: int) -> bool:
         """Whether a fetch may hold so many bytes while it waits for more."""
-        return self.unsent + size <= self._total // _SHARES
+        return self.unsent + size <= self.total // _SHARES
 
     async def wait_for_records(self, seconds: float) -> None:
         """Wait until a response may have records, or for this time."""
@@ -74,7 +77,7 @@ class MemoryPool:
 
     @property
     def is_short(self) -> bool:
-        return self.held > self._total * 5 // 8
+        return self.held > self.total * 5 // 8
 
     def may_read(self, reader: Reader, lacking: int) -> bool:
         """Whether a connection may read a request that lacks so many bytes. If not, its
@@ -97,7 +100,7 @@ class MemoryPool:
 
     def _admit(self) -> None:
         loop = asyncio.get_running_loop()
-        free = self._total * 7 // 8 - self.held - sum(self._reading.values())
+        free = self.total * 7 // 8 - self.held - sum(self._reading.values())
         while self._waiting:
             reader, lacking = next(iter(self._waiting.items()))
             if self._reading and lacking > free:

@@ -74,10 +74,10 @@ class Server:
             self.read_bytes = read_bytes
             for client in self.clients:
                 client.read_at_most(read_bytes)
-        if self.room.held > limits.READ_AHEAD_BYTES_TOTAL_MAX:
+        if self.room.held > self.room.total:
             for client in self.clients:
                 client.count_held()
-        while self.room.held > limits.READ_AHEAD_BYTES_TOTAL_MAX:
+        while self.room.held > self.room.total:
             largest = max(self.clients, key=lambda client: client.held)
             largest.drop("It holds the most memory, and all connections together hold too much.")
 

@@ -80,6 +80,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     certificate_key: str = ""
     client_authorities: str = ""
     """The issuers of the certificates that clients must have, a PEM file; "": they need none."""
+    memory_share: float = 1.0
+    """The factor for its buffers; see `sizing`."""
 
     def written(self) -> str:
         """The argument for the command line."""

@@ -126,6 +126,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> Ga
         certificate=str(config.tls.certificate or ""),
         certificate_key=str(config.tls.key or ""),
         client_authorities=str(config.tls.clients or ""),
+        memory_share=config.memory_share,
     )
     security = config.security
     if security.key is None:

@@ -12,15 +12,17 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import json
 import os
 import queue
 import threading
+import time
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from aegis_cluster import limits
+from aegis_cluster.basics.json_log import json_line, stamp
 from aegis_cluster.basics.printable import visible
 
 if TYPE_CHECKING:
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 
 LOG_NAME: Final = "node.log"
 OLD_LOG_NAME: Final = "node.log.1"
+_LEVELS: Final = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 _STDERR: Final = 2
 _CLOSE_SECONDS: Final = 2.0
 _LINES_SEARCHED: Final = 1_000
@@ -38,8 +41,10 @@ _LINE_BYTES_SHOWN: Final = 400
 class _Writer:
     """Passes lines to a function in its own thread."""
 
-    def __init__(self, write: Callable[[bytes], object]) -> None:
+    def __init__(self, write: Callable[[bytes], object], gap: Callable[[str], bytes]) -> None:
+        """gap: makes the line about dropped lines."""
         self._write = write
+        self._gap = gap
         self._lines: queue.Queue[bytes | None] = queue.Queue(limits.NODE_LOG_QUEUE_LINES)
         self._dropped = 0
         """The number of lines dropped since the last one written. Several threads change it without
@@ -63,9 +68,10 @@ class _Writer:
 
     def _run(self) -> None:
         while (line := self._lines.get()) is not None:
-            dropped = f"(before this line, {self._dropped} were dropped)\n".encode()
+            if self._dropped:
+                line = self._gap(f"(before this line, {self._dropped} were dropped)") + line
             try:
-                self._write(dropped + line if self._dropped else line)
+                self._write(line)
                 self._dropped = 0
             except OSError:
                 self._dropped += 1  # the count is written with the next line that succeeds
@@ -74,7 +80,8 @@ class _Writer:
 class NodeLog:
     """Appends lines to `node.log`. also: a second place for them, unless it is a file without a
     name, which nobody can read and which would only grow. takes_stderr: the file also becomes the
-    standard error of this process, which libraries use when they abort; see `kept_stderr`."""
+    standard error of this process, which libraries use when they abort; see `kept_stderr`.
+    json_of: the node's name, if the lines are to be JSON."""
 
     def __init__(
         self,
@@ -83,24 +90,45 @@ class NodeLog:
         also: BinaryIO | None = None,
         takes_stderr: bool = False,
         file_bytes_max: int = limits.NODE_LOG_BYTES_MAX,
+        json_of: str | None = None,
     ) -> None:
+        self._json_of = json_of
         self.path = directory / LOG_NAME
         self._old_path = directory / OLD_LOG_NAME
         self._file_bytes_max = file_bytes_max
         self._takes_stderr = takes_stderr
         self._file: BinaryIO | None = None
-        self._writers = [_Writer(self._append)]
+        self._writers = [_Writer(self._append, self._gap)]
         # `aegis cluster up` gives a node a file without a name as standard error.
         if also is not None and os.fstat(also.fileno()).st_nlink:
             # With a thread of its own, since a write to a pipe that nobody reads never ends.
-            self._writers.append(_Writer(partial(_copy, also)))
+            self._writers.append(_Writer(partial(_copy, also), self._gap))
 
-    def write(self, source: str, text: str) -> None:
-        """Add one line. This never waits."""
-        now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        line = f"{now} {source}: {visible(text.rstrip())}\n".encode(errors="replace")
+    def write(self, source: str, text: str, level: str = "INFO") -> None:
+        """Add one event. This never waits. level: for JSON, unless the text begins with one."""
+        event = self._event(source, text.rstrip(), level)
         for writer in self._writers:
-            writer.put(line)
+            writer.put(event)
+
+    def relay(self, source: str, record: str, level: str = "WARNING") -> None:
+        """Add what a process has printed, which may have a traceback of several lines."""
+        for text in [record] if self._json_of else record.rstrip().split("\n"):
+            self.write(source, text, level)
+
+    def _event(self, source: str, text: str, level: str) -> bytes:
+        if self._json_of is None:
+            return f"{_as_text(stamp(time.time()), source, text)}\n".encode(errors="replace")
+        first, _, rest = text.partition(" ")
+        if first in _LEVELS:
+            level, text = first, rest
+        return (
+            f"{json_line(time.time(), level, text, node=self._json_of, source=source)}\n".encode()
+        )
+
+    def _gap(self, text: str) -> bytes:
+        if self._json_of is None:
+            return f"{text}\n".encode()
+        return self._event("supervisor", text, "WARNING")
 
     def close(self) -> None:
         """Write all queued lines and stop. Gives up soon if the disk does not respond."""
@@ -140,6 +168,19 @@ class NodeLog:
         return file
 
 
+def _as_text(at: str, source: str, text: str) -> str:
+    return f"{at} {source}: {visible(text)}"
+
+
+def _readable(line: str) -> list[str]:
+    """The lines of an event as text, in whichever format it was written."""
+    try:
+        event = json.loads(line)
+        return [_as_text(event["time"], event["source"], it) for it in event["message"].split("\n")]
+    except (ValueError, LookupError, TypeError):
+        return [line]
+
+
 @contextlib.contextmanager
 def kept_stderr() -> Iterator[BinaryIO]:
     """Yield the standard error of this process, and make it that again in the end. If a signal such
@@ -168,7 +209,7 @@ def size_of_log(directory: Path) -> int:
 
 
 def last_lines(directory: Path, count: int, *, since: int = 0) -> list[str]:
-    """Return the last lines of a node's log; empty if there is none.
+    """Return the last lines of a node's log as text; empty if there is none.
 
     since: earlier bytes are skipped, unless the log was rotated since then.
     """
@@ -177,7 +218,8 @@ def last_lines(directory: Path, count: int, *, since: int = 0) -> list[str]:
             end = file.seek(0, 2)
             first = since if since <= end else 0
             file.seek(max(first, end - count * _LINE_BYTES_SHOWN))
-            return file.read().decode(errors="replace").splitlines()[-count:]
+            events = file.read().decode(errors="replace").splitlines()
+            return [line for event in events for line in _readable(event)][-count:]
     except OSError:
         return []
 

@@ -5,15 +5,20 @@ A running shard reports them in its status, and the command measures them for a 
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import system
+import msgspec
+
+from aegis_cluster.basics import sizing, system
+from aegis_cluster.basics.control_group import ControlGroup
 from aegis_cluster.config import is_loopback
 from aegis_cluster.limits import MIB
+from aegis_cluster.node.deaths import recent_deaths
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,17 +36,26 @@ def facts_of(config: NodeConfig) -> dict[str, Any]:
         **machine_facts(config.data, config.disk_warning_bytes),
         "shards": config.shards,
         "durability": config.durability,
+        "memory": {
+            "limit_bytes": config.memory_limit,
+            "least_bytes": sizing.least_bytes(config.shards, config.gateway_count),
+        },
         "doors": _listeners(config),
     }
 
 
 def machine_facts(directory: Path, warning_bytes: int | None = None) -> dict[str, Any]:
     """Return the facts that need no node's file. The directory need not exist yet."""
+    wall_ms = time.time_ns() // 1_000_000
     facts: dict[str, Any] = {
-        "wall_ms": time.time_ns() // 1_000_000,
+        "wall_ms": wall_ms,
         "is_clock_synchronised": system.is_clock_synchronised(),
         "open_files_limit": system.open_files_limit(),
-        "cores": os.cpu_count() or 1,
+        "cores": math.ceil(ControlGroup().cores()),
+        "deaths": [
+            msgspec.structs.asdict(death) | {"ago_ms": max(0, wall_ms - death.at_ms)}
+            for death in recent_deaths(directory)
+        ],
     }
     with suppress(OSError):
         usage = shutil.disk_usage(nearest_folder(directory))

@@ -21,10 +21,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from aegis_cluster.basics import children, system
+from aegis_cluster.basics import children, sizing, system
 from aegis_cluster.config import own_node_config
 from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.limits import MIB
 from aegis_cluster.network.shard_board import ShardBoard
+from aegis_cluster.node.deaths import Deaths
 from aegis_cluster.node.directory.copies import settle
 from aegis_cluster.node.directory.identity import identified, load_identity, lock_directory
 from aegis_cluster.node.directory.removal import require_member
@@ -86,12 +88,19 @@ def run_node(config_file: Path | None, *, step_down: StepDown) -> bool:
     stack = ExitStack()
     stack.callback(lock.release)
     stderr = stack.enter_context(kept_stderr())
-    log = NodeLog(config.data, also=stderr if config.log_to_stderr else None, takes_stderr=True)
+    log = NodeLog(
+        config.data,
+        also=stderr if config.log_to_stderr else None,
+        takes_stderr=True,
+        json_of=config.name if config.log_format == "json" else None,
+    )
     stack.callback(log.close)
     say = partial(log.write, "supervisor")
     try:
+        deaths = Deaths(config.data)
         if was_cut_short:
-            say(CUT_SHORT)
+            say(CUT_SHORT, "WARNING")
+            deaths.was_cut_short()
         say(f"{config.name} starts: pid {os.getpid()}, boot {boot_id}")
         _require_ports(config)
         mark = mark_of(os.getpid(), str(config_file or "run"))
@@ -106,9 +115,10 @@ def run_node(config_file: Path | None, *, step_down: StepDown) -> bool:
         stack.callback(board.close)
         for warning in warnings_of(config):
             say(f"WARNING {warning}")
+        _fit_memory(config, say)
         told = arguments_of(config, identity.cluster_id, board.descriptor)
         gateways = [
-            GatewayProcess(gateway, told, tell=partial(log.write, gateway.name))
+            GatewayProcess(gateway, told, tell=partial(log.relay, gateway.name))
             for gateway in gateways_of(config)
         ]
         command = view_command(config_file, identity, boot_id, board)
@@ -120,10 +130,11 @@ def run_node(config_file: Path | None, *, step_down: StepDown) -> bool:
             ),
             log=log,
             board=board,
-            view=ViewProcess(command, [board.descriptor], tell=partial(log.write, "view")),
+            view=ViewProcess(command, [board.descriptor], tell=partial(log.relay, "view")),
             gateways=gateways,
             holds_files=lock.holds,
             look=announce,
+            deaths=deaths,
         )
         was_asked = supervisor.run()
         if lock.holds():
@@ -134,12 +145,23 @@ def run_node(config_file: Path | None, *, step_down: StepDown) -> bool:
         return was_asked
     except BaseException as error:
         if not isinstance(error, AegisError):
-            for line in traceback.format_exc().splitlines():
-                say(line)
-        say(f"ends: {error}")
+            log.relay("supervisor", traceback.format_exc(), "ERROR")
+        say(f"ends: {error}", "ERROR")
         raise
     finally:
         stack.close()
+
+
+def _fit_memory(config: NodeConfig, say: Callable[[str], None]) -> None:
+    """Prepare for a limit of memory, and say what it means."""
+    if (limit := config.memory_limit) is None:
+        return
+    share, least = config.memory_share, sizing.least_bytes(config.shards, config.gateway_count)
+    children.keep_less_memory(share)
+    if share < 1:
+        say(f"with {limit // MIB} MB of memory, caches and buffers have {share:.0%} of their size")
+    if limit < least:
+        say(f"WARNING This node needs {least // MIB} MB of memory, or it may be killed under load.")
 
 
 def _was_cut_short(directory: Path) -> bool:

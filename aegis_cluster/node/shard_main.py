@@ -16,6 +16,7 @@ import socket
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -39,6 +40,7 @@ from aegis_cluster.config import (
 )
 from aegis_cluster.errors import AegisError, ConfigError, Refused, StorageFailed
 from aegis_cluster.ids import ShardId
+from aegis_cluster.limits import TAIL_CACHE_BYTES
 from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.compaction_child import ChildCompactor
@@ -119,9 +121,13 @@ def open_shard(
         gateway_key=gateway_key(config),
         client_keys=sockets.client_keys,
         timeouts=Timeouts.of(config.election_timeout_ms, config.link_timeout_ms),
+        memory_share=config.memory_share,
     )
     stack.callback(sockets.close)
-    limits = StoreLimits(page_cache_bytes=config.page_cache_bytes)
+    limits = StoreLimits(
+        page_cache_bytes=config.page_cache_bytes,
+        tail_cache_bytes=int(TAIL_CACHE_BYTES * context.memory_share),
+    )
     store = ShardStore(disk, str(config.data), shard, clock_ms=monotonic_ms, limits=limits)
     stack.callback(store.close)
     after_workers = stack.enter_context(ExitStack())
@@ -222,13 +228,16 @@ def main(arguments: list[str] | None = None) -> int:
     system.raise_open_files_limit()  # each partition keeps segments open
     try:
         config = identified(own_node_config(options.config))
+        board = None if options.board_fd is None else ShardBoard(options.board_fd)
+        if board is not None:  # "auto" may mean another number by now
+            config = replace(config, shards=len(board.shards))
         run(
             config,
             ShardId(options.shard),
             options.boot_id,
             None if inherited is None else SupervisorLine(socket.socket(fileno=inherited)),
             options.operator and PublicKey(options.operator),
-            None if options.board_fd is None else ShardBoard(options.board_fd),
+            board,
         )
     except NodeRemoved as removed:
         log.warning("%s", removed)

@@ -30,6 +30,8 @@ class SideProcess(ABC):
         self._tell = tell
         self.failure: str | None = None
         """How it has last ended by itself, with its last words."""
+        self.on_death: Callable[[str, int], None] = lambda _name, _code: None
+        """Is called with its name and exit code whenever it ends by itself."""
         self._last_line = ""
         self._give_up: Callable[[str], None] = tell
         self._lock = threading.Lock()
@@ -76,6 +78,7 @@ class SideProcess(ABC):
             lived_s = time.monotonic() - started
             if self._is_ending.is_set():
                 return
+            self.on_death(self._name, code)
             why = f"{self._name} {exit_reason(code)}"
             self.failure = f"{why}: {self._last_line}" if self._last_line else why
             if code == EXIT_CONFIG and not restarts.failures:
@@ -98,7 +101,7 @@ class SideProcess(ABC):
         return children.follow(self._process, self._hear)
 
     def _hear(self, line: str) -> None:
-        self._last_line = line.strip() or self._last_line
+        self._last_line = line.strip().rpartition("\n")[2].strip() or self._last_line
         self._tell(line)
 
 

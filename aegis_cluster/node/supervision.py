@@ -81,6 +81,9 @@ class Actions(Protocol):
     def report(self, text: str) -> None:
         """Write this sentence to the node's log."""
 
+    def warn(self, text: str) -> None:
+        """The same for a sentence about a failure."""
+
 
 @dataclass(slots=True)
 class _Shard:
@@ -147,14 +150,14 @@ class Supervision:
         state = self._shards[shard]
         if stuck_ms and state.stuck_since_ms is None:
             state.stuck_since_ms = now_ms - stuck_ms
-            self.actions.report(f"shard {shard} {stuck_reason(stuck_ms)}")
+            self.actions.warn(f"shard {shard} {stuck_reason(stuck_ms)}")
         elif not stuck_ms and state.stuck_since_ms is not None:
             stood_ms, state.stuck_since_ms = now_ms - state.stuck_since_ms, None
             self.actions.report(f"shard {shard} works again after about {stood_ms / 1000:.0f} s")
 
     def give_up(self, why: str, now_ms: int) -> None:
         """Stop the node because of an error that a restart cannot solve."""
-        self.actions.report(f"{why}; the node ends")
+        self.actions.warn(f"{why}; the node ends")
         self.failed = True
         self.stop(now_ms)
 
@@ -205,7 +208,7 @@ class Supervision:
             return
         delay_ms = round(state.restarts.pause_s(lived_ms / 1_000) * 1_000)
         state.due_ms = now_ms + delay_ms
-        self.actions.report(
+        self.actions.warn(
             f"shard {shard} {exit_reason(code)} after {lived_ms / 1000:.1f} s; "
             f"it starts again in {delay_ms / 1000:.1f} s"
         )
@@ -245,7 +248,7 @@ class Supervision:
             self.phase = Phase.KILLING
             self._deadline_ms = now_ms + limits.SHARD_STOP_MS
             for shard in self._running():
-                self.actions.report(f"shard {shard} does not exit; it is killed")
+                self.actions.warn(f"shard {shard} does not exit; it is killed")
                 self.actions.kill(shard)
 
 

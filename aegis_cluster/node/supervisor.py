@@ -24,10 +24,11 @@ from aegis_cluster.basics.inbox import Inbox
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node.side_process import end_all
-from aegis_cluster.node.supervision import Phase, Supervision
+from aegis_cluster.node.supervision import EXIT_LEFT, EXIT_REMOVED, Phase, Supervision
 
 if TYPE_CHECKING:
     from aegis_cluster.network.shard_board import ShardBoard
+    from aegis_cluster.node.deaths import Deaths
     from aegis_cluster.node.gateways import GatewayProcess
     from aegis_cluster.node.log import NodeLog
     from aegis_cluster.node.view_process import ViewProcess
@@ -48,7 +49,8 @@ class Supervisor:
     start. step_aside: asks a shard to hand over its leaderships within some seconds; it is called
     in its own thread and raises `AegisError` on failure. board: shows the shards' processes. view,
     gateways: run beside the shards. holds_files: whether this node still has the lock on its
-    directory; if not, the node stops. look: is called about once a second while it runs.
+    directory; if not, the node stops. look: is called about once a second while it runs. deaths:
+    notes the processes that end by themselves.
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class Supervisor:
         gateways: Sequence[GatewayProcess] = (),
         holds_files: Callable[[], bool] = lambda: True,
         look: Callable[[], None] = lambda: None,
+        deaths: Deaths | None = None,
     ) -> None:
         self._core = Supervision(shards, self)
         self._command = command
@@ -73,6 +76,10 @@ class Supervisor:
         self._gateways = gateways
         self._holds_files = holds_files
         self._look = look
+        self._deaths = deaths
+        for process in (view, *gateways):
+            if process is not None and deaths is not None:
+                process.on_death = deaths.died
         self._processes: dict[ShardId, children.Process] = {}
         self._inbox: Inbox[Callable[[int], None]] = Inbox()
         """Events, which are functions to call with the current time in milliseconds."""
@@ -112,6 +119,8 @@ class Supervisor:
                 self._core.give_up("the data directory was removed or replaced", _now_ms())
             if self._core.phase is Phase.RUNNING:
                 self._look()
+                if self._deaths is not None:
+                    self._deaths.look()
                 self._look_at_shards()
             self._core.tick(_now_ms())
             if self._core.phase is Phase.ENDED:
@@ -129,6 +138,9 @@ class Supervisor:
     def _exited(self, shard: ShardId, code: int, now_ms: int) -> None:
         if self._board is not None:
             self._board.ended(shard)
+        has_died = self._core.phase is Phase.RUNNING and code not in (0, EXIT_LEFT, EXIT_REMOVED)
+        if has_died and self._deaths is not None:
+            self._deaths.died(f"shard {shard}", code)
         self._core.exited(shard, code, now_ms)
 
     # Actions of `supervision`
@@ -151,12 +163,15 @@ class Supervisor:
     def report(self, text: str) -> None:
         self._log.write("supervisor", text)
 
+    def warn(self, text: str) -> None:
+        self._log.write("supervisor", text, "WARNING")
+
     def start(self, shard: ShardId) -> None:
         boot_id = uuid.uuid4().hex
         try:
             process = self._spawn(self._command(shard, boot_id))
         except OSError as error:
-            self.report(f"shard {shard} cannot be started: {error}")
+            self.warn(f"shard {shard} cannot be started: {error}")
             self._processes.pop(shard, None)
             self._inbox.put(lambda now_ms: self._core.exited(shard, 1, now_ms))
             return
@@ -178,14 +193,14 @@ class Supervisor:
 
     def _follow(self, shard: ShardId, process: children.Process) -> None:
         """Copy a shard's output to the log, then report its exit. Runs in its own thread."""
-        code = children.follow(process, lambda line: self._log.write(f"shard-{shard}", line))
+        code = children.follow(process, lambda line: self._log.relay(f"shard-{shard}", line))
         self._inbox.put(lambda now_ms: self._exited(shard, code, now_ms))
 
     def _ask_aside(self, shard: ShardId) -> None:
         try:
             self._step_aside(shard, limits.STEP_ASIDE_MS / 1000)
         except AegisError as error:
-            self.report(f"shard {shard} did not step aside: {error}")
+            self.warn(f"shard {shard} did not step aside: {error}")
         finally:
             self._inbox.put(lambda now_ms: self._core.stepped_aside(shard, now_ms))
 

@@ -10,6 +10,7 @@ import pytest
 from aegis_cluster import limits
 from aegis_cluster.kafka import memory_pool, server
 from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.gateway import Settings
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, MetadataRequest
 from aegis_cluster.kafka.messages.security import SaslAuthenticateRequest, SaslHandshakeRequest
@@ -129,7 +130,10 @@ def test_groups_members_sessions_and_their_partitions_are_limited(broker, wire, 
 )
 def test_while_memory_is_short_a_slow_request_loses_its_turn(progress):
     async def test():
-        shared, eighth = memory_pool.MemoryPool(None), limits.READ_AHEAD_BYTES_TOTAL_MAX // 8
+        shared, eighth = (
+            memory_pool.MemoryPool(Mock(settings=Settings())),
+            limits.READ_AHEAD_BYTES_TOTAL_MAX // 8,
+        )
         assert shared.for_records() == eighth
         assert (shared.may_gather(2 * eighth), shared.may_gather(2 * eighth + 1)) == (True, False)
         shared.count(5 * eighth, 4 * eighth)

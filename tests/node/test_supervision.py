@@ -27,6 +27,7 @@ class Core(Supervision):
         super().__init__(shards, self)
 
     def __getattr__(self, name: str):
+        name = "report" if name == "warn" else name
         if name not in ("start", "step_aside", "terminate", "kill", "report"):
             raise AttributeError(name)
         return lambda what: self.asked.append((name, what))

@@ -327,7 +327,7 @@ class Compaction:
             records_max=max(COMPACTION_MEMORY_BYTES, self._room(partition))
             // 2
             // BYTES_OF_A_RECORD,
-            memory_bytes=COMPACTION_MEMORY_BYTES,
+            memory_bytes=int(COMPACTION_MEMORY_BYTES * max(self._env.context.memory_share, 1 / 8)),
             index_interval_bytes=INDEX_INTERVAL_BYTES,
             room_bytes=self._room(partition),
             hidden=partition.state.of(EventFold).hidden(partition.time.ago) if scavenges else None,

@@ -51,6 +51,14 @@ class Share:
         own = min(self.client_own - held, self.all_max + self.all_own - total)
         return max(common, own)
 
+    def times(self, factor: float) -> Share:
+        """The limits of a node with less memory. A client still gets enough to be kept busy."""
+        if factor == 1:
+            return self
+        client_max = min(self.client_max, max(int(self.client_max * factor), 4 * limits.MIB))
+        all_max = min(self.all_max, max(int(self.all_max * factor), 2 * client_max))
+        return Share(client_max, all_max, self.client_own, int(self.all_own * factor))
+
 
 IN_FLIGHT: Final = Share(
     limits.CLIENT_IN_FLIGHT_BYTES_MAX,
@@ -117,7 +125,8 @@ class Client:
 class Clients:
     """All connections of one shard, the least recently used first."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, memory_share: float = 1.0) -> None:
+        self._share = memory_share
         self.in_flight_bytes = 0
         self.reading_bytes = 0
         self.items_waiting = 0
@@ -149,7 +158,7 @@ class Clients:
 
     def take(self, client: Client, size: int) -> None:
         """Count a produce request. A client's first one may have any size. Raises `Throttled`."""
-        room = IN_FLIGHT.room(client.in_flight_bytes, self.in_flight_bytes)
+        room = IN_FLIGHT.times(self._share).room(client.in_flight_bytes, self.in_flight_bytes)
         if room < (size if client.in_flight_bytes else 1):
             raise Throttled(
                 f"Too many bytes wait for their commit: {client.in_flight_bytes} of this client,"
@@ -167,7 +176,9 @@ class Clients:
     def room(self, client: Client) -> int:
         """Return how many bytes of answers may be produced for a client now. It can be negative."""
         held = client.reading_bytes + self._transport.unsent(client.listener, client.origin)
-        return ANSWERS.room(held, self.reading_bytes + self._transport.unsent_total)
+        return ANSWERS.times(self._share).room(
+            held, self.reading_bytes + self._transport.unsent_total
+        )
 
     def check_room(self, client: Client) -> None:
         """Raise `Throttled` if the client does not read the answers to its earlier requests."""
@@ -208,7 +219,7 @@ class Clients:
 
     def take_waiting(self, client: Client, size: int) -> None:
         """Count a waiting request. A client's first one may have any size. Raises `Throttled`."""
-        room = WAITING.room(client.waiting_bytes, self.waiting_bytes)
+        room = WAITING.times(self._share).room(client.waiting_bytes, self.waiting_bytes)
         if room < (size if client.waiting_bytes else 1):
             raise Throttled(
                 "Too many requests wait here for their answers, this client's among them. Wait for"

@@ -23,7 +23,13 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.errors import AegisError, PeerViolation, Unavailable, WrongCluster
 from aegis_cluster.ids import LogId, Member, NodeId
-from aegis_cluster.limits import KIB, LINK_QUEUE_BYTES_MAX, MIB, REQUEST_PARTS_MAX
+from aegis_cluster.limits import (
+    KIB,
+    LINK_QUEUE_BYTES_MAX,
+    MIB,
+    RAFT_APPEND_BYTES_MAX,
+    REQUEST_PARTS_MAX,
+)
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.hello import Hello, agree
 from aegis_cluster.wire.protocol import Api, Part, Reply, decode_reply, encode_request
@@ -98,6 +104,7 @@ class Links:
         on_lost: Callable[[PeerKey, Member], None],
         on_refused: Callable[[PeerKey, AegisError], None],
         on_large: Callable[[], None] = lambda: None,
+        memory_share: float = 1.0,
     ) -> None:
         """on_large: called before a message of `LARGE_BYTES` is sent."""
         self._me = me
@@ -106,6 +113,9 @@ class Links:
         self._on_lost = on_lost
         self._on_refused = on_refused
         self._on_large = on_large
+        self._queue_bytes_max = max(
+            2 * RAFT_APPEND_BYTES_MAX, int(LINK_QUEUE_BYTES_MAX * memory_share)
+        )
         self._now_ms = self._counted_ms = 0
         self._links: dict[PeerKey, Link] = {}
         self._unexpected: dict[PeerKey, NodeId] = {}
@@ -310,7 +320,7 @@ class Links:
             link.raft.append([log_id, -1, fields])
         else:
             queued = link.parts_bytes + self._transport.unsent_to(key)
-            if queued and queued + len(frames) > LINK_QUEUE_BYTES_MAX:
+            if queued and queued + len(frames) > self._queue_bytes_max:
                 return
             link.raft.append([log_id, len(link.parts), fields])
             link.parts.append(frames)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from aegis_cluster.acl.open_listeners import open_listeners
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.config import HostPort
+from aegis_cluster.explain import deaths
 from aegis_cluster.explain.findings import counted, seconds
 from aegis_cluster.limits import MIB
 
@@ -39,6 +40,7 @@ class Check(NamedTuple):
 def judge(facts: Facts, replicas: int) -> Iterator[Check]:
     """Check the facts of a node. replicas: the most that one shard has."""
     yield from _limits(facts, replicas)
+    yield from _memory(facts)
     if facts["is_clock_synchronised"]:
         yield Check("clock", "ok", "clock_synchronised", "NTP keeps the clock.")
     else:
@@ -67,6 +69,20 @@ def _limits(facts: Facts, replicas: int) -> Iterator[Check]:
         yield Check(
             "limits", "warning", "few_cores", what, "Lower `shards` in the configuration file."
         )
+
+
+def _memory(facts: Facts) -> Iterator[Check]:
+    memory = facts.get("memory") or {}
+    if (limit := memory.get("limit_bytes")) and limit < memory["least_bytes"]:
+        what = f"It may use {size(limit)} of memory, and needs {size(memory['least_bytes'])}."
+        do = "Give it more, or fewer shards or listeners."
+        yield Check("limits", "warning", "little_memory", what, do)
+    if died := facts.get("deaths"):
+        what = " ".join(deaths.told(died))
+        if deaths.lacks_memory(died):
+            yield Check("limits", "problem", "killed_for_memory", what, deaths.MORE_MEMORY)
+        else:
+            yield Check("limits", "warning", "process_died", what, "See its `node.log`.")
 
 
 def _disk(facts: Facts) -> Iterator[Check]:

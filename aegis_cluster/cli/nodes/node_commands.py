@@ -58,7 +58,8 @@ def run(config_file: Path | None) -> None:
     config_file = config_file and config_file.absolute()
     config = own_node_config(config_file)
     log = config.data / LOG_NAME
-    note(f"{config.name} starts; its log is {log}")
+    if config.log_format == "text":
+        note(f"{config.name} starts; its log is {log}")
     if not run_node(config_file, step_down=step_down):
         raise CommandFailed(f"{config.name} cannot run as it is; {log} says why")
 

@@ -20,6 +20,7 @@ from aegis_cluster.cli.topics.topic_report import (
     trouble_of,
     why_behind,
 )
+from aegis_cluster.explain import deaths
 from aegis_cluster.explain.findings import counted, listed, seconds
 from aegis_cluster.explain.gather import metadata_topic
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_TOPIC
@@ -31,9 +32,10 @@ def print_status(
     """Print a `status`. expected: names of nodes that should be in it. with_internal: also the
     internal topics that are well. partitions: a row for each."""
     topics = [t for t in view["topics"] if with_internal or trouble_of(t) or not t["internal"]]
-    troubles = "; ".join([*problems(view, expected), *_reduced(view)])
+    troubles = "; ".join([*problems(view, expected), *_reduced(view), *_short_of_memory(view)])
     say(f"Needs attention: {troubles}." if troubles else f"All is well: {_whole(view, topics)}.")
     say(*_details(view["nodes"]), colour="red")
+    say(*_deaths(view["nodes"]), colour="yellow")
     if not view["nodes"]:
         return
     say(*_limit_of_sight(view["nodes"]))
@@ -65,6 +67,19 @@ def _reduced(view: dict[str, Any]) -> Iterator[str]:
             f"a recovery has left {counted(count, 'topic')} with fewer replicas (run `aegis node"
             " add`, or accept it with `aegis topic alter NAME --replication-factor N`)"
         )
+
+
+def _short_of_memory(view: dict[str, Any]) -> Iterator[str]:
+    """Tell of recent kills. The processes run again, so this is none of the `problems`."""
+    if names := [n["name"] for n in view["nodes"] if deaths.lacks_memory(n.get("deaths", ()))]:
+        yield f"processes of {listed(names)} were killed for lack of memory"
+
+
+def _deaths(nodes: list[dict[str, Any]]) -> Iterator[str]:
+    for node in nodes:
+        if its := node.get("deaths"):
+            advice = [deaths.MORE_MEMORY] if deaths.lacks_memory(its) else []
+            yield " ".join([f"{node['name']}:", *deaths.told(its), *advice])
 
 
 def _limit_of_sight(nodes: list[dict[str, Any]]) -> Iterator[str]:

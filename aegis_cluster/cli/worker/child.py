@@ -49,7 +49,7 @@ log = logging.getLogger("aegis_cluster.worker")
 
 def run_child(target: str, bootstrap: str | None, timeout: float) -> None:
     reporter = Reporter(Scoreboard.inherited())
-    prepare_logging(reporter.settings.log_level)
+    prepare_logging(reporter.settings.log_level, reporter.settings.log_format)
     WATCHER.set(reporter)
     child = _Child(target, reporter)
     try:

@@ -69,6 +69,13 @@ def _memory(_context: click.Context, _option: click.Parameter, text: str | None)
     type=click.Choice(LEVELS, case_sensitive=False),
     help="The lowest level to log; debug shows each job.  [default: info, unless MODULE sets one]",
 )
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    envvar="AEGIS_LOG_FORMAT",
+    help="json writes one object for each line.  [default: AEGIS_LOG_FORMAT, or text]",
+)
 @click.option("--child-of", type=int, hidden=True)
 @bootstrap_option
 @timeout_option()
@@ -80,6 +87,7 @@ def worker(
     max_jobs: int | None,
     max_memory: int | None,
     log_level: str | None,
+    log_format: str,
     child_of: int | None,
     bootstrap: str | None,
     timeout_ms: int,
@@ -113,10 +121,10 @@ def worker(
     options = f"--child-of={os.getpid()}", f"--timeout={timeout_ms}ms"
     command = children.python_command("aegis_cluster.cli", "worker", *options, "--", target)
     start = partial(ChildProcess, command, os.environ | connection_variables(bootstrap))
-    settings = Settings(health is not None, log_level, max_jobs, max_memory)
+    settings = Settings(health is not None, log_level, max_jobs, max_memory, log_format=log_format)
     parent = Parent(target, start, settings, settler, processes)
     with ExitStack() as stack:
         if health is not None:
             stack.enter_context(serving_probes(health, parent.troubles))
-        prepare_logging(log_level)
+        prepare_logging(log_level, log_format)
         asyncio.run(parent.run())

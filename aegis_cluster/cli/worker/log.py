@@ -7,8 +7,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Final
 
+from aegis_cluster.basics.json_log import json_line
 from aegis_cluster.basics.printable import visible, visible_lines
 from aegis_cluster.client.subscriptions.hooks import add_job_hook
 from aegis_cluster.client.subscriptions.job import JOB
@@ -29,7 +30,19 @@ class Lines(logging.Formatter):
         return visible_lines(super().format(record))
 
 
-def prepare_logging(level: str | None) -> None:
+class JsonLines(logging.Formatter):
+    """Formats each record as one object."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        job = getattr(record, "aegis_job", "") or None
+        fields = {"process": record.process, "job": job, "source": record.name}
+        return json_line(record.created, record.levelname, super().format(record), **fields)
+
+
+FORMATS: Final = {"text": Lines, "json": JsonLines}
+
+
+def prepare_logging(level: str | None, form: str = "text") -> None:
     """Set the defaults, before the application's code can choose others."""
     make = logging.getLogRecordFactory()
 
@@ -41,15 +54,15 @@ def prepare_logging(level: str | None) -> None:
     logging.setLogRecordFactory(with_job)
     logging.root.setLevel(level or logging.INFO)
     logging.lastResort = logging.StreamHandler()
-    logging.lastResort.setFormatter(Lines())
+    logging.lastResort.setFormatter(FORMATS[form]())
 
 
-def finish_logging(level: str | None) -> None:
+def finish_logging(level: str | None, form: str = "text") -> None:
     """Log to standard error, unless the application has set up handlers or formats by now."""
     logging.basicConfig()
     for handler in logging.root.handlers:
         if handler.formatter is not None and handler.formatter._fmt == logging.BASIC_FORMAT:
-            handler.setFormatter(Lines())
+            handler.setFormatter(FORMATS[form]())
     if level is not None:
         logging.root.setLevel(level)
     if log.isEnabledFor(logging.DEBUG):

@@ -59,7 +59,7 @@ class Reporter:
     def check_ready(self) -> None:
         if not self.unopened:
             self.status.is_ready = True
-        finish_logging(self.settings.log_level)
+        finish_logging(self.settings.log_level, self.settings.log_format)
         self._board.write_status()
 
     def exiting(self) -> None:

@@ -43,6 +43,7 @@ class Settings(msgspec.Struct, frozen=True):
     max_jobs: int | None = None
     max_memory: int | None = None
     is_first: bool = False
+    log_format: str = "text"
 
 
 class Queue(NamedTuple):

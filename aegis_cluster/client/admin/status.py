@@ -280,14 +280,22 @@ def node_json(survey: Survey, info: NodeInfo) -> dict[str, Any]:
         "rack": info.rack or None,
         "state": dict(survey.identity.get("states", ())).get(info.node, "active"),
         "disk": disk_of(shards),
+        "deaths": fact_of(shards, "deaths") or [],
+        "memory_limit_bytes": (fact_of(shards, "memory") or {}).get("limit_bytes"),
         "shards": [_shard_line(number, shard) for number, shard in enumerate(shards)],
     }
 
 
 def disk_of(shards: Sequence[Status | None]) -> dict[str, Any] | None:
     """The size and free space of a node's disk, and whether it is nearly full, if a shard says."""
+    disk: dict[str, Any] | None = fact_of(shards, "disk")
+    return disk
+
+
+def fact_of(shards: Sequence[Status | None], name: str) -> Any:
+    """One of the facts about a node's machine; None if no shard says it."""
     machines = (shard.identity.get("machine") or {} for shard in shards if shard)
-    return next((machine["disk"] for machine in machines if "disk" in machine), None)
+    return next((machine[name] for machine in machines if name in machine), None)
 
 
 def _shard_line(number: int, shard: Status | None) -> dict[str, Any]:

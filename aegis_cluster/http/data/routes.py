@@ -90,11 +90,13 @@ def _table(publishing: Publishing, queries: Queries) -> list[Described]:
 class DataRoutes:
     """The routes of one gateway. more: those of the dashboard."""
 
-    def __init__(self, engines: Engines, more: Sequence[Described] = ()) -> None:
+    def __init__(
+        self, engines: Engines, more: Sequence[Described] = (), memory_share: float = 1.0
+    ) -> None:
         self._engines = engines
         self._turns = Turns()
         self._readers = following.Readers()
-        self.table = [*_table(Publishing(), Queries()), *more]
+        self.table = [*_table(Publishing(), Queries(memory_share)), *more]
 
     def routes(self) -> list[Declared]:
         paths: defaultdict[str, dict[str, tuple[Needs, Handler]]] = defaultdict(dict)

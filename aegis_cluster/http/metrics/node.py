@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.client.admin.status import disk_of
+from aegis_cluster.client.admin.status import disk_of, fact_of
 from aegis_cluster.http.metrics.text import Metric
 
 if TYPE_CHECKING:
@@ -51,6 +51,12 @@ def node_metrics(
     if disk := disk_of(shards):
         low.add(int(disk["is_low"]))
     yield low
+    died = Metric("aegis_node_recent_deaths", "Its processes that died in the last day, up to 20.")
+    if (deaths := fact_of(shards, "deaths")) is not None:
+        for_memory = sum(death["for_memory"] for death in deaths)
+        died.add(for_memory, reason="memory")
+        died.add(len(deaths) - for_memory, reason="other")
+    yield died
     for name, text in (
         ("cpu_percent", "Use of all processors of the machine."),
         ("memory_bytes", "Memory of the machine."),

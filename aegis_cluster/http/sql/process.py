@@ -36,7 +36,9 @@ async def result_of(job: protocol.Job, reading: Reading) -> protocol.Done:
     """Run a query. Raises `QueryFailed`, `Misuse`, `TopicNotFound`, and the errors of reading."""
     worker = await _started()
     try:
-        async with meanwhile(_serve(worker, job, reading), _watch(worker.pid)) as tasks:
+        async with meanwhile(
+            _serve(worker, job, reading), _watch(worker.pid, job.memory_bytes)
+        ) as tasks:
             ended, _ = await asyncio.wait(
                 tasks, timeout=protocol.QUERY_S, return_when=asyncio.FIRST_COMPLETED
             )
@@ -85,13 +87,13 @@ async def _serve(
         worker.stdin.write(protocol.framed(await reading.answer(message)))
 
 
-async def _watch(pid: int) -> None:
+async def _watch(pid: int, memory_bytes: int) -> None:
     """DuckDB's own limit counts neither single values nor what Arrow and Python hold."""
     with suppress(psutil.NoSuchProcess):
         process = psutil.Process(pid)
-        while process.memory_info().rss <= protocol.MEMORY_BYTES_MAX:  # noqa: ASYNC110
+        while process.memory_info().rss <= memory_bytes:  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
-        raise QueryFailed(_over_limit(f"{protocol.MEMORY_BYTES_MAX // MIB} MB of memory"))
+        raise QueryFailed(_over_limit(f"{memory_bytes // MIB} MB of memory"))
     await asyncio.Event().wait()  # the end of its output tells the rest
 
 

@@ -24,6 +24,7 @@ class Job(Struct):
 
     body: bytes
     kind: str
+    memory_bytes: int = MEMORY_BYTES_MAX
 
 
 class AskNames(Struct, tag=True):

@@ -19,6 +19,7 @@ from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.following import until_gone
 from aegis_cluster.http.data.shapes import Query
 from aegis_cluster.http.responses import JSON_TYPE, Refusal
+from aegis_cluster.http.sql import protocol
 from aegis_cluster.http.sql.process import result_of
 from aegis_cluster.http.sql.protocol import Done, Job
 from aegis_cluster.http.sql.reading import Reading
@@ -31,6 +32,8 @@ QUERIES_MAX: Final = 3
 QUERIES_OF_A_USER_MAX: Final = 2
 WAITING_OF_A_USER_MAX: Final = 16
 WAIT_S: Final = 10.0
+_SHARE_MIN: Final = 1 / 4
+"""With less memory, DuckDB and Arrow have no room to work in."""
 BODY_BYTES_MAX: Final = 256 * KIB
 HEADER_BYTES_MAX: Final = 3 * KIB
 FILE_TYPES: Final = {"csv": "text/csv", "parquet": "application/vnd.apache.parquet"}
@@ -48,7 +51,8 @@ def _in_a_header(remarks: list[str]) -> str:
 class Queries:
     """The queries of one gateway."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory_share: float = 1.0) -> None:
+        self._share = max(memory_share, _SHARE_MIN)
         self._running: Counter[str] = Counter()
         self._waiting: Counter[str] = Counter()
         self._ended = asyncio.Event()
@@ -60,7 +64,8 @@ class Queries:
         if len(body) > BODY_BYTES_MAX:
             raise Refusal(413, f"A query and its parameters may have {BODY_BYTES_MAX} bytes.")
         await call.written(Query)
-        running = self._run(call, Job(body.removeprefix(BOM_UTF8), kind))
+        memory_bytes = int(protocol.MEMORY_BYTES_MAX * self._share)
+        running = self._run(call, Job(body.removeprefix(BOM_UTF8), kind, memory_bytes))
         async with meanwhile(running, until_gone(call.request.receive)) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if (result := ended.pop().result()) is None:

@@ -140,7 +140,7 @@ def answer(job: protocol.Job, gateway: Gateway) -> protocol.Done:
         return file.getvalue()
 
     asked = json.Decoder(Query, float_hook=_parameter).decode(job.body)
-    memory = protocol.MEMORY_BYTES_MAX // 2
+    memory = job.memory_bytes // 2
     body, remarks = run_query(
         gateway, asked.query, asked.parameters, take, types=asked.types, confined_to=memory
     )

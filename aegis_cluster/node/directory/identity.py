@@ -30,6 +30,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics import system
 from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
 from aegis_cluster.ids import Member, NodeId
+from aegis_cluster.node.deaths import DEATHS_NAME, NEW_DEATHS_NAME
 from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, read_book
 from aegis_cluster.node.directory.run_file import RUN_NAME, holder_of
 from aegis_cluster.node.log import LOG_NAME, OLD_LOG_NAME
@@ -65,6 +66,8 @@ _NO_DATA: Final = {
     SHARED_NAME,
     *OF_VOLUME,
     ADDRESSES_NAME,
+    DEATHS_NAME,
+    NEW_DEATHS_NAME,
     HOME_NAME,
     LOCK_NAME,
     LOG_NAME,
