@@ -39,12 +39,15 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.basics.quantities import TwoReadings, shown
 from aegis_cluster.basics.quantities import parse_duration as parse_duration
 from aegis_cluster.basics.quantities import parse_size as parse_size
+from aegis_cluster.basics.this_machine import address_towards, is_this_machine
 from aegis_cluster.basics.web_addresses import NETWORKS, ORIGINS, PUBLIC_URL
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId, ShardId
 
 DEFAULT_FILE: Final = Path("aegis.toml")
 ENVIRONMENT_PREFIX: Final = "AEGIS_STREAMING__"
+SECRET_VARIABLE: Final = "AEGIS_SECRET"
+BASE_PORT_DEFAULT: Final = 7_100
 ENVIRONMENT: Final = "environment"
 """The source of a value that is in no file."""
 _MISSPELT: Final = 0.8
@@ -125,6 +128,17 @@ def _from_home(path: str) -> str:
     return expanded
 
 
+class Hidden(str):
+    """A text that no `repr` shows."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<hidden>"
+
+
+HIDDEN: Final = Kind("text, in quotes", Hidden)
+"""Takes any value, because a refusal would show it. `security.secret` checks it."""
 PATH: Final = Kind('a path, in quotes; "~" is the home directory', _path)
 
 
@@ -138,6 +152,12 @@ class SecuritySettings:
     """The nodes' public keys: a directory of `.pub` files, or one of them."""
     insecure: bool = setting(BOOLEAN, default=False)
     """Whether to connect to other machines without keys."""
+    credential: str | None = setting(HIDDEN, default=None)
+    """What `aegis keys issue` has printed, in the place of `key` and `servers`."""
+    credential_file: Path | None = setting(PATH, default=None)
+    secret: str | None = setting(HIDDEN, default=None)
+    """The cluster's secret, which makes the client an administrator."""
+    secret_file: Path | None = setting(PATH, default=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,12 +204,16 @@ def load_streaming_config(
     layers: dict[str, _Written] = {}
     if file is not None or DEFAULT_FILE.exists():
         layers |= _with_paths_of(file or DEFAULT_FILE, _written_in_file(file or DEFAULT_FILE))
-    layers |= _written_in_environment(os.environ if environ is None else environ)
-    layers |= {
+    environ = os.environ if environ is None else environ
+    given = {
         key: _Written(value, "arguments", key)
         for key, value in (arguments or {}).items()
         if value is not None
     }
+    for layer in (_short_variables(environ), _written_in_environment(environ), given):
+        if layer.keys() & _PROOFS:  # a secret here must not lose against an earlier credential
+            layers = {key: value for key, value in layers.items() if key not in _PROOFS}
+        layers |= layer
     config = _build(StreamingConfig, "streaming", layers)
     if (config.security.key is None) != (config.security.servers is None):
         raise ConfigError(
@@ -198,6 +222,21 @@ def load_streaming_config(
             key="streaming.security",
         )
     return config
+
+
+_PROOFS: Final = {
+    f"streaming.security.{name}": f"AEGIS_{name.upper()}"
+    for name in ("credential", "credential_file", "secret", "secret_file")
+}
+"""The settings by which a client proves who it is, with their short variables."""
+
+
+def _short_variables(environ: Mapping[str, str]) -> dict[str, _Written]:
+    return {
+        key: _Written(environ[name], ENVIRONMENT, name)
+        for key, name in _PROOFS.items()
+        if environ.get(name)
+    }
 
 
 def _with_paths_of(file: Path, written: dict[str, _Written]) -> dict[str, _Written]:
@@ -376,7 +415,11 @@ def _reached_at(value: object) -> HostPort:
 
 
 def _address(value: object) -> NodeAddress:
-    return NodeAddress(*_host_port(value, BASE_PORT_MIN))
+    text = some_text(value)
+    has_port = ":" in text.rpartition("]")[2]
+    return NodeAddress(
+        *_host_port(text if has_port else f"{text}:{BASE_PORT_DEFAULT}", BASE_PORT_MIN)
+    )
 
 
 def _addresses(value: object) -> tuple[NodeAddress, ...]:
@@ -558,6 +601,10 @@ class NodeConfig:
     memory_bytes: int | None = setting(size(128 * limits.MIB, 1 << 50), default=None, key="memory")
     """What all its processes may use together; None: what its control group allows."""
     log_format: str = setting(one_of("text", "json"), default="text")
+    secret: str | None = setting(HIDDEN, default=None)
+    """The cluster's secret, from which all its keys follow; see `security.secret`."""
+    secret_file: Path | None = setting(PATH, default=None)
+    """A file with that secret, unless `secret` is set."""
 
     @property
     def memory_limit(self) -> int | None:
@@ -621,7 +668,11 @@ class NodeConfig:
     @property
     def has_keys(self) -> bool:
         """Whether its connections are encrypted."""
-        return self.security.key is not None
+        return self.security.key is not None or self.has_secret
+
+    @property
+    def has_secret(self) -> bool:
+        return self.secret is not None or self.secret_file is not None
 
     @property
     def node_id(self) -> NodeId:
@@ -672,6 +723,17 @@ def own_node_config(file: Path | None, environ: Mapping[str, str] | None = None)
             " AEGIS_PEERS and AEGIS_DATA."
         )
     return _node_config(({} if file is None else _written_in_file(file)) | variables, file)
+
+
+def peers_in(environ: Mapping[str, str]) -> tuple[NodeAddress, ...]:
+    """The `peers` of a node whose variables these are. Raises `ConfigError`."""
+    name = variable_of("node.peers")
+    if not environ.get(name):
+        return ()
+    peers: tuple[NodeAddress, ...] = _checked(
+        _Written(PEERS.from_text(environ[name]), ENVIRONMENT, name), PEERS
+    )
+    return peers
 
 
 def variable_of(key: str) -> str:
@@ -727,7 +789,7 @@ def node_config_of(text: str, file: Path) -> NodeConfig:
 def _node_config(written: dict[str, _Written], file: Path | None) -> NodeConfig:
     if not written:
         raise ConfigError(f"{file}: there are no settings in it; a node needs `[node]`.")
-    config = _build(NodeConfig, "node", written)
+    config = _build(NodeConfig, "node", written | _found_out(written, file))
     if config.shards == _AUTO:
         shards = sizing.shards_for(ControlGroup().cores(), config.memory_limit)
         config = replace(config, shards=shards)
@@ -740,7 +802,63 @@ def _node_config(written: dict[str, _Written], file: Path | None) -> NodeConfig:
     # Release 0.1.0 used "~" as the name of a folder. A node that has its log there keeps it.
     literal = folder / str(written["node.data"].value)
     data = literal if literal.is_dir() else folder / config.data
-    return replace(config, data=Path(os.path.abspath(data)), security=security, tls=tls)
+    secret_file = config.secret_file and Path(os.path.abspath(folder / config.secret_file))
+    data = Path(os.path.abspath(data))
+    return replace(config, data=data, security=security, tls=tls, secret_file=secret_file)
+
+
+def _found_out(written: dict[str, _Written], file: Path | None) -> dict[str, _Written]:
+    """Return the defaults that let all nodes have the same settings. Raises `ConfigError`."""
+    kinds, source = _kinds(NodeConfig, "node"), next(iter(written.values())).source
+
+    def given(name: str) -> Any:
+        key = f"node.{name}"
+        return _checked(written[key], kinds[key]) if key in written else None
+
+    host, port, found = given("host"), given("base_port"), dict[str, object]()
+    peers, others = given("peers") or (), given("join") or ()
+    fitting = [it for it in peers if host in (None, it.host) and port in (None, it.base_port)]
+    is_remote = not all(is_loopback(peer.host) for peer in (*peers, *others))
+    if host is None and is_remote and any(map(given, ("secret", "secret_file", "insecure"))):
+        fitting = [peer for peer in fitting if is_this_machine(peer.host)]
+        host = fitting[0].host if fitting else _own_address((*peers, *others), source)
+        if _ip(host) is None:  # a machine's own name often leads to its loopback address there
+            found["bind"] = "0.0.0.0"
+    elif host is None:
+        host = "127.0.0.1"
+        fitting = [peer for peer in fitting if peer.host == host]
+    if len(fitting) > 1:
+        missing = "base_port" if len({peer.host for peer in fitting}) == 1 else "host"
+        raise ConfigError(
+            f"{source}: `node.{missing}` is missing, and several of `node.peers` are on this"
+            f" machine: {', '.join(map(str, fitting))}. Set it, or {variable_of(missing)}.",
+            file=source,
+            key=f"node.{missing}",
+        )
+    port = port or (fitting[0].base_port if fitting else BASE_PORT_DEFAULT)
+    found |= {"host": host, "base_port": port, "name": _name_at(host, port)}
+    found["log_to_stderr"] = file is None
+    defaults = {f"node.{name}": _Written(value, source, name) for name, value in found.items()}
+    return {key: value for key, value in defaults.items() if key not in written}
+
+
+def _own_address(peers: tuple[NodeAddress, ...], source: str) -> str:
+    """Return the address of a machine that is not among its peers."""
+    for peer in peers:
+        if (address := address_towards(*peer)) is not None:
+            return address
+    raise ConfigError(
+        f"{source}: `node.host` is missing. None of `node.peers` is this machine, and it has no"
+        " route to any of them. Check their names, or set it, or AEGIS_HOST.",
+        file=source,
+        key="node.host",
+    )
+
+
+def _name_at(host: str, port: int) -> str:
+    """Machines from one image have one host name, so a node is named after its address."""
+    label = host.partition(".")[0] if _ip(host) is None else f"node-{re.sub('[.:%]+', '-', host)}"
+    return label[:57] if port == BASE_PORT_DEFAULT else f"{label[:57]}-{port}"
 
 
 def _with_paths_from(folder: Path, table: Table) -> Table:
@@ -755,6 +873,12 @@ def _check_security(config: NodeConfig, file: str) -> None:
     security = config.security
     given = {"key": security.key, "peers": security.peers, "clients": security.clients}
     missing = [name for name, path in given.items() if path is None]
+    if config.has_secret and security != NodeSecurity():
+        raise ConfigError(
+            f"{file}: this node has both a secret and `[node.security]`. Remove one of them.",
+            file=str(file),
+            key="node.security",
+        )
     if 0 < len(missing) < len(given):
         names = ", ".join(f"`node.security.{name}`" for name in missing)
         raise ConfigError(
@@ -767,7 +891,8 @@ def _check_security(config: NodeConfig, file: str) -> None:
         return
     allowed = (
         "an address in 127.0.0.0/8 or ::1, because this node has no keys. To be reached from other"
-        " machines give it some (`aegis keys new`, then `[node.security]`), or, where everybody on"
+        " machines give it a `secret` (`aegis keys secret`) or `[node.security]`, or,"
+        " where everybody on"
         " the network may read and write everything, say `insecure = true`"
     )
     if not is_loopback(config.listens_at):
@@ -801,7 +926,7 @@ def _check_gateways(config: NodeConfig, file: str) -> None:
         has_tls = tls.certificate or has_tls_proxy
         is_guarded = name == "http_metrics" or (getattr(config, users) and has_tls)
         guard = f" let clients authenticate over TLS (`{users} = true` and `[node.tls]`), or,"
-        if config.has_keys and config.security.gateway is None:
+        if config.security.key is not None and config.security.gateway is None:
             raise ConfigError(
                 f"{file}: `node.security.gateway` is missing; `node.{name}` needs it, because this"
                 " node has keys: the key pair of a client that every node accepts",
@@ -828,7 +953,8 @@ def _check_ports(config: NodeConfig, file: str) -> None:
             file=str(file),
             key="node.peers",
         )
-    if config.address not in config.peers and not config.join:
+    may_be_new = config.has_secret or config.insecure
+    if config.address not in config.peers and not config.join and not may_be_new:
         raise _refusal(
             _Written([str(peer) for peer in config.peers], str(file), "node.peers"),
             f"a list with this node's own address in it, {config.address}. A node that is added to"
@@ -957,6 +1083,8 @@ def _unknown(written: _Written, key: str, kinds: Mapping[str, Kind]) -> ConfigEr
     close = difflib.get_close_matches(key, kinds, n=1)
     guess = f" (did you mean `{close[0]}`?)" if close else ""
     allowed = ", ".join(f"`{name}`" for name in kinds)
+    if close and kinds[close[0]] is HIDDEN:
+        written = written._replace(value="…")
     return ConfigError(
         f"{written.source}: `{written.key}` = {shown(written.value)} is not a setting{guess}; "
         f"allowed: {allowed}",

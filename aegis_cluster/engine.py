@@ -483,10 +483,10 @@ async def _each(ends: Iterable[Coroutine[Any, Any, None]]) -> None:
 
 def _link_keys(keys: ClientKeys | None, settings: StreamingConfig) -> LinkKeys | None:
     """Load the client's keys; None: those of the settings, if there are any."""
-    from aegis_cluster.security.keys import ClientKeys, configured_keys, load_client_keys
+    from aegis_cluster.security.keys import ClientKeys, load_client_keys
+    from aegis_cluster.security.secret import configured_links
 
     if keys is None:
-        keys = configured_keys(settings)
-    else:
-        arguments.instance(keys, ClientKeys, "keys", "give ClientKeys(key=…, servers=…)")
-    return None if keys is None else load_client_keys(keys)
+        return configured_links(settings)
+    arguments.instance(keys, ClientKeys, "keys", "give ClientKeys(key=…, servers=…)")
+    return load_client_keys(keys)

@@ -447,6 +447,21 @@ MUST_KEEP: Final = Addition(
 WRITE_LINES: Final = Addition(
     "requests to write", "the earlier batch behind which one without a sequence belongs", 5, True
 )
+FOUNDING: Final = Addition(
+    "a node's directory, and requests",
+    "the file `candidate`; the founders' names in `identity`; whether a node has a cluster",
+    5,
+    True,
+)
+ISSUED_KEYS: Final = Addition(
+    "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
+)
+DISK_MARKS: Final = Addition(
+    "a node's directory; greetings and requests between nodes; surveys",
+    "the files `marks-N`, by which an old copy is recognised; `has_gone_back` in `identity`",
+    5,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -80,9 +80,6 @@ class Moving(Simulation):
         rng, (first, second) = self._chance, self._leaving
         await asyncio.sleep(rng.random())
         if self._is_one_dead:
-            # A node that has never registered cannot be decommissioned.
-            while not any(first.member.node in shard.table.nodes for shard in first.running()):  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
             first.destroy("it is lost")
         elif rng.random() < 0.5:
             nodes = [node.member.node for node in rng.sample(self.nodes, self._replicas)]

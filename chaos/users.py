@@ -43,7 +43,7 @@ class Users:
         def list_keys(machine: Machine, shard: int, boot: int) -> ShardContext:
             return replace(
                 context(machine, shard, boot),
-                gateway_key=f"key-of-gateway-{machine.number}",
+                gateway_keys=(f"key-of-gateway-{machine.number}",),
                 client_keys=self._key_files,
             )
 

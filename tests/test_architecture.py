@@ -31,7 +31,8 @@ NODES = (
     "storage.types", "storage.files", "storage.log", "storage.journal", "storage.layout",
     "storage.compaction", "storage.recovery", "storage.inspect", "storage.shard", "storage",
     "broker.context", "broker.machine_clock", "broker.network", "broker.parts", "broker.replica",
-    "broker.environment", "broker.majority", "broker.command_log", "broker.quotas.bookings",
+    "broker.environment", "broker.witness", "broker.majority", "broker.command_log",
+    "broker.quotas.bookings",
     "broker.quotas.delays", "broker.records",
     "broker.reconcile", "broker.metadata", "broker.groups", "broker.subscriptions", "broker.feeds",
     "broker.index_file", "broker.events", "broker.transactions", "broker.delayed",
@@ -44,7 +45,7 @@ CLIENTS = (
     "client.tracing",
     "client.connection", "client.admin", "client.home_loop", "client.session", "client.message",
     "client.topics", "client.health", "client.read", "client.publish", "client.subscriptions",
-    "client", "kafka", "schemas", "query", "backup", "embedded", "shared_directory",
+    "client", "kafka", "schemas", "query", "backup", "founding", "embedded", "shared_directory",
     "engine_calls", "channel",
     "engine", "worker", "event",
     "scheduling", "background",
@@ -60,6 +61,7 @@ ENTRY_POINTS = {"", "__main__", "_moved"}
 # given.
 MAY_IMPORT_NODES = {
     "backup": "reads and writes logs and states as the nodes store them",
+    "founding": "is a client of its peers, and prepares a node's directory",
     "embedded": "runs a node in the caller's process",
     "shared_directory": "runs a node in one of its processes",
     "testing": "simulates whole clusters",
@@ -82,6 +84,11 @@ CORES = (
     "acl/*.py",
     "cluster/address_book.py",
     "cluster/joining.py",
+    "cluster/disk_marks.py",
+    "client/admin/readiness.py",
+    "http/keeping_up.py",
+    "founding/candidate.py",
+    "founding/answers.py",
     "cluster/internal_logs.py",
     "broker/*/commands.py",
     "broker/*/decisions.py",
@@ -187,6 +194,7 @@ EVERYWHERE = {
     "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN Signals default_int_handler getsignal raise_signal"
     " set_wakeup_fd signal",
     "socket": "AF_INET AF_INET6 AF_UNSPEC IPPROTO_TCP SHUT_RD SHUT_RDWR SHUT_WR SOCK_STREAM"
+    " SOCK_DGRAM"
     " SOL_SOCKET"
     " SO_ERROR SO_KEEPALIVE SO_LINGER SO_RCVBUF SO_REUSEADDR SO_SNDBUF TCP_NODELAY AddressFamily"
     " create_connection create_server gaierror getaddrinfo gethostname socket socketpair"

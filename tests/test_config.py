@@ -201,7 +201,6 @@ class TestNode:
     @pytest.mark.parametrize(
         ("old", "new", "says"),
         [
-            ('name = "node-1"\n', "", "`node.name` is missing"),
             ('"node-1"', '"node 1"', '`node.name` is "node 1"'),
             ("base_port = 7100", "base_port = 80", "a whole number from 1024 to 65535"),
             ("base_port = 7100", 'base_port = "7100"', '`node.base_port` is "7100"'),

@@ -79,8 +79,13 @@ class ShardContext:
     """Measures what `node.machine_facts` describes."""
     join: tuple[NodeAddress, ...] = ()
     book: AddressBook | None = None
-    gateway_key: str = ""
-    """The public key of this node's gateways."""
+    gateway_keys: tuple[str, ...] = ()
+    """The public keys of this node's gateways, the usual one first."""
+    has_secret: bool = False
+    has_gone_back: bool = False
+    """Whether its directory has become a new member, as an old copy; see `witness`."""
+    first_nodes: tuple[NodeInfo, ...] = ()
+    """The founders, as they were described then."""
     client_keys: Callable[[], tuple[KeyFile, ...]] = tuple
     """See `Sockets.client_keys`."""
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None
@@ -121,5 +126,5 @@ class ShardContext:
             self.boot_id,
             self.listeners,
             self.rack,
-            self.gateway_key,
+            self.gateway_keys[0] if self.gateway_keys else "",
         )

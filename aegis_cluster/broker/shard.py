@@ -41,6 +41,7 @@ from aegis_cluster.broker.maintenance.leadership import Leadership
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.maintenance.scrub import Scrub
 from aegis_cluster.broker.maintenance.settling import Settling
+from aegis_cluster.broker.metadata import founders
 from aegis_cluster.broker.metadata.addresses import AddressKeeper
 from aegis_cluster.broker.metadata.controller import Controller
 from aegis_cluster.broker.metadata.finalizing import Finalizing
@@ -80,6 +81,7 @@ from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.broker.transactions.admission import Admission
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.witness import Witness
 from aegis_cluster.errors import AegisError, StorageFailed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
@@ -175,6 +177,8 @@ class Shard:
             on_refused=self._link_refused,
             on_large=lambda: self.liveness.become_busy(),
             memory_share=context.memory_share,
+            marks_of=lambda key: self.witness.show(key.node, key.shard),
+            on_marks=lambda key, marks: self.witness.check(key.node, marks),
         )
         partitions: dict[LogId, Partition] = {}
         self.env = env = Environment(
@@ -218,7 +222,10 @@ class Shard:
         self.clients = clients = Clients(transport, context.memory_share)
         self.delays = Delays(env, clients)
         self.client_api = ClientListeners(env, self.violations, clients, self.delays)
-        self.peer_api = PeerListener(env, self.violations, lambda: self.finalizing.release)
+        self.witness = Witness(env)
+        self.peer_api = PeerListener(
+            env, self.violations, lambda: self.finalizing.release, self.witness
+        )
 
         # Each of these registers its requests, jobs and report with `env.parts`.
         self.membership = members.MemberReconciler(env)
@@ -246,6 +253,7 @@ class Shard:
             env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )
         Joining(env, controller)
+        founders.register(env)
         UserRequests(env, metadata, controller)
         AclRequests(env, metadata, controller)
         QuotaRequests(env, metadata, controller)
@@ -414,6 +422,7 @@ class Shard:
     def _link_up(self, key: PeerKey, member: Member) -> None:
         self.liveness.link_up(key, member)
         self.addresses.link_up(key)
+        self.witness.link_up(key)
 
     def _link_refused(self, key: PeerKey, error: AegisError) -> None:
         self.removal.refused(error)

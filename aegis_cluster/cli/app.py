@@ -120,7 +120,7 @@ COMMANDS: Final = {
     ),
     "txn": ("topics.txn_commands:txn", "List, describe and abort transactions."),
     "node": ("nodes.node_commands:node", "Format, run and check single nodes."),
-    "keys": ("security.keys_commands:keys", "Create and show key pairs of nodes and clients."),
+    "keys": ("security.keys_commands:keys", "Create secrets, credentials and key pairs."),
     "user": (
         "security.user_commands:user",
         "Add, show and remove users, with their keys, passwords and tokens.",

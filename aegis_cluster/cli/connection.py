@@ -24,13 +24,13 @@ from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import load_streaming_config, parse_duration
+from aegis_cluster.config import control_endpoint, load_streaming_config, parse_duration, peers_in
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.explain.findings import listed
 from aegis_cluster.node.directory.identity import IDENTITY_NAME
 from aegis_cluster.node.local_cluster.discovery import Here, cluster_here, embedded_engines
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
-from aegis_cluster.security.keys import configured_keys, load_client_keys
+from aegis_cluster.security.secret import configured_links
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -125,9 +125,10 @@ def bootstrap_option(command: Command) -> Command:
     """Give a command `--bootstrap`. Its default is the environment, then the nodes of this
     directory.
 
-    The command also gets `--client-key` and `--server-keys`, which reach `settings` through the
-    click context.
+    The command also gets `--secret-file`, `--client-key` and `--server-keys`, which reach
+    `settings` through the click context.
     """
+    command = secret_option(command)
     command = _security_option(
         "--server-keys",
         "servers",
@@ -145,8 +146,14 @@ def bootstrap_option(command: Command) -> Command:
         metavar="ADDRESSES",
         help="Addresses of nodes, such as tcp://127.0.0.1:7101, separated by commas. Or the"
         " directory of an application, unless that has it open without `shared=True`."
-        f"  [env: {BOOTSTRAP_VARIABLE}; default: the nodes in ./nodes]",
+        f"  [env: {BOOTSTRAP_VARIABLE}; default: the nodes in ./nodes, or AEGIS_PEERS]",
     )(command)
+
+
+def secret_option(command: Command) -> Command:
+    """Give a command `--secret-file`, which reaches `settings`."""
+    text = "A file with the cluster's secret.  [env: AEGIS_SECRET_FILE, or AEGIS_SECRET]"
+    return _security_option("--secret-file", "secret_file", help=text)(command)
 
 
 def _security_option(flag: str, key: str, help: str) -> Callable[[Command], Command]:
@@ -188,15 +195,21 @@ def _insecure_here() -> bool:
         return False
 
 
+def has_nodes_here() -> bool:
+    return any(Path(NODES_DIRECTORY).glob("*.toml"))
+
+
 def cluster_meant(bootstrap: str | None) -> Here:
     """The cluster at this address; without one, the cluster of this directory and no other."""
     if bootstrap:
         return Here(bootstrap, "")
+    if (peers := peers_in(os.environ)) and not has_nodes_here():
+        return Here(",".join(control_endpoint(*peer) for peer in peers), "")
     try:
         return cluster_here(Path.cwd())
     except ConfigError as error:
         folders = [f"./{folder.name}" for folder in embedded_engines(Path.cwd())]
-        if not folders or any(Path(NODES_DIRECTORY).glob("*.toml")):
+        if not folders or has_nodes_here():
             raise
         raise ConfigError(
             f"There is no cluster here, but data of an application in {listed(folders)}. `aegis"
@@ -328,12 +341,11 @@ async def _ask(
         async with connect(bootstrap, timeout) as engine:
             return await ask(str(directory), timeout, client=engine.cluster)
     config = settings()
-    keys = configured_keys(config)
     addresses, cluster_id = cluster_meant(bootstrap)
     return await ask(
         addresses,
         timeout,
-        keys=None if keys is None else load_client_keys(keys),
+        keys=configured_links(config),
         insecure=config.security.insecure or _insecure_here(),
         cluster_id=cluster_id,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
+from aegis_cluster.config import SECRET_VARIABLE
 from aegis_cluster.network.gateway_arguments import read_arguments
 from aegis_cluster.security.certificates import RenewedContext, TlsFiles
 
@@ -54,7 +56,7 @@ def cluster_of(given: GatewayArguments, caller: Caller | None = None) -> Cluster
     return ClusterClient(
         given.nodes,
         routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,
-        keys=_link_keys(given) if given.key else None,
+        keys=_link_keys(given) if given.key or given.has_secret else None,
         insecure=given.insecure,
         cluster_id=given.cluster_id,
         caller=caller,
@@ -73,6 +75,9 @@ def gateway_start(argument: str) -> GatewayStart:
 
 def _link_keys(given: GatewayArguments) -> LinkKeys:
     from aegis_cluster.security.keys import KeyList, LinkKeys, PublicKey, load_pair
+    from aegis_cluster.security.secret import gateway_links, read_secrets
 
+    if given.has_secret:
+        return gateway_links(read_secrets(os.environ[SECRET_VARIABLE], None))
     own_node = PublicKey(given.server)
     return LinkKeys(load_pair(Path(given.key)), KeyList(Path(given.servers)), (own_node,))

@@ -20,15 +20,17 @@ if TYPE_CHECKING:
 
 class KeyUsers(NamedTuple):
     """Who can reach a cluster with keys. users: the owners of its clients' keys. host: an address
-    from which a request has just come."""
+    from which a request has just come. has_secret: whoever has the cluster's secret administers
+    it."""
 
     users: Collection[str]
     host: str
+    has_secret: bool = False
 
 
 def has_administrator(rules: RuleSet, key_users: KeyUsers) -> bool:
     """Whether a user with a key may change the rules, from this host or from one that they name."""
-    return any(
+    return key_users.has_secret or any(
         decide(rules, Caller(user, host), ADMINISTER).is_allowed
         for user in key_users.users
         for host in {key_users.host, *rules.hosts_allowed(user, Kind.CLUSTER)}

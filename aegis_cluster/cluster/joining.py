@@ -1,8 +1,8 @@
 """The controller's decision about a node that wants to join, as a pure function.
 
-The idea: a node is known by its name. A new name gets an id that no node has ever had, and is
-registered at once, without a boot id until its first start. So a command that was cut off can be
-repeated, and gets the same id.
+The idea: a node is known by its name, and a successor also by its address. A new name gets an id
+that no node has ever had, and is registered at once, without a boot id until its first start. So a
+command that was cut off can be repeated, and gets the same id.
 
 The rule it protects: no node takes the id of another, unless the operator says that it replaces it.
 """
@@ -30,20 +30,26 @@ def admitted(
     replaces: bool,
     running: Container[NodeId],
     reserved: Iterable[NodeId] = (),
+    unstarted: Iterable[NodeInfo] = (),
 ) -> NodeInfo:
     """Return the node with its id. Raises `ConfigError`, `UnsupportedVersion`.
 
     running: the nodes that answer. reserved: ids of nodes that may not have registered yet.
+    unstarted: the founders that never have.
     """
     if not versions.may_write(versions.MOVES, table.release):
         raise versions.not_finalized("New nodes", table.release)
-    known = next((info for info in table.nodes.values() if info.name == wanted.name), None)
+    nodes = [*table.nodes.values(), *unstarted]
+    known = next((info for info in nodes if info.name == wanted.name), None)
+    if known is None and replaces:
+        at = wanted.host, wanted.base_port
+        known = next((info for info in nodes if (info.host, info.base_port) == at), None)
     if known is not None:
         _check_successor(known, wanted, replaces=replaces, runs=known.node in running)
     elif replaces:
-        names = ", ".join(info.name for _, info in sorted(table.nodes.items()))
+        names = ", ".join(info.name for info in sorted(nodes, key=lambda info: info.node))
         raise ConfigError(f"There is no node {wanted.name} to replace; the cluster has {names}.")
-    _check_address(wanted, [info for info in table.nodes.values() if info is not known])
+    _check_address(wanted, [info for info in nodes if info is not known])
     highest = max((*table.nodes, *table.removed, *table.states, *reserved), default=0)
     return replace(wanted, node=NodeId(highest + 1) if known is None else known.node)
 

@@ -216,6 +216,12 @@ class RevokeKeys(Command, frozen=True, tag="revoke_keys"):
     version = versions.GRANTS.since
 
 
+class IssueKey(Command, frozen=True, tag="issue_key"):
+    user: str
+    public: str
+    version = versions.ISSUED_KEYS.since
+
+
 class SetQuotas(Command, frozen=True, tag="set_quotas"):
     """Replaces the quotas of these entities. One without any rate is removed."""
 

@@ -32,6 +32,7 @@ from aegis_cluster.cluster.metadata import (
     DeleteTopic,
     Finalize,
     GrantProducerIds,
+    IssueKey,
     MoveReplicas,
     NodeState,
     Recover,
@@ -131,6 +132,8 @@ class MetadataTable:
     epoch_base: int = stored(0, "epochs", is_restored=True)
     """The base of the leader epochs of new topics; see `leader_epochs`."""
     last_backup_ms: int = stored(0, "backup", is_restored=False)
+    issued_keys: dict[str, str] = stored({}, "issued_keys", pairs(str), is_restored=True)
+    """The public keys of credentials, each with its user."""
 
     # These are computed from the topics.
     _by_log: dict[LogId, tuple[str, int]] = stored({}, None, is_restored=False)
@@ -184,7 +187,7 @@ class MetadataTable:
                 self.next_producer_id = ProducerId(first + count)
             case Finalize(release):
                 self.release = max(self.release, release)
-            case SetUser() | RemoveUser() | ChangeTokens() | RevokeKeys():
+            case SetUser() | RemoveUser() | ChangeTokens() | RevokeKeys() | IssueKey():
                 self._apply_to_users(command)
             case ChangeRules() | ChangeGrants() | SetMode():
                 self._apply_to_acls(command)
@@ -221,6 +224,8 @@ class MetadataTable:
                     del self.tokens[token_id]
             case RevokeKeys(name, keys):
                 self.revoked_keys |= dict.fromkeys(keys, name)
+            case IssueKey(name, public):
+                self.issued_keys[public] = name
 
     def _apply_to_acls(self, command: Command) -> None:
         match command:

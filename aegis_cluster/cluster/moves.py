@@ -19,6 +19,7 @@ from aegis_cluster.cluster.metadata import (
     MoveReplicas,
     NodeState,
     Placement,
+    RegisterNode,
     RemoveNode,
     SetMoveRate,
     SetNodeState,
@@ -54,16 +55,27 @@ def require_finalized(table: MetadataTable, down: Iterable[NodeId] = ()) -> None
     raise UnsupportedVersion(f"{error}{way}")
 
 
+def named(nodes: Collection[NodeInfo], name: str) -> NodeInfo | None:
+    """Return the one of these nodes with this name or id. Raises `ConfigError` for several."""
+    found = [info for info in nodes if info.name == name]
+    found = found or [info for info in nodes if str(info.node) == name]
+    if len(found) > 1:
+        ids = ", ".join(str(info.node) for info in found)
+        raise ConfigError(f"Several nodes are called {name}. Give the id of one: {ids}.")
+    return found[0] if found else None
+
+
+def register_unstarted(table: MetadataTable, founder: NodeInfo) -> RegisterNode | None:
+    """Enter a founder that has never started, unless it has meanwhile."""
+    is_known = founder.node in table.nodes or founder.node in table.removed
+    return None if is_known else RegisterNode(founder)
+
+
 def node_named(table: MetadataTable, name: str) -> NodeInfo:
     """Return the node with this name or id, which may be a removed one. Raises `ConfigError`."""
     for nodes in (table.nodes, table.removed):
-        named = [info for info in nodes.values() if info.name == name]
-        named = named or [info for info in nodes.values() if str(info.node) == name]
-        if len(named) > 1:
-            ids = ", ".join(str(info.node) for info in named)
-            raise ConfigError(f"Several nodes are called {name}. Give the id of one: {ids}.")
-        if named:
-            return named[0]
+        if (info := named(nodes.values(), name)) is not None:
+            return info
     names = ", ".join(info.name for _, info in sorted(table.nodes.items()))
     raise ConfigError(f"There is no node {name[:100]!r}. The cluster has {names}.")
 

@@ -1,7 +1,8 @@
 """Finds the logs that have lost their majority, and the replicas that they can go on from.
 
 The idea: the most complete replica is the one that Raft would elect, by last term and then by
-length. Nothing is lost if the voters that are left share one with every majority.
+length, unless a disk has gone back in time. Nothing is lost if the voters that are left share one
+with every majority.
 
 The rule it protects: a log that has a leader, or could elect one, is never in a plan.
 """
@@ -41,10 +42,18 @@ class Held(NamedTuple):
     replica: Surveyed
 
     @property
-    def rank(self) -> tuple[int, int, bool, int]:
+    def trust(self) -> int:
+        """A disk that has gone back in time may have begun another history, with later terms."""
+        replica = self.replica
+        if replica.is_contradicted:
+            return 3
+        return 0 if not replica.last_index else 1 if replica.is_outdated else 2
+
+    @property
+    def rank(self) -> tuple[int, int, int, bool, int]:
         replica = self.replica
         is_voter = self.member in replica.voters
-        return replica.last_term, replica.last_index, is_voter, -self.member.node
+        return self.trust, replica.last_term, replica.last_index, is_voter, -self.member.node
 
 
 class Survivors:
@@ -86,7 +95,7 @@ class Survivors:
         if best is not None and is_leap(best.replica.last_term, self.term(log_id)):
             return False  # an earlier recovery has fenced them all
         voters = founders if best is None else best.replica.voters
-        damaged = {member for member, replica in self.logs[log_id] if not replica.is_intact}
+        damaged = {m for m, it in self.logs[log_id] if not it.is_intact or it.is_contradicted}
         return len((self.nodes.keys() - damaged) & {*voters}) >= quorum_size(len(voters))
 
     def has_all(self, log_id: LogId, wanted: Collection[Member]) -> bool:
@@ -94,6 +103,8 @@ class Survivors:
         log should have; if these are on other nodes, it may have changed its voters unnoticed."""
         best = self.best(log_id)
         if best is None or is_leap(best.replica.last_term, self.term(log_id)):
+            return False
+        if any(it.is_contradicted or it.is_outdated for _, it in self.logs[log_id]):
             return False
         voters = best.replica.voters
         left = [m for m, replica in self.logs[log_id] if replica.is_intact and m in voters]
@@ -108,6 +119,10 @@ class Survivors:
         more than any replica that is left."""
         best = self.best(METADATA_LOG)
         damaged = self.damaged(METADATA_LOG)
+        if best is not None and any(
+            it.is_contradicted or it.is_outdated for _, it in self.logs[METADATA_LOG]
+        ):
+            return best.member  # a higher index may be of another history
         newest = max(
             sorted(self.nodes.keys() - damaged), key=self.indexes.__getitem__, default=None
         )

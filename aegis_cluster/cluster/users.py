@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster import versions
-from aegis_cluster.cluster.metadata import ChangeTokens, RemoveUser, RevokeKeys, SetUser
+from aegis_cluster.cluster.metadata import ChangeTokens, IssueKey, RemoveUser, RevokeKeys, SetUser
 from aegis_cluster.errors import Refused
-from aegis_cluster.limits import REVOKED_KEYS_MAX, TOKENS_MAX, USERS_MAX
+from aegis_cluster.limits import KEYS_PER_LIST_MAX, REVOKED_KEYS_MAX, TOKENS_MAX, USERS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
@@ -49,6 +49,19 @@ def revoke_keys(table: MetadataTable, user: str, keys: Sequence[str]) -> RevokeK
     if len(table.revoked_keys) + len(new) > REVOKED_KEYS_MAX:
         raise Refused(f"A cluster can revoke {REVOKED_KEYS_MAX} keys. Delete their files instead.")
     return RevokeKeys(user, new) if new else None
+
+
+def issue_key(table: MetadataTable, user: str, public: str) -> IssueKey | None:
+    """Accept a public key. Returns None for a repeated request. Raises `Refused`."""
+    if not versions.may_write(versions.ISSUED_KEYS, table.release):
+        raise versions.not_finalized("Credentials", table.release)
+    if public in table.revoked_keys or table.issued_keys.get(public, user) != user:
+        raise Refused("This key was issued before. Make another one.")
+    if public in table.issued_keys:
+        return None
+    if len(table.issued_keys) >= KEYS_PER_LIST_MAX:
+        raise Refused(f"A cluster can issue {KEYS_PER_LIST_MAX} credentials.")
+    return IssueKey(user, public)
 
 
 def add_token(table: MetadataTable, token: Token) -> ChangeTokens | None:

@@ -1,8 +1,9 @@
 """Whether this node lives, and whether it is ready for clients.
 
 `/health` is for whoever restarts processes: it fails only if a shard of this node does not answer.
-`/ready` is for whoever sends clients here: it fails while the node starts, hears too few of the
-others, or has no room for messages. Both name the reasons, and ask no other node.
+It asks no other node. `/ready` is for whoever sends clients here, or stops the next node: it fails
+while the node starts, hears too few of the others, is not reached or not in sync, or has no room
+for messages. Both name the reasons.
 """
 
 from __future__ import annotations
@@ -12,9 +13,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.stuck import stuck_reason
+from aegis_cluster.client.admin.readiness import sentences, shortfalls
+from aegis_cluster.client.admin.status import take_survey
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.access import Declared, Open
 from aegis_cluster.http.cache import Cached
+from aegis_cluster.http.keeping_up import KeepingUp
 from aegis_cluster.http.responses import json_answer
 from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.messages.records import AskMetadata
@@ -39,6 +43,7 @@ class HealthRoutes:
     def __init__(self, session: Session, node: OwnNode) -> None:
         self._session = session
         self._node = node
+        self._keeping_up = KeepingUp()
 
     def routes(self) -> list[Declared]:
         table = ("/health", "healthy", self._against_health), ("/ready", "ready", self._against_use)
@@ -72,9 +77,27 @@ class HealthRoutes:
             if reasons := not_ready(shards, len(nodes)):
                 return reasons
             await cluster.ask(own, AskMetadata(0, []), deadline)  # waits until it has caught up
+            return await self._against_stopping_others(list(filter(None, shards)))
         except AegisError as error:
             return [f"This node is still starting. {error}"]
-        return []
+
+    async def _against_stopping_others(self, shards: Sequence[Status]) -> list[str]:
+        cluster = self._session.cluster
+        boot_ids = tuple(shard.identity["boot_id"] for shard in shards)
+        if boot_ids != self._keeping_up.boot_ids:
+            self._keeping_up = KeepingUp(boot_ids)
+        if not self._keeping_up.needs_survey(cluster.now()):
+            return []
+        await cluster.catch_up(None, cluster.deadline_in(ANSWER_S))
+        heard = {self._node.id, *(node for shard in shards for node in shard.linked)}
+        survey = await take_survey(
+            cluster, cluster.deadline_in(ANSWER_S), is_down=lambda info, _: info.node not in heard
+        )
+        me = next((info for info in survey.nodes if info.node == self._node.id), None)
+        if me is None:
+            return [f"Node {self._node.id} is no member of the cluster."]
+        found = self._keeping_up.judge(shortfalls(survey, me), cluster.now())
+        return [f"Not ready: {sentence}." for sentence in sentences(found)]
 
 
 def not_answering(shards: Sequence[Status | None], stuck_ms: Sequence[int]) -> list[str]:

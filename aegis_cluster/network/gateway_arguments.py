@@ -59,6 +59,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The public keys of the other nodes."""
     server: str = ""
     """The public key of its own node."""
+    has_secret: bool = False
+    """Whether its keys follow from the secret in its environment instead."""
     users: bool = False
     """Whether clients must log in."""
     serves_data: bool = False

@@ -18,6 +18,7 @@ from aegis_cluster.config import host_of
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import KIB, LINKS_PER_CLIENT_MAX
 from aegis_cluster.network import tcp_info
+from aegis_cluster.security.key_owner import CLIENTS_DOMAIN
 
 if TYPE_CHECKING:
     from aegis_cluster.security.keys import NodeKeys
@@ -99,7 +100,8 @@ def listen(
     socket.set(zmq.TCP_MAXRT, stall_ms)
     if keys is not None:
         socket.set(zmq.CURVE_SERVER, 1)
-        socket.set(zmq.CURVE_SECRETKEY, keys.own.secret.encode())
+        own = keys.for_clients if domain == CLIENTS_DOMAIN else keys.own
+        socket.set(zmq.CURVE_SECRETKEY, own.secret.encode())
         socket.set(zmq.ZAP_DOMAIN, domain.encode())
         # Without this option, ZeroMQ accepts every connection while no handler answers.
         socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)

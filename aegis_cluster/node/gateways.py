@@ -130,7 +130,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> Ga
     )
     security = config.security
     if security.key is None:
-        return plain
+        return replace(plain, has_secret=config.has_secret)
     own = load_pair(security.key).public
     return replace(plain, key=str(security.gateway), servers=str(security.peers), server=own)
 

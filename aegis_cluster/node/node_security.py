@@ -20,6 +20,7 @@ from aegis_cluster.security.keys import (
     new_pair,
     replace_pair,
 )
+from aegis_cluster.security.secret import SecretKeys, admin_links, derive, read_secrets
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.reserve import NO_ROOM, with_room
 
@@ -29,9 +30,17 @@ if TYPE_CHECKING:
 OPERATOR_NAME: Final = "operator.key"
 
 
+def secrets_of(config: NodeConfig) -> list[str]:
+    """Return the node's secrets, the newest first; none if it has key files or no keys. Raises
+    `ConfigError`."""
+    return read_secrets(config.secret, config.secret_file)
+
+
 def node_keys(config: NodeConfig, operator: PublicKey | None = None) -> NodeKeys | None:
     """Load the keys that the node's file names, or return None if it names none. Raises
     `ConfigError` if a file is missing or invalid, or if other users can read the secret key."""
+    if secrets := secrets_of(config):
+        return SecretKeys(secrets, operator)
     security = config.security
     if security.key is None or security.peers is None or security.clients is None:
         return None
@@ -43,20 +52,22 @@ def node_keys(config: NodeConfig, operator: PublicKey | None = None) -> NodeKeys
     return NodeKeys(own, peers=peers, clients=clients, operator=operator)
 
 
-def gateway_key(config: NodeConfig) -> str:
-    """Return the public key of the node's gateways; "" if it runs none, or has no keys. Raises
-    `ConfigError`."""
+def gateway_keys(config: NodeConfig) -> tuple[str, ...]:
+    """Return the public keys of the node's gateways; none if it has no keys, or no such file in
+    use. Raises `ConfigError`."""
     file = config.security.gateway
-    return load_pair(file).public if file is not None and config.gateway_addresses else ""
+    if file is not None and config.gateway_addresses:
+        return (load_pair(file).public,)
+    return tuple(derive(secret).gateway.public for secret in secrets_of(config))
 
 
 def new_operator(config: NodeConfig) -> PublicKey | None:
     """Create and store the operator key for this start. Returns its public key, or None for a node
-    without keys.
+    without key files.
 
     Raises `ConfigError` if the node's own keys are wrong, so that not every shard has to fail.
     """
-    if node_keys(config) is None:
+    if node_keys(config) is None or config.has_secret:
         return None
     pair = new_pair("operator")
     file = config.data / OPERATOR_NAME
@@ -72,6 +83,8 @@ def new_operator(config: NodeConfig) -> PublicKey | None:
 def operator_links(config: NodeConfig) -> LinkKeys | None:
     """Return the keys for requests to this node's own shards, or None if it has none. Raises
     `NotReady` before the node's first start, which stores the operator key."""
+    if secrets := secrets_of(config):
+        return admin_links(secrets)
     if config.security.key is None:
         return None
     if not (config.data / OPERATOR_NAME).exists():

@@ -22,13 +22,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from aegis_cluster.basics import children, sizing, system
-from aegis_cluster.config import own_node_config
+from aegis_cluster.config import SECRET_VARIABLE, own_node_config, variable_of
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.limits import MIB
 from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.deaths import Deaths
 from aegis_cluster.node.directory.copies import settle
-from aegis_cluster.node.directory.identity import identified, load_identity, lock_directory
+from aegis_cluster.node.directory.identity import (
+    identified,
+    load_identity,
+    lock_directory,
+    make_directory,
+    read_identity,
+    renew_incarnation,
+)
 from aegis_cluster.node.directory.removal import require_member
 from aegis_cluster.node.directory.run_file import remove_run_file, write_run_file
 from aegis_cluster.node.gateways import (
@@ -40,7 +47,12 @@ from aegis_cluster.node.gateways import (
 )
 from aegis_cluster.node.local_cluster.free_ports import is_taken
 from aegis_cluster.node.log import NodeLog, kept_stderr, last_lines
-from aegis_cluster.node.node_security import listening_host, new_operator, operator_links
+from aegis_cluster.node.node_security import (
+    listening_host,
+    new_operator,
+    operator_links,
+    secrets_of,
+)
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.processes import mark_of
 from aegis_cluster.node.supervisor import Supervisor
@@ -64,6 +76,9 @@ StepDown: TypeAlias = "Callable[[str, float, LinkKeys | None, str], None]"
 belongs to the cluster with an id. The caller provides this function, because this package does not
 use the client.
 """
+FindCluster: TypeAlias = "Callable[[NodeConfig, Callable[[str], None]], bool]"
+"""Waits until an empty directory has an identity, and logs why. Returns False if the node was asked
+to stop before."""
 
 CUT_SHORT: Final = (
     "the last run did not log its end. Unless the lines above say why, its supervisor was killed"
@@ -73,15 +88,23 @@ _START_OR_END: Final = re.compile(r"\S+ supervisor: (\S+ starts: |(?P<end>\S+ ha
 _LAST_LINES: Final = 20
 
 
-def run_node(config_file: Path | None, *, step_down: StepDown) -> bool:
+def run_node(
+    config_file: Path | None, *, step_down: StepDown, find_cluster: FindCluster | None = None
+) -> bool:
     """Run the node until it is asked to stop. Returns False if it ended for another reason.
 
-    config_file: None: all its settings are in the environment.
+    config_file: None: all its settings are in the environment. find_cluster: None: an empty
+    directory is an error.
     """
     system.require_nodes()
-    config = identified(own_node_config(config_file))
+    written = own_node_config(config_file)
+    _pin(written)
+    config = identified(written)
     disk, directory, boot_id = RealDisk(), str(config.data), uuid.uuid4().hex
-    load_identity(disk, config)
+    if find_cluster is None or config.security.key is not None or read_identity(disk, directory):
+        load_identity(disk, config)
+    else:
+        _make_data_directory(config)
     require_member(config.data)
     lock = lock_directory(disk, directory)
     was_cut_short = _was_cut_short(config.data)
@@ -106,7 +129,14 @@ def run_node(config_file: Path | None, *, step_down: StepDown) -> bool:
         mark = mark_of(os.getpid(), str(config_file or "run"))
         announce = _Announcer(config, mark, boot_id)
         announce()
-        settle(config, config_file, say)
+        if find_cluster is not None and read_identity(disk, directory) is None:
+            if not find_cluster(config, say):
+                remove_run_file(config.data)
+                say(f"{config.name} has ended")
+                return True
+            config = identified(written)
+            _require_ports(config)
+        settle(written, config_file, say)
         identity = load_identity(disk, config)
         operator = new_operator(config)
         links = operator_links(config)
@@ -135,6 +165,7 @@ def run_node(config_file: Path | None, *, step_down: StepDown) -> bool:
             holds_files=lock.holds,
             look=announce,
             deaths=deaths,
+            renew=partial(with_room, disk, directory, partial(renew_incarnation, disk, directory)),
         )
         was_asked = supervisor.run()
         if lock.holds():
@@ -162,6 +193,26 @@ def _fit_memory(config: NodeConfig, say: Callable[[str], None]) -> None:
         say(f"with {limit // MIB} MB of memory, caches and buffers have {share:.0%} of their size")
     if limit < least:
         say(f"WARNING This node needs {least // MIB} MB of memory, or it may be killed under load.")
+
+
+def _pin(config: NodeConfig) -> None:
+    """Give this run's processes the secret and the address of its start, whenever they begin. A
+    platform replaces the file of a secret under running nodes."""
+    if secrets := secrets_of(config):
+        os.environ[SECRET_VARIABLE] = ",".join(secrets)
+        for name in ("host", "base_port", "bind"):
+            os.environ[variable_of(name)] = str(getattr(config, name) or "")
+
+
+def _make_data_directory(config: NodeConfig) -> None:
+    try:
+        make_directory(RealDisk(), str(config.data))
+    except OSError as error:
+        raise ConfigError(
+            f"The data directory {config.data} cannot be created: {error.strerror}. Create it for"
+            " the user that runs the node.",
+            path=str(config.data),
+        ) from error
 
 
 def _was_cut_short(directory: Path) -> bool:

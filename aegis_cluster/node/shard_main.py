@@ -2,7 +2,8 @@
 
 The exit code tells the supervisor what to do: 0 means that the shard was asked to stop; 3 that its
 settings or ports are wrong, so another start would fail too; 4 that the disk failed; 5 and 6 that
-it lacks space or descriptors; 7 and 8 that its node was removed. Any other code is a crash.
+it lacks space or descriptors; 7 and 8 that its node was removed; 9 that its disk has gone back in
+time. Any other code is a crash.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from aegis_cluster.broker.network.supervisor_line import SupervisorLine
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.workers import Workers
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
+from aegis_cluster.broker.witness import DiskWentBack
 from aegis_cluster.config import (
     NodeConfig,
     control_endpoint,
@@ -48,7 +50,7 @@ from aegis_cluster.node.directory.address_file import read_book, write_book
 from aegis_cluster.node.directory.identity import identified, load_identity, note_release
 from aegis_cluster.node.directory.removal import note_removed
 from aegis_cluster.node.machine_facts import facts_of
-from aegis_cluster.node.node_security import gateway_key, listening_host, node_keys
+from aegis_cluster.node.node_security import gateway_keys, listening_host, node_keys
 from aegis_cluster.node.supervision import (
     EXIT_CONFIG,
     EXIT_LEFT,
@@ -56,6 +58,7 @@ from aegis_cluster.node.supervision import (
     EXIT_NO_ROOM,
     EXIT_REMOVED,
     EXIT_STORAGE,
+    EXIT_WENT_BACK,
 )
 from aegis_cluster.security.keys import PublicKey
 from aegis_cluster.storage.files.disk import RealDisk
@@ -118,7 +121,10 @@ def open_shard(
         rack=config.rack or "",
         group_retention_ms=config.group_retention_ms,
         machine=partial(facts_of, config),
-        gateway_key=gateway_key(config),
+        gateway_keys=gateway_keys(config),
+        has_secret=config.has_secret,
+        has_gone_back=identity.has_gone_back,
+        first_nodes=identity.first_nodes,
         client_keys=sockets.client_keys,
         timeouts=Timeouts.of(config.election_timeout_ms, config.link_timeout_ms),
         memory_share=config.memory_share,
@@ -194,6 +200,8 @@ def run(
     )
     stack = ExitStack()  # after an error, the process ends at once and closes nothing
     loop, _ = open_shard(stack, config, identity, shard, boot_id, sockets, supervisor=supervisor)
+    if keys is not None:
+        keys.issued = lambda: loop.shard.table.issued_keys
     signal.signal(signal.SIGTERM, lambda *_: loop.stop())
     _lead_what_is_alone(loop)
     # Replaying large logs takes seconds. Do it before the shard is reachable, so that no client
@@ -243,6 +251,9 @@ def main(arguments: list[str] | None = None) -> int:
         log.warning("%s", removed)
         note_removed(config.data, str(removed))
         return EXIT_LEFT if removed.has_served else EXIT_REMOVED
+    except DiskWentBack as went_back:
+        log.error("%s", went_back)  # noqa: TRY400
+        return EXIT_WENT_BACK
     except (ConfigError, StorageFailed) as error:
         log.error("%s", error)  # noqa: TRY400 - people get the sentence
         return EXIT_CONFIG if isinstance(error, ConfigError) else _storage_code(error)

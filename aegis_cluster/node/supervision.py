@@ -41,6 +41,9 @@ EXIT_LEFT: Final = 7
 EXIT_REMOVED: Final = 8
 """The node was removed from its cluster: while it ran, or before it started."""
 
+EXIT_WENT_BACK: Final = 9
+"""Another node has seen a later state of this disk. All shards start again, as a new member."""
+
 _SIGNALS: Final = {
     6: "SIGABRT: a library gave up; see the lines above",
     9: "SIGKILL: by a command, or by the kernel for lack of memory",
@@ -78,6 +81,9 @@ class Actions(Protocol):
     def kill(self, shard: ShardId) -> None:
         """Send SIGKILL to this shard."""
 
+    def renew(self) -> None:
+        """Give the node's directory a new incarnation. No shard runs."""
+
     def report(self, text: str) -> None:
         """Write this sentence to the node's log."""
 
@@ -110,6 +116,7 @@ class Supervision:
     failed: bool = False
     """Whether the node stopped because of an error that a restart cannot solve."""
     _shards: dict[ShardId, _Shard] = field(init=False)
+    _must_renew: bool = False
     _deadline_ms: int = 0
     """The time at which the phase ends at the latest; not used while RUNNING."""
 
@@ -132,7 +139,9 @@ class Supervision:
         invariant(state.running, "a process ends once", shard=shard)
         state.running = False
         state.stuck_since_ms = None
-        if self.phase is Phase.RUNNING and code in (EXIT_LEFT, EXIT_REMOVED):
+        if self._must_renew or code == EXIT_WENT_BACK:
+            self._renew(now_ms)
+        elif self.phase is Phase.RUNNING and code in (EXIT_LEFT, EXIT_REMOVED):
             self.actions.report("this node was removed from its cluster, and ends")
             self.failed = code == EXIT_REMOVED
             self.stop(now_ms)
@@ -212,6 +221,21 @@ class Supervision:
             f"shard {shard} {exit_reason(code)} after {lived_ms / 1000:.1f} s; "
             f"it starts again in {delay_ms / 1000:.1f} s"
         )
+
+    def _renew(self, now_ms: int) -> None:
+        """End all shards at once, since each may still vote. Then start them as a new member."""
+        running = self._running()
+        if not self._must_renew:
+            for shard in running:
+                self.actions.kill(shard)
+        self._must_renew = bool(running)
+        for state in self._shards.values():
+            state.due_ms = None if running else now_ms
+        if not running:
+            self.actions.renew()
+            self.actions.report("the disk has gone back in time, so the node is a new member now")
+        if self.phase is not Phase.RUNNING:
+            self._finish_step(now_ms)
 
     def _is_hopeless(self, state: _Shard) -> bool:
         """Whether another start is pointless, because the settings were wrong at the first start or

@@ -50,7 +50,7 @@ class Supervisor:
     in its own thread and raises `AegisError` on failure. board: shows the shards' processes. view,
     gateways: run beside the shards. holds_files: whether this node still has the lock on its
     directory; if not, the node stops. look: is called about once a second while it runs. deaths:
-    notes the processes that end by themselves.
+    notes the processes that end by themselves. renew: see `Actions`.
     """
 
     def __init__(
@@ -66,6 +66,7 @@ class Supervisor:
         holds_files: Callable[[], bool] = lambda: True,
         look: Callable[[], None] = lambda: None,
         deaths: Deaths | None = None,
+        renew: Callable[[], None] = lambda: None,
     ) -> None:
         self._core = Supervision(shards, self)
         self._command = command
@@ -80,6 +81,7 @@ class Supervisor:
         for process in (view, *gateways):
             if process is not None and deaths is not None:
                 process.on_death = deaths.died
+        self._renew = renew
         self._processes: dict[ShardId, children.Process] = {}
         self._inbox: Inbox[Callable[[int], None]] = Inbox()
         """Events, which are functions to call with the current time in milliseconds."""
@@ -159,6 +161,9 @@ class Supervisor:
     def kill(self, shard: ShardId) -> None:
         if shard in self._processes:
             self._processes[shard].kill()
+
+    def renew(self) -> None:
+        self._renew()
 
     def report(self, text: str) -> None:
         self._log.write("supervisor", text)

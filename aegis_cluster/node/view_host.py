@@ -27,15 +27,17 @@ import zmq
 
 from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.cluster.address_book import at_start
-from aegis_cluster.config import own_node_config, view_endpoint
+from aegis_cluster.config import NodeAddress, own_node_config, view_endpoint
 from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViolation
 from aegis_cluster.ids import METADATA_VOTERS
 from aegis_cluster.network.packet_line import PacketLine
 from aegis_cluster.network.shard_board import ShardBoard, Started
 from aegis_cluster.node.directory.address_file import read_book
+from aegis_cluster.node.directory.identity import identified, read_identity
 from aegis_cluster.node.load import machine_load, process_load
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.node.view_lines import answer_to, numbered, split
+from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.records import LeaseAction
 from aegis_cluster.wire.protocol import Api, check_version, decode_request
@@ -140,6 +142,10 @@ class ViewHost:
         from aegis_cluster.node.view.view import View
 
         first = self._config.numbered_peers[:METADATA_VOTERS]
+        identity = read_identity(ReadOnlyDisk(), str(self._config.data))
+        if identity is not None and identity.is_unnumbered:
+            founders = identity.founders[:METADATA_VOTERS]
+            first = tuple(NodeAddress(founder.host, founder.base_port) for founder in founders)
         voters = {number: view_endpoint(*peer) for number, peer in enumerate(first, start=1)}
         listen = view_endpoint(listening_host(self._config), self._config.base_port)
         keys = node_keys(self._config)
@@ -244,7 +250,7 @@ def main() -> None:
     parser.add_argument("line", type=int)
     given = parser.parse_args()
     log_to_parent()
-    config = replace(own_node_config(given.config), id=given.node)
+    config = identified(replace(own_node_config(given.config), id=given.node))
     host = ViewHost(
         Who(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
         PacketLine(socket.socket(fileno=given.line)),

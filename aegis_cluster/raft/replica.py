@@ -13,7 +13,9 @@ follower removes entries only if a leader's entry conflicts with one (same index
 late or repeated append changes nothing (figure 2, AppendEntries, receiver steps 3-4).
 
 Only `take_over` breaks them, on an operator's word. Replicas from before it never lead again, and
-one that has committed other entries counts as damaged.
+one that has committed other entries counts as damaged. A disk that has gone back in time breaks
+them too; a replica that finds its committed entries contradicted without a recovery keeps them, and
+stops.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import InvariantBroken, PeerViolation, invariant
-from aegis_cluster.ids import NO_INDEX, LogIndex, Term
+from aegis_cluster.ids import NO_INDEX, LogIndex, Term, is_leap
 from aegis_cluster.raft.core import Core, Role
 from aegis_cluster.raft.effects import Effects, SnapshotInstall
 from aegis_cluster.raft.leading import Leadership
@@ -61,6 +63,9 @@ class Replica(Core):
     """Whether its last campaign was at the request of a leader that hands over."""
     has_taken_over = False
     """Whether its last term has begun by `take_over`."""
+    conflict: LogIndex | None = None
+    """An index that is committed here, and at which a leader has another entry. The replica then
+    takes no part until a recovery, so that it keeps what it has."""
     _votes: dict[Member, bool]
     """The replies in the current round of pre-votes or votes."""
 
@@ -110,6 +115,10 @@ class Replica(Core):
 
     def receive(self, sender: Member, message: Message) -> None:
         """Handle a message from `sender`, which may be late, repeated or out of order."""
+        if self.conflict is not None:
+            if not is_leap(self.term, message.term):
+                return
+            self.conflict = None
         if self.quiet and not (isinstance(message, HeartbeatReply) and message.quiet):
             self._wake()
         if message.term != self.term and not self._settle_term(sender, message):
@@ -222,7 +231,7 @@ class Replica(Core):
         A replica whose own removal is not yet committed may have the newest log, so it still
         campaigns, without counting itself (thesis §4.2.2).
         """
-        if self.damaged or self.is_bygone:
+        if self.damaged or self.is_bygone or self.conflict is not None:
             return False
         return self.is_voter or self.me in self.membership_at(self.commit_index).voters
 
@@ -304,6 +313,7 @@ class Replica(Core):
     def fence(self, term: Term) -> None:
         """Adopt the term of a recovery, so that this replica no longer helps the lost majority."""
         if term > self.term:
+            self.conflict = None
             self.become_follower(term, None)
 
     def take_over(self, term: Term, alone: Membership, size: int) -> None:
@@ -313,6 +323,7 @@ class Replica(Core):
         the only voter, or has changed nothing but its term.
         """
         invariant(alone.members == (self.me,), "a replica takes over alone", have=alone)
+        self.conflict = None
         self.become_follower(Term(max(term, self.term + 1)), None)
         self._set_hard_state(self.term, self.me)
         index = LogIndex(self.log.last_index + 1)
@@ -321,9 +332,18 @@ class Replica(Core):
         self.has_taken_over = True
         self._start_leading()
 
-    def _may_differ(self) -> bool:
-        """Whether the leader may lack entries that are committed here."""
-        return self.config.may_lose_tail or self.is_bygone
+    def contradicted(self, index: LogIndex) -> None:
+        """Handle a leader that has another entry at an index that is committed here.
+
+        The replica is rebuilt if an operator has accepted such a loss, by a recovery or by
+        `may_lose_tail`. Otherwise a disk has gone back in time, and only this one may be right.
+        """
+        if self.config.may_lose_tail or self.is_bygone:
+            self.mark_damaged()
+        else:
+            self.conflict = index
+            self._reply.clear()
+            self.become_follower(self.term, None)
 
     # -- pre-votes --------------------------------------------------------------------------------
 
@@ -449,39 +469,32 @@ class Replica(Core):
         if self.damaged:
             return
         _check_entries(request)
-        if self._may_differ() and self._contradicts(request):
-            self.mark_damaged()
+        if (index := self._contradiction(request)) is not None:
+            self.contradicted(index)
         elif request.prev_index < self.commit_index:
-            # An older request: every later leader has the entries committed here (Raft §5.4).
-            self._acknowledge(sender, self._common_with(request))
+            # An older request. Only what it has shown of the leader's log is acknowledged.
+            self._acknowledge(sender, LogIndex(min(self.commit_index, _end_of(request))))
         elif self.log.matches(request.prev_index, request.prev_term):
             self._accept(sender, request)
         else:
             self._refuse(sender, request)
 
-    def _contradicts(self, request: AppendRequest) -> bool:
-        """Whether the leader has another entry at an index that is committed here.
-
-        Then a majority has lost acknowledged entries, and this replica must be rebuilt from the
-        leader.
-        """
-        claims = [(request.prev_index, request.prev_term)]
-        claims += [(entry.index, entry.term) for entry in request.entries]
-        return any(
-            index <= self.commit_index and self._differs(index, term) for index, term in claims
-        )
+    def _contradiction(self, request: AppendRequest) -> LogIndex | None:
+        """Return an index that is committed here, and at which the leader has another entry."""
+        if request.prev_index > self.commit_index:
+            return None
+        if self._differs(request.prev_index, request.prev_term):
+            return request.prev_index
+        for entry in request.entries:
+            if entry.index <= self.commit_index and self._differs(entry.index, entry.term):
+                return entry.index
+        return None
 
     def _differs(self, index: LogIndex, term: Term) -> bool:
         """Whether this log is known to have, or to have had, another entry at the index."""
         if self.log.can_follow(index):
             return not self.log.matches(index, term)
-        return self.is_bygone and term > self.log.last_term
-
-    def _common_with(self, request: AppendRequest) -> LogIndex:
-        """Return the last index committed here that the leader's log is known to contain."""
-        if not self._may_differ():
-            return self.commit_index
-        return LogIndex(min(self.commit_index, _end_of(request)))
+        return term > self.log.last_term
 
     def _accept(self, sender: Member, request: AppendRequest) -> None:
         self._store(request.entries)
@@ -544,6 +557,9 @@ class Replica(Core):
         self._hear_leader(sender)
         if self.damaged:
             return
+        if not self.is_bygone and self.contradicts(snapshot):
+            self.contradicted(min(snapshot.index, self.commit_index))
+            return
         if snapshot.index > self.commit_index:
             self.install(snapshot.index, snapshot.index_term, snapshot.membership)
         elif self.is_bygone:
@@ -553,6 +569,12 @@ class Replica(Core):
                 self.mark_damaged()
             return
         self._acknowledge(sender, self.commit_index)
+
+    def contradicts(self, snapshot: InstallSnapshot) -> bool:
+        """Whether terms show that a snapshot is of another history than what is committed here."""
+        if snapshot.index <= self.commit_index:
+            return self._differs(snapshot.index, snapshot.index_term)
+        return snapshot.index_term < self.log.term_at(self.commit_index)
 
     def install(self, index: LogIndex, term: Term, membership: Membership) -> None:
         """Continue from a snapshot up to and including `index` (Raft §7).

@@ -66,7 +66,7 @@ class Authenticator:
         if name is None:
             self._log_refusal(domain, public, address)
             return None
-        return KeyOwner(name, "" if public == self._keys.operator else public, address)
+        return KeyOwner(name, "" if self._keys.is_operator(public) else public, address)
 
     def _name(self, domain: str, public: PublicKey) -> str | None:
         if domain == PEERS_DOMAIN:

@@ -72,6 +72,9 @@ class Handshakes:
         self._who = who
         self._pauses = Pauses(BACKOFF)
         self._next = 0
+        self._refusals = 0
+        """How often the other end has refused a pair since the last success; it selects the
+        next."""
         self._failures = 0
 
     def apply(self, socket: zmq.Socket[bytes]) -> None:
@@ -80,14 +83,15 @@ class Handshakes:
             return
         # Without a trusted key, no connection may succeed. No node has the secret of a new key.
         servers = self._keys.servers or [new_pair("nobody").public]
-        connect_with(socket, self._keys.own, servers[self._next % len(servers)])
+        own = self._keys.pairs[self._refusals % len(self._keys.pairs)]
+        connect_with(socket, own, servers[self._next % len(servers)])
 
     def succeeded(self) -> None:
         """Note that a handshake has succeeded."""
         self.trouble = None
         self.rest_s = 0.0
         self._pauses.reset()
-        self._failures = 0
+        self._failures = self._refusals = 0
 
     def failed(self, event: int) -> None:
         """Note that an attempt has failed: set the reason, and choose the next key. event:
@@ -100,12 +104,7 @@ class Handshakes:
             return
         self._failures += 1
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._keys is not None:
-            self.rest_s = REST_S
-            self.trouble = (
-                f"The node at {self._endpoint} does not accept {self._who}'s key"
-                f" {self._keys.own.public} ({self._keys.own.name}). Copy {self._keys.own.name}.pub"
-                f" into its public keys of {'clients' if 'client' in self._who else 'peers'}."
-            )
+            self._refused(self._keys)
             return
         if self._keys is None and event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
             # The other end has closed the connection: a process that ends, or a proxy. A node that
@@ -120,6 +119,19 @@ class Handshakes:
         if self._failures >= ROUNDS_BEFORE_REPORT * count:
             self.trouble = self._mismatch(event, count)
 
+    def _refused(self, keys: LinkKeys) -> None:
+        self._refusals += 1
+        if self._refusals % len(keys.pairs):
+            self.rest_s = NEXT_KEY_S
+            return
+        self.rest_s = REST_S
+        listed = "clients" if "client" in self._who else "peers"
+        advice = keys.advice or f"Copy {keys.own.name}.pub into its public keys of {listed}."
+        self.trouble = (
+            f"The node at {self._endpoint} does not accept {self._who}'s key {keys.own.public}"
+            f" ({keys.own.name}). {advice}"
+        )
+
     def _mismatch(self, event: int, count: int) -> str:
         if self._keys is None:
             return (
@@ -130,6 +142,10 @@ class Handshakes:
             return (
                 f"The node at {self._endpoint} speaks without keys, and {self._who}, which has"
                 " keys, does not: give keys to the node, or take them away here."
+            )
+        if self._keys.advice:
+            return (
+                f"The node at {self._endpoint} has other keys than {self._who}. {self._keys.advice}"
             )
         return (
             f"The node at {self._endpoint} holds none of the {count} keys that {self._who} trusts:"

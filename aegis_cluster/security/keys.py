@@ -17,7 +17,7 @@ import os
 import re
 import stat
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, NewType
@@ -127,6 +127,14 @@ def write_new_pair(pair: KeyPair, directory: Path) -> tuple[Path, Path]:
             file=str(error.filename or directory),
         ) from error
     return secret, public
+
+
+def write_private(file: Path, content: str) -> None:
+    """Write a new file with mode 0600. Raises `ConfigError`."""
+    try:
+        _write(file, content, 0o600)
+    except OSError as error:
+        raise ConfigError(f"{file} cannot be written: {error.strerror}", file=str(file)) from error
 
 
 def replace_pair(pair: KeyPair, file: Path) -> None:
@@ -258,9 +266,13 @@ class KeyList:
     from starting.
     """
 
-    def __init__(self, path: Path) -> None:
-        """Raises `ConfigError` if the path does not exist or cannot be read."""
+    def __init__(self, path: Path | None) -> None:
+        """path: None for a list that stays empty. Raises `ConfigError` if the path does not exist
+        or cannot be read."""
         self.path = path
+        self._reading = Reading(_MISSING, {}, ())
+        if path is None:
+            return
         if not path.exists():
             raise ConfigError(
                 f"{path}, the list of accepted public keys, does not exist. Make the directory and"
@@ -304,8 +316,10 @@ class KeyList:
             self.take(reading)
 
     def _read(self, known: tuple[object, ...] | None) -> Reading | None:
+        if self.path is None:
+            return None
         try:
-            files = self._files()
+            files = _files_at(self.path)
             stats = [(file, file.stat()) for file in files]
         except FileNotFoundError:
             # A removed list accepts no key. If only a file was removed, the next call sees that.
@@ -317,17 +331,6 @@ class KeyList:
         if signature == known:
             return None
         return self._parse(signature, files)
-
-    def _files(self) -> list[Path]:
-        if not self.path.is_dir():
-            return [self.path]
-        with os.scandir(self.path) as entries:
-            names = sorted(
-                entry.name
-                for entry in entries
-                if entry.name.endswith(PUBLIC_SUFFIX) and not entry.name.startswith(".")
-            )
-        return [self.path / name for name in names]
 
     def _parse(self, signature: tuple[object, ...], files: list[Path]) -> Reading:
         names: dict[PublicKey, str] = {}
@@ -347,16 +350,40 @@ class KeyList:
         return Reading(signature, names, tuple(problems), tuple(valid))
 
 
+def _files_at(path: Path) -> list[Path]:
+    if not path.is_dir():
+        return [path]
+    with os.scandir(path) as entries:
+        names = sorted(
+            entry.name
+            for entry in entries
+            if entry.name.endswith(PUBLIC_SUFFIX) and not entry.name.startswith(".")
+        )
+    return [path / name for name in names]
+
+
 # ---- both ends of a link
 
 
 class LinkKeys:
-    """The keys to open encrypted links: our own pair, and the public keys of the other ends."""
+    """The keys to open encrypted links: our own pair, and the public keys of the other ends.
+
+    spares: further pairs of ours, for an end that refuses the first. advice: what to do if no key
+    fits, unless that is to copy a file.
+    """
 
     def __init__(
-        self, own: KeyPair, servers: KeyList | None, also: tuple[PublicKey, ...] = ()
+        self,
+        own: KeyPair,
+        servers: KeyList | None,
+        also: tuple[PublicKey, ...] = (),
+        *,
+        spares: tuple[KeyPair, ...] = (),
+        advice: str = "",
     ) -> None:
         self.own = own
+        self.pairs = (own, *spares)
+        self.advice = advice
         self._servers = servers
         self._also = also
 
@@ -391,6 +418,10 @@ class NodeKeys:
                 name=name,
             )
         self.own = own
+        self.for_clients = own
+        """The pair of its listeners for clients."""
+        self.issued: Callable[[], Mapping[str, str]] = dict
+        """Returns the public keys that the cluster has issued, each with its user."""
         self.peers = peers
         self.clients = clients
         self.operator = operator
@@ -404,7 +435,13 @@ class NodeKeys:
         """The name of the client with this key; None: no client has it, or a node has it."""
         if self.peer(key) is not None:
             return None
-        return "operator" if key == self.operator else self.clients.names.get(key)
+        if key == self.operator:
+            return "operator"
+        return self.clients.names.get(key) or self.issued().get(key)
+
+    def is_operator(self, key: PublicKey) -> bool:
+        """Whether no ACL applies to the client with this key."""
+        return key == self.operator
 
 
 def configured_keys(config: StreamingConfig) -> ClientKeys | None:

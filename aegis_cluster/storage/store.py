@@ -69,7 +69,7 @@ class ShardStore:
         clock_ms: Callable[[], int],
         limits: StoreLimits | None = None,
     ) -> None:
-        self._node_dir = node_dir
+        self.node_dir = node_dir
         self._shard = shard
         self._shards = 0
         self._clock_ms = clock_ms
@@ -103,17 +103,15 @@ class ShardStore:
 
     def _recover(self) -> list[RecoveredLog]:
         disk, shard, limits = self.disk, self._shard, self.limits
-        shards = read_layout(disk, self._node_dir)
+        shards = read_layout(disk, self.node_dir)
         if shards is None or not 0 <= shard < shards:
             raise Misuse(
-                f"{self._node_dir} has no shard {shard}: prepare_node_dir comes first", have=shards
+                f"{self.node_dir} has no shard {shard}: prepare_node_dir comes first", have=shards
             )
         self._shards = shards
         disk.count.measure()
         disk.reserve.open()
-        files = ShardFiles(
-            disk, self._node_dir, shard, shards, limits=limits, handles=self._handles
-        )
+        files = ShardFiles(disk, self.node_dir, shard, shards, limits=limits, handles=self._handles)
         if files.journal_ends and disk.reserve.is_nearly_empty:  # recovery may need more than that
             self.space.fill_reserve()
             if disk.reserve.is_nearly_empty:
@@ -161,7 +159,7 @@ class ShardStore:
         }
         marker = Marker(self.rounds.synced_round, durable, reason)
         with suppress(OSError):  # without a marker, the next start uses the normal rules
-            write_marker(self.disk, shard_dir(self._node_dir, self._shard), marker)
+            write_marker(self.disk, shard_dir(self.node_dir, self._shard), marker)
 
     # ---- logs
 
@@ -182,21 +180,21 @@ class ShardStore:
                         raise
                     refused[entry.log_id] = str(error)
             # A manifest without its directory would count as damage.
-            self.disk.sync_dir(f"{self._node_dir}/{PARTITIONS_DIR}")
+            self.disk.sync_dir(f"{self.node_dir}/{PARTITIONS_DIR}")
             ready = [entry for entry in entries if entry.log_id not in refused]
-            write_manifests(self.disk, self._node_dir, ready)
+            write_manifests(self.disk, self.node_dir, ready)
         return refused
 
     def _make_log_dir(self, entry: ManifestEntry) -> None:
-        directory = partition_dir(self._node_dir, entry)
+        directory = partition_dir(self.node_dir, entry)
         if self.disk.exists(directory):
-            quarantine(self.disk, self._node_dir, entry.directory_name)
+            quarantine(self.disk, self.node_dir, entry.directory_name)
         self.disk.make_dir(directory)
 
     def start_log(self, entry: ManifestEntry) -> PartitionLog:
         """Start a prepared log, which is empty."""
         self._check_new(entry)
-        log_id, directory = entry.log_id, partition_dir(self._node_dir, entry)
+        log_id, directory = entry.log_id, partition_dir(self.node_dir, entry)
         with self.health.guard(f"create log {log_id}"):
             home = LogHome(log_id, self.disk, directory, self.limits, self._handles)
             log = PartitionLog(home, self._cache)
@@ -217,7 +215,7 @@ class ShardStore:
         with self.health.guard(f"remove log {log_id}"):
             stored.log.forget()  # first, so that readers know why the files are missing
             self._mark_manifest(stored.entry)
-            move_to_removed(self.disk, self._node_dir, stored.entry)
+            move_to_removed(self.disk, self.node_dir, stored.entry)
         self.logs.drop(log_id)
         self.logs.removed.append(stored.entry)
         self.rounds.removed(log_id)
@@ -226,7 +224,7 @@ class ShardStore:
         """Tell release 0.2 of a removal, if there is room. A node may go back to it after a crash,
         and it cannot start with a log that has an unmarked manifest and no directory."""
         try:
-            write_manifest(self.disk, self._node_dir, entry._replace(removing=True))
+            write_manifest(self.disk, self.node_dir, entry._replace(removing=True))
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise

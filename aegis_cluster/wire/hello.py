@@ -70,6 +70,12 @@ def named_in(fields: Sequence[Any]) -> Caller | None:
     return Caller(user, plain_host(host))
 
 
+def marks_in(fields: Sequence[Any]) -> Any:
+    """Return the marks of its receiver that a node's HELLO, or the reply, shows at its end; see
+    `cluster.disk_marks`. Releases before 0.5 show none."""
+    return fields[_HELLO_FIELDS + 1] if len(fields) > _HELLO_FIELDS + 1 else []
+
+
 def link_timeout_in(fields: Sequence[Any]) -> int:
     """Return the milliseconds of `link_timeout` that the reply to a HELLO names after the greeting.
     Releases before 0.5 name none."""

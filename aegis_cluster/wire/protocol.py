@@ -133,6 +133,7 @@ class Api(IntEnum):
     GRANT_LIST = 205
     KEY_LIST = 206
     KEY_REVOKE = 207
+    KEY_ISSUE = 208
 
     QUOTA_CHANGE = 220
     QUOTA_LIST = 221
@@ -144,6 +145,10 @@ class Api(IntEnum):
     LATER_LIST = 241
     LATER_COUNT = 242
     LATER_SHIP = 243
+
+    STANDING = 250
+    FOUND = 251
+    DISK_MARK = 252
 
     CLUSTER_VIEW = 40
     LEASE = 41

@@ -55,6 +55,7 @@ def test_variables_say_what_a_file_does(tmp_path, commas):
     (tmp_path / "a.toml").write_text(FILE)
     pairs = config._flatten(tomllib.loads(FILE), "")
     variables = {variable_of(key): text(value) for key, value in pairs}
+    variables.setdefault("AEGIS_LOG_TO_STDERR", "false")  # without a file, it is on
     assert own_node_config(None, variables) == load_node_config(tmp_path / "a.toml")
 
 

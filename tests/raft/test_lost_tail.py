@@ -76,7 +76,17 @@ def test_uncommitted_entries_are_still_replaced() -> None:
     assert replica.log.last_term == 2
 
 
-def test_without_may_lose_tail_all_committed_entries_are_acknowledged() -> None:
+def test_only_what_the_leader_has_shown_is_acknowledged() -> None:
     replica = follower(RaftConfig())
     replica.receive(LEADER, append(2))
-    assert answer(replica) == [4]
+    assert answer(replica) == [2]
+
+
+def test_without_may_lose_tail_a_contradicted_replica_keeps_its_log_and_stops() -> None:
+    replica = follower(RaftConfig())
+    replica.receive(LEADER, append(2, 2))
+    assert (replica.conflict, replica.damaged, answer(replica)) == (3, False, [])
+    replica.receive(LEADER, append(2))
+    replica.campaign()
+    assert (replica.log.last_index, replica.log.last_term) == (5, 1)
+    assert not replica.has_effects

@@ -89,7 +89,7 @@ class Authorization:
             client.caller = client.named or UNKNOWN
             return
         owner = KeyOwner.read(client.proof)
-        is_own = bool(owner.key) and owner.key == self._env.context.gateway_key
+        is_own = owner.key in self._env.context.gateway_keys
         client.is_gateway = is_own or owner.key in self._gateways
         is_trusted = client.is_gateway or owner.is_operator
         client.is_revoked = not is_trusted and owner.key in self._env.table.revoked_keys

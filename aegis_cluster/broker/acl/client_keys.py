@@ -1,4 +1,4 @@
-"""Lists the client keys that a node accepts, warns of doubtful ones, and has keys revoked."""
+"""Lists the client keys that a node accepts, warns of doubtful ones, issues and revokes keys."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.cluster.acls import KeyUsers, has_administrator
-from aegis_cluster.cluster.users import revoke_keys
+from aegis_cluster.cluster.users import issue_key, revoke_keys
 from aegis_cluster.errors import Refused
 from aegis_cluster.security.key_owner import KeyOwner
-from aegis_cluster.wire.messages.users import AskKeys, Key, Keys, RevokeKeys
+from aegis_cluster.security.keys import is_key_name
+from aegis_cluster.wire.messages.users import AskKeys, IssueKey, Key, Keys, RevokeKeys
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
 
 LOOK_MS: Final = 1_000
+ISSUED: Final = "credential"
+"""Stands for the file of a key that the cluster has issued."""
 
 log = logging.getLogger(__name__)
 
@@ -32,13 +35,20 @@ class KeyRequests:
         self._seen: object = None
         self._warned: set[str] = set()
         env.parts.register(
-            handlers={AskKeys: self._ask, RevokeKeys: self._revoke},
+            handlers={AskKeys: self._ask, IssueKey: self._issue, RevokeKeys: self._revoke},
             jobs=[] if env.context.shard else [(LOOK_MS, self._warn)],
         )
 
     def _ask(self, exchange: Exchange, request: AskKeys) -> None:
         keys = [key for key in self._judged() if request.user in (None, key.user)]
         exchange.reply(Keys(keys))
+
+    def _issue(self, exchange: Exchange, request: IssueKey) -> None:
+        if not is_key_name(request.user):
+            raise Refused(f"{request.user!r} cannot name a key.")
+        self._controller.submit(
+            lambda table: issue_key(table, request.user, request.public), with_index(exchange)
+        )
 
     def _revoke(self, exchange: Exchange, request: RevokeKeys) -> None:
         proof = exchange.client.proof
@@ -64,7 +74,7 @@ class KeyRequests:
         keys, rules = keys_of(self._env), self._env.table.acls.rules
         active = [key for key in keys if key.state == "active"]
         counts = Counter(key.user for key in active)
-        for key in active:
+        for key in (key for key in active if key.file != ISSUED):
             stem = key.file.removesuffix(".pub")
             is_further = counts[key.user] > 1 and stem != key.user
             if is_further and has_administrator(rules, KeyUsers([key.user], "")):
@@ -77,7 +87,9 @@ class KeyRequests:
 
 
 def keys_of(env: Environment) -> list[Key]:
-    """Return the client keys in this node's files."""
-    gateways = [env.context.gateway_key, *(info.gateway_key for info in env.table.nodes.values())]
+    """Return the client keys in this node's files, and those that the cluster has issued."""
+    gateways = [*env.context.gateway_keys, *(info.gateway_key for info in env.table.nodes.values())]
     states = dict.fromkeys(env.table.revoked_keys, "revoked") | dict.fromkeys(gateways, "gateway")
-    return [Key(*each, states.get(each.public, "active")) for each in env.context.client_keys()]
+    issued = ((user, public, ISSUED) for public, user in env.table.issued_keys.items())
+    keys = (*env.context.client_keys(), *issued)
+    return [Key(user, public, file, states.get(public, "active")) for user, public, file in keys]

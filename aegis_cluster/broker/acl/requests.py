@@ -69,7 +69,8 @@ class AclRequests:
     def _key_users(self, client: Client) -> decisions.KeyUsers | None:
         if client.key_owner is None:
             return None
-        return decisions.KeyUsers(self._key_owners(), client.key_owner.host)
+        has_secret = self._env.context.has_secret
+        return decisions.KeyUsers(self._key_owners(), client.key_owner.host, has_secret)
 
     def _key_owners(self) -> set[str]:
         return {key.user for key in keys_of(self._env) if key.state == "active"}

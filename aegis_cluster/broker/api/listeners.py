@@ -22,7 +22,7 @@ from aegis_cluster.cluster.controller import was_removed
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, StorageFailed, WrongCluster
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.limits import KIB
-from aegis_cluster.wire.hello import Hello, agree, named_in
+from aegis_cluster.wire.hello import Hello, agree, marks_in, named_in
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Handler
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.broker.quotas.delays import Delays
+    from aegis_cluster.broker.witness import Witness
     from aegis_cluster.wire.protocol import Part
 
 _HELLO: Final = Api.HELLO
@@ -73,8 +74,8 @@ class _Listeners(ABC):
                 named = named_in(request.fields)
                 self._greet(client, hello)
                 self._name(client, named)
-                context = self._env.context
-                exchange.reply([*context.hello.to_fields(), context.timeouts.link_ms])
+                context, marks = self._env.context, self._swap_marks(hello, request.fields)
+                exchange.reply([*context.hello.to_fields(), context.timeouts.link_ms, *marks])
                 return
             if not client.greeted:
                 raise NotReady(
@@ -106,6 +107,10 @@ class _Listeners(ABC):
 
     def _name(self, client: Client, named: Caller | None) -> None:  # noqa: B027 - optional
         """Note whose requests follow a hello. named: the user in it."""
+
+    def _swap_marks(self, hello: Hello, fields: Sequence[Any]) -> list[Any]:
+        """Check the marks in a hello, and return the further fields of its reply."""
+        return []
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:  # noqa: B027 - optional
         """Count a request against its client's limit until it is answered. Raises `Throttled`."""
@@ -163,9 +168,14 @@ class PeerListener(_Listeners):
     """
 
     def __init__(
-        self, env: Environment, violations: ViolationLog, release: Callable[[], int]
+        self,
+        env: Environment,
+        violations: ViolationLog,
+        release: Callable[[], int],
+        witness: Witness,
     ) -> None:
         super().__init__(env, env.parts.peer_handlers, violations)
+        self._witness = witness
         self._release = release
         self._peers: OrderedDict[bytes, Client] = OrderedDict()
 
@@ -195,6 +205,10 @@ class PeerListener(_Listeners):
         self._peers[client.origin] = client
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)
+
+    def _swap_marks(self, hello: Hello, fields: Sequence[Any]) -> list[Any]:
+        self._witness.check(hello.node, marks_in(fields))
+        return [self._witness.show(hello.node, hello.shard)]
 
     def answer_here(self, api: Api, fields: list[Any], done: Done, parts: Sequence[Part]) -> None:
         """Handle a call of this shard to itself; see `Environment.call`."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.majority import missing_majority, wanted_voters
+from aegis_cluster.broker.metadata.founders import unstarted
 from aegis_cluster.broker.replica.replicas import LEFT
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import NodeId
@@ -69,6 +70,8 @@ class Status:
             "last_backup_ms": env.table.last_backup_ms,
             "reduced_topics": len(env.table.factors.keys() - env.table.own_topics),
             "keepers": wanted_voters(env),
+            "unstarted": [[info.node, info.name] for info in unstarted(env)],
+            "unlinked": _unlinked(env),
             "states": [[node, state.value] for node, state in sorted(env.table.states.items())],
         }
         asked = map(env.partitions.get, sorted(env.partitions if logs is None else set(logs)))
@@ -98,6 +101,13 @@ class Status:
             if timeline.tail[0] < timeline.tail[1] == end:
                 report.records_end = timeline.tail[0]
             yield report
+
+
+def _unlinked(env: Environment) -> list[NodeId]:
+    """Return the nodes with a shard that this one needs and does not reach."""
+    nodes = env.table.nodes
+    down = (key for key in env.links.open() if key.node in nodes and not env.links.is_up(key))
+    return sorted({key.node for key in down if key.shard < nodes[key.node].shards})
 
 
 def _replica_status(partition: Partition) -> ReplicaReport:

@@ -119,6 +119,8 @@ class Metadata:
         partition = env.partitions.get(METADATA_LOG)
         if partition is None or fold is None or partition.replica.damaged:
             return False
+        if partition.replica.conflict is not None:
+            return True  # the other history would have this node delete topics that it lacks
         if partition.leads:
             return self.reader is None or fold.table.index >= self.reader.table.index
         if self._looked_at != env.table.index:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.broker.metadata.founders import unstarted
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.broker.moves.mover import STALLED_MS
 from aegis_cluster.broker.moves.survey import Survey
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata import Command
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import Member, NodeId
+    from aegis_cluster.wire.descriptions import NodeInfo
 
 _NO_PLAN: Final = planner.Plan([], {}, set())
 
@@ -86,6 +88,11 @@ class MoveRequests:
     def _change_node(self, exchange: Exchange, request: ChangeNode) -> None:
         table, up = self._table(), {key.node for key in self._env.links.ups()}
         moves.require_finalized(table, table.nodes.keys() - up - {self._env.here.node})
+        founder = moves.named(unstarted(self._env), request.name)
+        is_taken = moves.named(table.nodes.values(), request.name) is not None
+        if founder is not None and not is_taken and request.act == "decommission":
+            self._decommission_unstarted(exchange, request, founder)
+            return
         decide = partial(moves.change_node, name=request.name, act=request.act, force=request.force)
         is_new, node = decide(table) is not None, moves.node_named(table, request.name).node
         decides: list[Decide] = [decide]
@@ -98,6 +105,17 @@ class MoveRequests:
         elif request.act == "drain" and (alone := moves.led_only_by(table, node)):
             notes.append(f"No other node may lead {moves.listed(alone)}: they stop if it stops.")
         self._store(exchange, [] if request.dry_run else decides, _planned(table, _NO_PLAN, notes))
+
+    def _decommission_unstarted(
+        self, exchange: Exchange, request: ChangeNode, founder: NodeInfo
+    ) -> None:
+        """Register a founder that has never started, and let it leave. It holds no partition."""
+        decides: list[Decide] = [
+            partial(moves.register_unstarted, founder=founder),
+            partial(moves.change_node, name=str(founder.node), act=request.act),
+        ]
+        planned = _planned(self._table(), _NO_PLAN, [f"{founder.name} has never started."])
+        self._store(exchange, [] if request.dry_run else decides, planned)
 
     def _rebalance(self, exchange: Exchange, request: Rebalance) -> None:
         table = self._table()

@@ -31,7 +31,7 @@ from aegis_cluster.limits import (
     REQUEST_PARTS_MAX,
 )
 from aegis_cluster.wire.codes import error_from_reply
-from aegis_cluster.wire.hello import Hello, agree
+from aegis_cluster.wire.hello import Hello, agree, marks_in
 from aegis_cluster.wire.protocol import Api, Part, Reply, decode_reply, encode_request
 
 if TYPE_CHECKING:
@@ -105,8 +105,13 @@ class Links:
         on_refused: Callable[[PeerKey, AegisError], None],
         on_large: Callable[[], None] = lambda: None,
         memory_share: float = 1.0,
+        marks_of: Callable[[PeerKey], Sequence[Any]] = lambda _: (),
+        on_marks: Callable[[PeerKey, Any], None] = lambda _key, _marks: None,
     ) -> None:
-        """on_large: called before a message of `LARGE_BYTES` is sent."""
+        """on_large: called before a message of `LARGE_BYTES` is sent. marks_of, on_marks: those
+        that greetings show; see `broker.witness`."""
+        self._marks_of = marks_of
+        self._on_marks = on_marks
         self._me = me
         self._transport = transport
         self._on_up = on_up
@@ -186,7 +191,7 @@ class Links:
     def _greet(self, link: Link) -> None:
         link.state = LinkState.GREETING
         link.greet_again_ms = 0
-        fields = self._me.to_fields()
+        fields = [*self._me.to_fields(), None, self._marks_of(link.key)]
         hello = encode_request(Api.HELLO, fields, correlation=0, ms_left=RAFT_MS_LEFT)
         self._transport.send_peer(link.key, hello)
 
@@ -366,6 +371,7 @@ class Links:
                     f"At {link.endpoint}, where node {link.key.node} should be, node {hello.node}"
                     " answers."
                 )
+            self._on_marks(link.key, marks_in(reply.fields))
         except AegisError as error:
             self._on_refused(link.key, error)
             return

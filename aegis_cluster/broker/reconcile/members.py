@@ -89,7 +89,8 @@ def is_elsewhere(env: Environment, log_id: LogId) -> bool:
     if log_id == METADATA_LOG:
         return is_left_out(env.table, env.context.me.node)
     replicas = env.replicas_of(log_id)
-    return bool(replicas) and env.context.me not in replicas
+    # By node: a disk that has gone back in time keeps its logs until it is a member again.
+    return bool(replicas) and all(member.node != env.here.node for member in replicas)
 
 
 def has_left(env: Environment, partition: Partition, members: Membership) -> bool:
@@ -262,8 +263,8 @@ class MemberReconciler:
             placed.log_id: (
                 topic,
                 f"{topic}/{placed.partition} had its only replica in an earlier data directory of"
-                f" node {me.node}. Give the node that directory back, or let it begin again with"
-                f" `aegis partition recover {topic}/{placed.partition} --allow-empty`.",
+                f" node {me.node}. Give the node that directory back, or"
+                + self._way_on(f"{topic}/{placed.partition}"),
             )
             for topic, info in table.topics.items()
             for placed in info.partitions
@@ -272,12 +273,19 @@ class MemberReconciler:
             and placed.replicas[0] != me
         }
 
+    def _way_on(self, name: str) -> str:
+        if self._env.context.has_gone_back:
+            return f" go on from its older copy with `aegis partition recover {name}`."
+        return f" let it begin again with `aegis partition recover {name} --allow-empty`."
+
 
 def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> str | None:
     """Return why a partition can't get a leader, if a majority of its voters' disks is lost.
 
     answering: the incarnations of each node's shards that answer us.
     """
+    if partition.replica.conflict is not None:
+        return _about_conflict(partition)
     if partition.replica.leader is not None:
         return None
     if partition.replica.is_bygone:
@@ -293,13 +301,29 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
     ]
     if len(voters) - len(gone) >= quorum_size(len(voters)) or partition.is_alone:
         return None
-    command = "cluster recover" if partition.is_internal else f"partition recover {partition.name}"
     return (
         f"{partition.name} has no leader and cannot get one: {len(gone)} of its {len(voters)}"
-        f" voters came back with empty data directories (nodes {_names(gone)}). What this node"
+        f" voters came back with empty data directories (nodes {_names(gone)}), or with old copies."
+        " What this node"
         " holds is kept. Give those nodes their old data directories back, or go on without them:"
-        f" `aegis {command}` says whether anything is lost by that, and asks."
+        f" `{_recovery_of(partition)}` says whether anything is lost by that, and asks."
     )
+
+
+def _about_conflict(partition: Partition) -> str:
+    return (
+        f"{partition.name} has two histories. This replica has committed records, up to offset"
+        f" {partition.log.end_offset}, that its leader lacks: a disk has gone back in time, and has"
+        " voted while this node was away. The replica keeps its records, and is stopped."
+        f" `{_recovery_of(partition)}` goes on from it, and gives up what was written elsewhere"
+        " since. To keep that instead, stop this node, empty its disk, and then recover."
+    )
+
+
+def _recovery_of(partition: Partition) -> str:
+    if partition.is_internal:
+        return "aegis cluster recover"
+    return f"aegis partition recover {partition.name}"
 
 
 def _names(members: Collection[Member]) -> str:

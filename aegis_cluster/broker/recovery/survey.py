@@ -61,7 +61,7 @@ class Surveys:
                 node_to_fields(env.context.node_info),
                 env.table.index,
                 self.is_ready(),
-                [_surveyed(partition) for partition in env.partitions.values()],
+                [_surveyed(env, partition) for partition in env.partitions.values()],
                 packed,
                 [rows[start : start + size] for start in range(0, len(rows), size)],
             )
@@ -90,7 +90,7 @@ def whole_table(env: Environment) -> MetadataTable:
     return fold.table if fold.table.index > env.table.index else env.table
 
 
-def _surveyed(partition: Partition) -> Surveyed:
+def _surveyed(env: Environment, partition: Partition) -> Surveyed:
     replica, log = partition.replica, partition.log
     is_vacated = is_incomplete(partition) and log.last_index < log.first_index
     return Surveyed(
@@ -106,6 +106,8 @@ def _surveyed(partition: Partition) -> Surveyed:
         partition.applier.time_ms,
         list(replica.membership.voters),
         is_incomplete(partition),
+        env.context.has_gone_back and replica.me not in replica.membership.members,
+        replica.conflict is not None,
     )
 
 

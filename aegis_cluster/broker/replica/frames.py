@@ -8,12 +8,19 @@ The rule it protects: each frame continues the chain of checksums of the frame b
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from aegis_cluster.basics.values import Value
-from aegis_cluster.errors import CorruptRecord, InvariantBroken, invariant
+from aegis_cluster.errors import (
+    Corruption,
+    CorruptRecord,
+    InvariantBroken,
+    OffsetOutOfRange,
+    invariant,
+)
 from aegis_cluster.ids import LogIndex, RecordOffset, Term
 from aegis_cluster.raft.codec import membership_from_fields, membership_to_fields
 from aegis_cluster.raft.messages import AppendRequest, Entry
@@ -106,6 +113,28 @@ class Frames:
             )
             chain, reached, position = header.chain, index, end
         return replace(message, last_index=reached, entries=tuple(entries))
+
+    def are_whole(self, message: AppendRequest, frames: Part) -> bool:
+        """Whether frames that do not continue this log's chain are right in themselves."""
+        try:
+            self.with_entries(replace(message, prev_term=Term(-1)), frames)
+        except CorruptRecord:
+            return False
+        return True
+
+    def fork_at_most(self, last: LogIndex) -> LogIndex | None:
+        """Return the index of a received frame, up to `last`, if the log has another one there in
+        the same term. Compaction keeps a frame's chain, and damage to a chain keeps its CRC."""
+        if next(iter(self.received), last + 1) > last:
+            return None
+        index = LogIndex(max(index for index in self.received if index <= last))
+        theirs = self.received[index].header
+        with suppress(Corruption, OffsetOutOfRange):
+            own = decode_header(self._log.read(index, index, 1).data)
+            is_alike = (own.index, own.term) == (theirs.index, theirs.term)
+            if is_alike and own.chain != theirs.chain and own.crc != theirs.crc:
+                return index
+        return None
 
     def take(self, entries: tuple[Entry, ...], own_term: Term) -> list[Framed]:
         """Return the frames of the next entries: the received ones, or new ones."""

@@ -53,6 +53,7 @@ from aegis_cluster.ids import (
     Term,
     TopicPartition,
     is_internal_topic,
+    is_leap,
     is_table_topic,
 )
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX, RECOVERY_SKIP_MAX
@@ -371,6 +372,8 @@ class Partition:
         Raises `PeerViolation` if the frames are damaged or do not belong to the request.
         """
         replica = self.replica
+        if replica.conflict is not None and not is_leap(replica.term, message.term):
+            return
         if self._frames.proposed:
             self.step()  # first encode our own frames, in the term of their proposal
         if isinstance(message, AppendRequest):
@@ -385,19 +388,39 @@ class Partition:
     def _receive_frames(self, leader: Member, request: AppendRequest, frames: Part) -> None:
         try:
             request = self._frames.with_entries(request, frames)
+            fork = self._frames.fork_at_most(self.replica.commit_index)
         except CorruptRecord as error:
-            raise PeerViolation(f"A leader sent damaged frames for {self.name}: {error}") from error
-        if not (self._lacks_room_for(request) or self._lacks_state_for(leader, request)):
+            fork = request.prev_index
+            if fork > self.replica.commit_index or not self._frames.are_whole(request, frames):
+                why = f"A leader sent damaged frames for {self.name}: {error}"
+                raise PeerViolation(why) from error
+        if fork is not None:
+            self._leave_fork(leader, request, fork)
+        elif not (self._lacks_room_for(request) or self._lacks_state_for(leader, request)):
             if self.applier.loaded > self.replica.commit_index and self.replica.is_bygone:
                 self.start_over()  # its state may come from frames that a recovery has given up
             self.replica.receive(leader, request)
             self.step()
         self._frames.received.clear()
 
+    def _leave_fork(self, leader: Member, request: AppendRequest, index: LogIndex) -> None:
+        """Handle frames that differ from committed ones in more than their terms show, because a
+        disk that has gone back in time has voted twice in a term."""
+        replica = self.replica
+        if request.term >= replica.term:
+            replica.become_follower(request.term, leader)
+            replica.contradicted(index)
+            self.step()
+
     def _passes(self, sender: Member, message: RaftMessage) -> bool:
         """Do the shard's part for a message, and return whether the core gets it."""
         if isinstance(message, InstallSnapshot):
-            return self.replica.damaged or not self._manager.offered(self, sender, message)
+            is_refused = self.replica.contradicts(message) and not self.replica.is_bygone
+            return (
+                self.replica.damaged
+                or is_refused
+                or not self._manager.offered(self, sender, message)
+            )
         if isinstance(message, TimeoutNow):
             return not self.lacks_room  # as the leader, it would have to refuse every write
         if self.leads:

@@ -1,39 +1,50 @@
-"""`aegis cluster up | down | status | kill | restart | finalize`: the cluster of this directory."""
+"""`aegis cluster up | init | down | status | kill | restart | finalize`."""
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import datetime
 from functools import partial
 from pathlib import Path
+from typing import Any, Final
 
 import click
 
 from aegis_cluster import limits
+from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import (
     Command,
     Output,
     ask_now,
+    bootstrap_option,
     cluster_status,
+    duration,
+    has_nodes_here,
+    json_option,
     on_cluster,
     prints,
+    require_nodes,
     status_now,
     timeout_option,
 )
 from aegis_cluster.cli.nodes import from_directory, move_commands
-from aegis_cluster.cli.output.terminal import note
+from aegis_cluster.cli.output.terminal import note, write_json
 from aegis_cluster.cli.recover.commands import recover_cluster
-from aegis_cluster.errors import ConfigError
+from aegis_cluster.errors import ConfigError, Unavailable
 from aegis_cluster.explain.findings import counted, listed
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.node_files import (
-    NODES_DIRECTORY,
     LocalNode,
     Wanted,
     bootstrap_of,
     load_nodes,
 )
+
+READY_EVERY_S: Final = 0.25
 
 
 @click.group()
@@ -77,7 +88,7 @@ def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
     if wanted.http_port is not None:
         wanted = wanted._replace(http=True)
     with interruptible():
-        is_new = not any(Path(NODES_DIRECTORY).glob("*.toml"))
+        is_new = not has_nodes_here()
         nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
         if from_directory.is_unfinished():
             from_directory.finish(nodes, timeout_ms / 1000)
@@ -186,6 +197,37 @@ def up(
     return {"bootstrap": addresses, "nodes": listed, "http": urls}, text
 
 
+@cluster.command("init")
+@bootstrap_option
+@timeout_option("60s")
+@prints
+def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
+    """Found a cluster of nodes that run with empty disks, and return when it serves.
+
+    It waits until all `peers` answer. If any of them has a cluster, nothing changes, so it is safe
+    to repeat. Do not run it at every start: after the loss of all disks, it founds an empty
+    cluster.
+
+    \b
+    Example:
+      aegis cluster init --bootstrap tcp://10.0.0.1:7101 --secret-file secret
+    """
+    from aegis_cluster.client.admin.status import client_for
+    from aegis_cluster.client.connection.cluster import addresses_of
+    from aegis_cluster.founding.initializing import Initialized, initialize
+
+    async def work(addresses: str, timeout: float, **access: Any) -> Initialized:
+        async with client_for(addresses, timeout, **access) as (client, deadline):
+            return await initialize(client, addresses_of(addresses), deadline, note)
+
+    require_nodes(bootstrap)
+    done = asyncio.run(ask_now(work))
+    value = {"cluster_id": done.cluster_id, "new": done.is_new, "nodes": done.nodes}
+    if done.is_new:
+        return value, f"Founded the cluster {done.cluster_id}, of {listed(done.nodes, 7)}."
+    return value, f"The cluster {done.cluster_id} exists already. Nothing was changed."
+
+
 @cluster.command()
 @prints
 def down() -> Output:
@@ -235,8 +277,25 @@ def restart(node: str, timeout_ms: int) -> Output:
 @cluster.command()
 @click.option("--all", "with_internal", is_flag=True, help="Also show internal topics.")
 @click.option("--partitions", is_flag=True, help="Show a row for each partition.")
-@on_cluster("5s", with_engine=False)
-async def status(with_internal: bool, partitions: bool) -> Output:
+@click.option(
+    "--ready",
+    is_flag=True,
+    help="Exit with 1 unless a node may be stopped: all have started, reach each other, and are in"
+    " sync.",
+)
+@click.option(
+    "--wait",
+    "wait_ms",
+    callback=duration,
+    metavar="DURATION",
+    default="0s",
+    help="Like --ready, after waiting for that this long.",
+)
+@on_cluster("5s", with_engine=False, with_json=False)
+@json_option
+async def status(
+    with_internal: bool, partitions: bool, ready: bool, wait_ms: int, as_json: bool
+) -> None:
     """Say whether the cluster works; show its controller, nodes, leases and topics.
 
     The size of a topic is that of one copy. The topics that the cluster, processors and connectors
@@ -247,19 +306,33 @@ async def status(with_internal: bool, partitions: bool) -> Output:
       aegis cluster status
       aegis cluster status --partitions --all
       aegis cluster status --json
+      aegis cluster status --ready --wait 5m
     """
-    view = await status_now()
+    from aegis_cluster.cli.nodes.status_report import print_status
+
+    view = await _status_when_ready(wait_ms / 1000)
     elsewhere = click.get_current_context().params["bootstrap"]
-    expected = [] if elsewhere else [node.name for node in load_nodes(Path.cwd())]
-
-    def show() -> None:
-        from aegis_cluster.cli.nodes.status_report import print_status
-
+    is_here = not elsewhere and has_nodes_here()
+    expected = [node.name for node in load_nodes(Path.cwd())] if is_here else []
+    if as_json:
+        write_json(view, default=datetime.isoformat)
+    else:
         print_status(view, expected, with_internal=with_internal, partitions=partitions)
-        if not elsewhere and from_directory.is_unfinished():
+        if is_here and from_directory.is_unfinished():
             note(from_directory.NOT_REPLICATED)
+    if (ready or wait_ms) and view["not_ready"]:
+        raise CommandFailed(f"Stop no node now: {'; '.join(view['not_ready'])}.")
 
-    return view, show
+
+async def _status_when_ready(wait_s: float) -> dict[str, Any]:
+    """The first status in which a node may be stopped, or else the last within this time."""
+    deadline = time.monotonic() + wait_s
+    while time.monotonic() < deadline:
+        with suppress(Unavailable):
+            if not (view := await status_now())["not_ready"]:
+                return view
+        await asyncio.sleep(READY_EVERY_S)
+    return await status_now()
 
 
 cluster.add_command(move_commands.rebalance)

@@ -24,7 +24,9 @@ from aegis_cluster.node.directory import adding
 from aegis_cluster.node.directory.identity import Identity
 from aegis_cluster.node.local_cluster.catching_up import CatchingUp
 from aegis_cluster.node.local_cluster.discovery import runs_here
-from aegis_cluster.security.keys import ClientKeys, configured_keys, load_client_keys
+from aegis_cluster.node.node_security import operator_links
+from aegis_cluster.security.keys import ClientKeys, load_client_keys
+from aegis_cluster.security.secret import configured_links
 from aegis_cluster.wire.descriptions import node_to_fields
 from aegis_cluster.wire.messages.joining import Added
 from aegis_cluster.wire.messages.moves import Rebalance
@@ -48,9 +50,11 @@ class Cluster:
 
     def _access(self) -> Access:
         config, own = settings(), self.like.security
-        keys = configured_keys(config)
+        keys = configured_links(config)
         if keys is None and own.gateway is not None and own.peers is not None:
-            keys = ClientKeys(own.gateway, own.peers)
+            keys = load_client_keys(ClientKeys(own.gateway, own.peers))
+        if keys is None and self.like.has_secret:
+            keys = operator_links(self.like)
         if keys is None and self.like.has_keys:
             raise ConfigError(
                 f"{self.like.name} has keys, so this command needs those of a client of the"
@@ -62,7 +66,7 @@ class Cluster:
                 " `[node.security]`."
             )
         return {
-            "keys": None if keys is None else load_client_keys(keys),
+            "keys": keys,
             "insecure": config.security.insecure or self.like.insecure,
             "cluster_id": self.cluster_id,
         }

@@ -134,6 +134,9 @@ async def _change(name: str, act: Act, *, dry_run: bool, wait: bool, **more: Any
         until=has_ended if wait else None,
         begun=f"{name} leaves",
     )
+    if dry_run and all(name not in (row.name, str(row.node)) for row in moves.nodes):
+        text = f"That is possible for {name}, which has never started. Nothing was changed."
+        return _output(planned, moves, text, dry_run=True, node=name, state="joining", done=False)
     row = node_in(moves, name)
     name, is_done = row.name, not dry_run and has_ended(moves)
     follow = f"`aegis node {act} {name} --wait` follows it."

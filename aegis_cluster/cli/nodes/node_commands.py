@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +16,7 @@ from aegis_cluster.cli.nodes import move_commands
 from aegis_cluster.cli.nodes.node_add import add
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import own_node_config
+from aegis_cluster.config import SECRET_VARIABLE, NodeConfig, own_node_config, variable_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.explain.findings import counted
 from aegis_cluster.ids import ShardId
@@ -46,22 +48,46 @@ node.add_command(move_commands.decommission)
 
 @node.command("run")
 @config_option
-def run(config_file: Path | None) -> None:
+@click.option(
+    "--peers",
+    metavar="HOSTS",
+    help="The hosts of the cluster's first nodes, separated by commas.  [env: AEGIS_PEERS]",
+)
+@click.option("--data", metavar="DIRECTORY", help="Where it keeps its data.  [env: AEGIS_DATA]")
+@click.option(
+    "--secret-file",
+    metavar="PATH",
+    help="A file with the cluster's secret.  [env: AEGIS_SECRET_FILE, or AEGIS_SECRET]",
+)
+def run(config_file: Path | None, **settings: str | None) -> None:
     """Run a node in the foreground until SIGTERM or Ctrl-C. A second signal ends it immediately.
 
+    With an empty directory, it joins the cluster of its peers: as a new node, or in the place of
+    its lost disk. If they have none, it waits for `aegis cluster init`.
+
     \b
-    Example:
+    Examples:
+      aegis node run --peers 10.0.0.1,10.0.0.2,10.0.0.3 --data data --secret-file secret
       aegis node run --config nodes/node-1.toml
     """
     from aegis_cluster.node.run import run_node
 
+    if settings["secret_file"]:
+        os.environ.pop(SECRET_VARIABLE, None)
+    os.environ.update({variable_of(name): value for name, value in settings.items() if value})
     config_file = config_file and config_file.absolute()
     config = own_node_config(config_file)
     log = config.data / LOG_NAME
     if config.log_format == "text":
         note(f"{config.name} starts; its log is {log}")
-    if not run_node(config_file, step_down=step_down):
+    if not run_node(config_file, step_down=step_down, find_cluster=_find_cluster):
         raise CommandFailed(f"{config.name} cannot run as it is; {log} says why")
+
+
+def _find_cluster(config: NodeConfig, tell: Callable[[str], None]) -> bool:
+    from aegis_cluster.founding.waiting import wait_for_cluster  # only an empty disk needs it
+
+    return wait_for_cluster(config, tell)
 
 
 @node.command("health")

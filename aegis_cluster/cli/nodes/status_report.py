@@ -166,7 +166,8 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
     """Find the problems of the cluster, the worst first. expected: see `print_status`."""
     partitions = _partitions(view)
     known = {node["name"] for node in view["nodes"]}
-    absent = [name for name in expected if name not in known]
+    unstarted = view.get("unstarted", ())
+    absent = [name for name in dict.fromkeys((*expected, *unstarted)) if name not in known]
     stuck = [node["name"] for node in view["nodes"] if _is_stuck(node)]
     others = [node for node in view["nodes"] if not node["alive"] and not _is_stuck(node)]
     silent = [node["name"] for node in others if not node.get("reached_by")]

@@ -1,21 +1,101 @@
-"""`aegis keys new` and `aegis keys show`: key pairs of nodes and clients."""
+"""`aegis keys secret | issue | new | show`: secrets, credentials and key pairs."""
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from aegis_cluster.cli.connection import Output, prints
+from aegis_cluster.cli.connection import Output, on_cluster, prints, secret_option, settings
 from aegis_cluster.cli.output.terminal import write
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.security.keys import load_pair, new_pair, write_new_pair
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.security.keys import load_pair, new_pair, write_new_pair, write_private
+from aegis_cluster.security.secret import configured_links, credential_of, new_secret, read_secrets
+from aegis_cluster.wire.messages.users import IssueKey
+
+if TYPE_CHECKING:
+    from aegis_cluster import StreamingEngine
+
+
+def _unused(_context: click.Context, _option: click.Parameter, file: Path | None) -> Path | None:
+    if file is not None and os.path.lexists(file):
+        raise ConfigError(f"{file} exists and is left as it is. Choose another file.")
+    return file
+
+
+_out_option = click.option(
+    "--out",
+    type=UserPath(dir_okay=False, path_type=Path),
+    callback=_unused,
+    help="Write it to this new file, which only you can read, instead of printing it.",
+)
 
 
 @click.group()
 def keys() -> None:
-    """Create and show key pairs, by which nodes and clients identify each other."""
+    """Create secrets, credentials and key pairs, by which nodes and clients know each other."""
+
+
+def _given_out(value: dict[str, str], field: str, out: Path | None) -> Output:
+    """Print the field of a value that is secret, or write it to a file."""
+    if out is None:
+        return value, partial(write, value[field])
+    write_private(out, f"{value.pop(field)}\n")
+    return value | {"file": str(out)}, f"wrote the {field} to {out}"
+
+
+@keys.command("secret")
+@click.option(
+    "--rotate",
+    is_flag=True,
+    help="Make the successor of the present secret, with which credentials stay valid.",
+)
+@secret_option
+@_out_option
+@prints
+def secret_command(rotate: bool, out: Path | None) -> Output:
+    """Create a secret for all nodes of a cluster. Whoever has it administers the cluster.
+
+    \b
+    Examples:
+      aegis keys secret --out secret
+      aegis keys secret --rotate --secret-file secret
+    """
+    present = None
+    if rotate:
+        given = settings().security
+        present = next(iter(read_secrets(given.secret, given.secret_file)), None)
+        if present is None:
+            raise click.UsageError("--rotate needs the present secret: give --secret-file.")
+    return _given_out({"secret": new_secret(present)}, "secret", out)
+
+
+@keys.command()
+@click.argument("name")
+@_out_option
+@on_cluster()
+async def issue(engine: StreamingEngine, name: str, out: Path | None) -> Output:
+    """Create a credential with which an application connects as the user NAME.
+
+    The application gets it as AEGIS_CREDENTIAL, or its file as AEGIS_CREDENTIAL_FILE. It is shown
+    only once. `aegis user remove NAME` revokes it.
+
+    \b
+    Example:
+      aegis keys issue billing --out billing.credential
+    """
+    pair, links = new_pair(name), configured_links(settings())
+    if links is None or not engine.cluster.has_keys:
+        raise ConfigError("This cluster has no keys, so its clients need no credential.")
+    deadline = engine.deadline(None)
+    done = await engine.cluster.ask_controller(IssueKey(name, pair.public), deadline)
+    await engine.cluster.await_everybody(done.index, deadline)
+    made = {"name": name, "public": pair.public, "credential": credential_of(pair, links.servers)}
+    return _given_out(made, "credential", out)
 
 
 @keys.command()

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 from msgspec.structs import asdict
 
 from aegis_cluster import versions
+from aegis_cluster.client.admin.readiness import not_ready
 from aegis_cluster.client.admin.survey import Survey, keeping_up
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
 from aegis_cluster.config import control_endpoint
@@ -246,6 +247,8 @@ def status_json(cluster: ClusterClient, survey: Survey) -> dict[str, Any]:
         "unknown": survey.unknown,
         "last_backup": last_backup(survey),
         "reduced_topics": survey.identity.get("reduced_topics", 0),
+        "unstarted": survey.unstarted,
+        "not_ready": not_ready(survey),
     }
 
 

@@ -124,6 +124,16 @@ class Survey:
     def name_of(self, node: NodeId) -> str:
         return self.names.get(node, f"node {node}")
 
+    @property
+    def unstarted(self) -> list[str]:
+        """The names of the founders that have never started, by the newest metadata."""
+        index = self.identity.get("metadata_index")
+        named: dict[NodeId, str] = {}
+        for shard in self._newest:
+            if shard.identity.get("metadata_index") == index:
+                named |= dict(shard.identity.get("unstarted", ()))
+        return [name for node, name in sorted(named.items()) if node not in self.names]
+
     @cached_property
     def topics(self) -> dict[str, list[PartitionStatus]]:
         return {
@@ -170,8 +180,16 @@ class Survey:
         if 2 * len({*heard, *linked}.intersection(led.voters)) <= len(led.voters):
             return self._by_followers(log, replicas)
         in_sync = [node for node in led.in_sync if node in heard or node in linked]
+        in_sync = [node for node in in_sync if not self._votes_as_another(node, led)]
         behind = [self._why_behind(node, led) for node in replicas if node not in in_sync]
         return PartitionStatus(log, replicas, led, in_sync, behind, sorted(linked & {*in_sync}))
+
+    def _votes_as_another(self, node: NodeId, led: ReplicaReport) -> bool:
+        """Whether the leader still counts an earlier disk of this node."""
+        shard = next(filter(None, self._shards.get(node, ())), None)
+        own = shard and shard.identity.get("incarnation")
+        voters = zip(led.voters, led.incarnations, strict=False)
+        return bool(own) and any(it == node and disk != own for it, disk in voters)
 
     def _by_followers(self, log: LogId, replicas: Sequence[NodeId]) -> PartitionStatus:
         """A partition whose leader has not answered. It has one if a majority follows that."""

@@ -544,7 +544,8 @@ def _resolve(future: asyncio.Future[Reply], outcome: Reply | AegisError) -> None
 
 def _needs_keys(endpoint: str) -> ConfigError:
     return ConfigError(
-        f"{endpoint} is not on this machine, and this client has no keys. Make some with `aegis"
+        f"{endpoint} is not on this machine, and this client has no keys. Set AEGIS_CREDENTIAL"
+        " or AEGIS_SECRET. For nodes with key files, make some with `aegis"
         " keys new` and name them in `[streaming.security]` of aegis.toml (`key`, `servers`), with"
         " --client-key and --server-keys, or with `keys=`; or say `insecure = true` there, if"
         " everybody on the network may read and change what is sent.",

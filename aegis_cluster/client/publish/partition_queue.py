@@ -64,6 +64,8 @@ class PendingBatch:
     epoch: int = -1
     """The epoch of the queue when the batch got its sequence; -1: it has none yet."""
     sequence: int = -1
+    floor: int = 0
+    """The queue's `committed_end` when the batch got its sequence."""
     unanswered: bool = False
     sent: Callable[[], None] | None = None
     """Called when the batch was sent, with `acks="none"`."""
@@ -82,6 +84,8 @@ class PartitionQueue:
     failure: AegisError | None = None
     """The error that prevents further batches in this transaction."""
     next_sequence: int = 0
+    committed_end: int = 0
+    """The offset after the last batch that a majority has acknowledged."""
     waiting: deque[PendingBatch] = field(default_factory=deque)
     in_flight: list[PendingBatch] = field(default_factory=list)
     retry_at: float = 0.0
@@ -200,6 +204,7 @@ class PartitionQueue:
                 base_sequence=sequence,
             )
         batch.epoch, batch.sequence = self.epoch, sequence
+        batch.floor = self.committed_end
         self.next_sequence = (sequence + batch.count) % SEQUENCES
 
     # ---- answers

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 from collections import defaultdict
 from functools import partial
@@ -78,6 +79,8 @@ LOCATE_S: Final = 1.0
 """Seconds to wait for the metadata of a topic before the next request for it."""
 RENEW_S: Final = 5.0
 """Seconds to wait for a new producer id before the next request for one."""
+
+log = logging.getLogger(__name__)
 
 Taken = tuple[PartitionBuffer, PendingBatch]
 
@@ -419,6 +422,8 @@ class Sender:
                 self._refused(target, batch, error)
             else:
                 target.failures = 0
+                if self.options.acks is Acks.QUORUM and produced.is_repeat is not True:
+                    _check_offset(target, batch, produced.offset)
                 target.queue.acknowledged(batch, (produced.offset, produced.time_ms))
 
     def _refused(self, target: PartitionBuffer, batch: PendingBatch, error: AegisError) -> None:
@@ -545,3 +550,17 @@ class Sender:
             else:
                 target.queue.end_waiting(self.cluster.topic_gone(topic))
         self.wake()
+
+
+def _check_offset(target: PartitionBuffer, batch: PendingBatch, offset: int) -> None:
+    """Report a partition that gives out offsets which it has acknowledged before."""
+    if 0 <= offset < min(batch.floor, target.queue.committed_end):
+        log.error(
+            "%s has gone back in time: it has stored new records at offset %s, after it had"
+            " acknowledged this producer's up to %s. Those are lost, unless a node that is down has"
+            " them. Its disks were restored or recovered; see `aegis cluster status`.",
+            target.name,
+            offset,
+            batch.floor - 1,
+        )
+    target.queue.committed_end = offset + batch.count

@@ -43,6 +43,7 @@ from aegis_cluster.storage.files.checked_file import (
 )
 from aegis_cluster.storage.files.disk import RealLock, make_dir_durable
 from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
+from aegis_cluster.wire.descriptions import NodeInfo
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
 IDENTITY_NAME: Final = "identity"
 HOME_NAME: Final = "home"
 LOCK_NAME: Final = "lock"
+CANDIDATE_NAME: Final = "candidate"
+"""The incarnation of a directory that waits for a cluster; see `entering`."""
 PLAN_NAME: Final = "format-plan"
 RESTORE_NAME: Final = "unfinished-restore"
 """The folder in which a backup is restored; see `backup.restore.staging`."""
@@ -68,6 +71,7 @@ _NO_DATA: Final = {
     ADDRESSES_NAME,
     DEATHS_NAME,
     NEW_DEATHS_NAME,
+    CANDIDATE_NAME,
     HOME_NAME,
     LOCK_NAME,
     LOG_NAME,
@@ -107,11 +111,26 @@ class Identity(NamedTuple):
     """All founders, including this node; empty if this node joined a cluster."""
     release: int = versions.FIRST
     """The release at which the cluster is finalized, as far as this node knows; see `versions`."""
+    names: tuple[str, ...] = ()
+    """Those of the founders; releases before 0.5 store none."""
+    is_unnumbered: bool = False
+    """Whether the node has found its cluster by itself. Positions in `peers` are no ids then."""
+    has_gone_back: bool = False
+    """Whether the directory has got a new incarnation, because it was an old copy."""
 
     @property
     def member(self) -> Member:
         """The member as it is counted in votes."""
         return Member(self.node, self.incarnation)
+
+    @property
+    def first_nodes(self) -> tuple[NodeInfo, ...]:
+        """The founders, as nodes that have not started."""
+        names = self.names or [f"node-{founder.node}" for founder in self.founders]
+        return tuple(
+            NodeInfo(*founder.member, name, founder.host, founder.base_port, 1, "")
+            for founder, name in zip(self.founders, names, strict=True)
+        )
 
     @property
     def is_only_founder(self) -> bool:
@@ -126,10 +145,11 @@ class FormatPlan(msgspec.Struct, frozen=True, rename={"cluster_id": "cluster"}):
     founders: tuple[Founder, ...]
     release: int = versions.FIRST
     """Plans of release 0.1 do not have this field."""
+    names: tuple[str, ...] = ()
 
     def identity_of(self, founder: Founder) -> Identity:
         """Return the identity for this founder's directory."""
-        return Identity(self.cluster_id, *founder.member, self.founders, self.release)
+        return Identity(self.cluster_id, *founder.member, self.founders, self.release, self.names)
 
 
 class _Body(msgspec.Struct, omit_defaults=True):
@@ -143,6 +163,9 @@ class _Body(msgspec.Struct, omit_defaults=True):
     first: tuple[Founder, ...] | None = None
     """The founders, if `founders` holds that message."""
     release: int = versions.FIRST
+    names: tuple[str, ...] = ()
+    is_unnumbered: bool = False
+    has_gone_back: bool = False
 
 
 # One directory
@@ -176,7 +199,16 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
     if stored.release > versions.NEWEST:
         why = " ".join(map(str, stored.founders))  # the message from `_for_older_programs`
         raise ConfigError(f"{directory} is not opened by {versions.PROGRAM}. {why}")
-    return Identity(stored.cluster, stored.node, stored.incarnation, founders, stored.release)
+    member = stored.node, stored.incarnation
+    return Identity(
+        stored.cluster,
+        *member,
+        founders,
+        stored.release,
+        stored.names,
+        stored.is_unnumbered,
+        stored.has_gone_back,
+    )
 
 
 def cluster_id_in(data: Path) -> str:
@@ -191,6 +223,8 @@ def identified(config: NodeConfig) -> NodeConfig:
     """Return the settings with the id in the node's directory, if that is its own."""
     with contextlib.suppress(AegisError, OSError):
         identity = read_identity(ReadOnlyDisk(), str(config.data))
+        if identity is not None and identity.is_unnumbered:
+            config = replace(config, peers=(), join=config.others)
         if identity is not None and identity.node != config.node_id:
             check_identity(config, identity)
             return replace(config, id=identity.node)
@@ -244,6 +278,8 @@ def write_identity(disk: Disk, directory: str, identity: Identity) -> None:
     """Create the directory and its identity. Both are synced when this returns."""
     make_directory(disk, directory)
     body = _Body(identity.cluster_id, identity.node, identity.incarnation, list(identity.founders))
+    body.names, body.is_unnumbered = identity.names, identity.is_unnumbered
+    body.has_gone_back = identity.has_gone_back
     if versions.may_write(versions.FINALIZED, identity.release):
         body.founders, body.first = [_for_older_programs(identity.release)], identity.founders
         body.release = identity.release
@@ -271,6 +307,14 @@ def note_release(disk: Disk, directory: str, release: int) -> None:
     identity = read_identity(disk, directory)
     if identity is not None and identity.release < release:
         write_identity(disk, directory, identity._replace(release=release))
+
+
+def renew_incarnation(disk: Disk, directory: str) -> None:
+    """Make a directory that has gone back in time a new member. Its logs stay, without a vote."""
+    identity = read_identity(disk, directory)
+    assert identity is not None, "its shards have run"
+    renewed = identity._replace(incarnation=uuid.uuid4().hex, has_gone_back=True)
+    write_identity(disk, directory, renewed)
 
 
 def make_directory(disk: Disk, directory: str) -> None:
@@ -368,7 +412,7 @@ def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
         Founder(config.node_id, uuid.uuid4().hex, *config.address) for config in configs
     )
     # A new cluster has no older release to go back to.
-    return FormatPlan(uuid.uuid4().hex, founders, versions.NEWEST)
+    return FormatPlan(uuid.uuid4().hex, founders, versions.NEWEST, tuple(c.name for c in configs))
 
 
 def _carry_out(

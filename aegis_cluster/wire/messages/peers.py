@@ -127,3 +127,10 @@ class Relay(Request[Nothing]):
     shard: Annotated[int, Meta(ge=0, lt=SHARDS_PER_NODE_MAX)]
     relayed: Number
     fields: list[Any]
+
+
+class TellMark(Request[Nothing]):
+    """Tell the number of the mark that this run has stored last; see `cluster.disk_marks`."""
+
+    api = Api.DISK_MARK
+    number: Number

@@ -20,6 +20,8 @@ class Surveyed(OfPartition):
     is_led: it leads, or hears a leader. is_intact: it has all that it has acknowledged, and its log
     can go on. time_ms: of the newest frame that it knows to be committed. is_incomplete: it has
     moved away or was being copied, so it is not intact, but the log can begin again in its place.
+    is_outdated: its disk has gone back in time, and it is no member again yet. is_contradicted: a
+    leader lacks what it has committed, so it takes no part.
     """
 
     log: Log
@@ -33,6 +35,8 @@ class Surveyed(OfPartition):
     time_ms: Number
     voters: list[Member]
     is_incomplete: bool = False
+    is_outdated: bool = False
+    is_contradicted: bool = False
 
 
 class Survey(Message):

@@ -100,3 +100,11 @@ class RevokeKeys(Request[Changed]):
     api = Api.KEY_REVOKE
     user: UserName
     keys: Annotated[list[_PublicKey], Meta(max_length=KEYS_PER_LIST_MAX)]
+
+
+class IssueKey(Request[Changed]):
+    """Have all nodes accept this public key, as one of this user."""
+
+    api = Api.KEY_ISSUE
+    user: UserName
+    public: Annotated[str, Meta(min_length=40, max_length=40)]

@@ -1,0 +1,120 @@
+"""Whether a node carries its share, so that the next one may be stopped.
+
+A node does if the others have links to it, and the leader of each of its logs counts it as a voter
+that is in sync. A replica that only moves to it does not count, since the one that it relieves
+still votes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple
+
+from aegis_cluster.ids import METADATA_TOPIC
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.admin.survey import PartitionStatus, Survey
+    from aegis_cluster.ids import NodeId
+    from aegis_cluster.wire.descriptions import NodeInfo
+
+
+class Blame(Enum):
+    """Whose failure a shortfall shows."""
+
+    NODE = auto()
+    UNCLEAR = auto()
+    OTHERS = auto()
+
+
+class Shortfall(NamedTuple):
+    """One reason against readiness. where: the log that it is about, if any."""
+
+    what: str
+    where: str = ""
+    blame: Blame = Blame.NODE
+
+
+def shortfalls(survey: Survey, info: NodeInfo) -> Iterator[Shortfall]:
+    """Yield what a node lacks, by a survey of all topics."""
+    shards = [shard for shard in survey.nodes[info] if shard]
+    if len(shards) < len(survey.nodes[info]):
+        yield Shortfall(f"{info.name} does not answer", blame=Blame.UNCLEAR)
+        return
+    if shards[0].identity.get("boot_id") != info.boot_id:
+        yield Shortfall(f"{info.name} has not registered since its start")
+    yield from _of_links(survey, info)
+    troubled = {
+        trouble["group"] for shard in shards for trouble in shard.damaged if _stops(trouble)
+    }
+    for name, row in _logs(survey):
+        is_voter = row.report is not None and info.node in row.report.voters
+        if is_voter or info.node in row.replicas:
+            yield from _of_log(survey, info, name, row, is_troubled=row.log in troubled)
+
+
+def _stops(trouble: dict[str, object]) -> bool:
+    return trouble.get("about") in (None, "partition")
+
+
+def _of_links(survey: Survey, info: NodeInfo) -> Iterator[Shortfall]:
+    for other, shards in survey.nodes.items():
+        if other == info:
+            continue
+        if not all(shards) and (any(shards) or survey.reached_by.get(other.node)):
+            yield Shortfall(f"{other.name} runs, but does not answer", blame=Blame.UNCLEAR)
+        for shard in filter(None, shards):
+            if info.node not in shard.linked or info.node in shard.identity.get("unlinked", ()):
+                blame = Blame.NODE if set(shard.linked) - {other.node} else Blame.UNCLEAR
+                yield Shortfall(f"{other.name} has no link to {info.name}", blame=blame)
+
+
+def _logs(survey: Survey) -> Iterator[tuple[str, PartitionStatus]]:
+    own = survey.metadata
+    yield METADATA_TOPIC, own._replace(replicas=survey.identity.get("keepers") or own.replicas)
+    for topic, rows in survey.topics.items():
+        yield from ((f"{topic}/{number}", row) for number, row in enumerate(rows))
+    yield from ((f"log {row.log}", row) for row in survey.hidden)
+
+
+def _of_log(
+    survey: Survey, info: NodeInfo, name: str, row: PartitionStatus, *, is_troubled: bool
+) -> Iterator[Shortfall]:
+    if row.leader is None:
+        running = sum(_runs(survey, node) for node in row.replicas)
+        blame = Blame.UNCLEAR if 2 * running > len(row.replicas) else Blame.OTHERS
+        yield Shortfall("there is no leader for", name, blame)
+        return
+    voters = row.replicas if row.report is None else row.report.voters
+    if info.node not in voters and len(voters) >= len(row.replicas):
+        return
+    if is_troubled or info.node not in voters or info.node not in row.in_sync:
+        yield Shortfall(f"{info.name} is not in sync in", name)
+
+
+def _runs(survey: Survey, node: NodeId) -> bool:
+    return node in survey.names and survey.reached_by.get(node) != []
+
+
+def sentences(found: list[Shortfall]) -> list[str]:
+    """Say each kind of shortfall once, with its first logs."""
+    logs: dict[str, dict[str, None]] = {}
+    for shortfall in found:
+        logs.setdefault(shortfall.what, {})[shortfall.where] = None
+    return [f"{what} {_some(list(names))}".rstrip() for what, names in logs.items()]
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3:,} more" if names[3:] else "")
+
+
+def not_ready(survey: Survey) -> list[str]:
+    """Return the reasons why no node should be stopped now."""
+    found = [Shortfall(f"{name} has never started") for name in survey.unstarted]
+    for info in survey.nodes:
+        found += shortfalls(survey, info)
+    if not survey.nodes:
+        found.append(Shortfall("no node has joined the cluster yet"))
+    if survey.unknown:
+        found.append(Shortfall(survey.unknown))
+    return sentences(found)

@@ -1,0 +1,80 @@
+"""Marks, by which a disk that has gone back in time is recognised.
+
+The idea: while a shard writes, it stores a rising count with the id of its present run, and then
+tells this *mark* to the shards that it is linked to. They store it, and show it at each greeting. A
+disk that lacks a mark which it has once told is a copy from before that. The run is part of a mark,
+because a copy counts on, and would reach any count again.
+
+The rule it protects: a mark is durable before it is told, so no crash looks like an old copy.
+"""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_cluster.ids import Member
+
+RUNS_KEPT: Final = 100
+INCARNATIONS_KEPT: Final = 4
+"""The disks of one node that are remembered, since a copy of an earlier one may come back."""
+
+
+class Mark(NamedTuple):
+    """A moment in the life of a shard's files."""
+
+    incarnation: str
+    run: str
+    number: int
+
+
+class Seen(NamedTuple):
+    """The last mark that a shard of another node has told."""
+
+    node: int
+    shard: int
+    mark: Mark
+
+
+class Marks(msgspec.Struct, frozen=True):
+    """What one shard stores.
+
+    own: its last mark of each run, the oldest first. forgotten: the number of the last mark that is
+    no longer among them. seen: the oldest first.
+    """
+
+    own: tuple[Mark, ...] = ()
+    forgotten: int = 0
+    seen: tuple[Seen, ...] = ()
+
+    def advanced(self, me: Member, run: str) -> "Marks":
+        """Return these with a new mark of this run."""
+        mark = Mark(me.incarnation, run, self.own[-1].number + 1 if self.own else 1)
+        own = (*(earlier for earlier in self.own if earlier.run != run), mark)
+        if len(own) > RUNS_KEPT:
+            return replace(self, own=own[1:], forgotten=own[0].number)
+        return replace(self, own=own)
+
+    def lacks(self, me: Member, shown: Iterable[Mark]) -> bool:
+        """Whether this member has told one of these marks, and its disk does not know of it."""
+        return any(
+            mark.incarnation == me.incarnation
+            and mark.number > self.forgotten
+            and not any(own.run == mark.run and own.number >= mark.number for own in self.own)
+            for mark in shown
+        )
+
+    def of(self, node: int, shard: int) -> list[Mark]:
+        """Return the marks that were seen of a shard, one for each incarnation."""
+        return [seen.mark for seen in self.seen if (seen.node, seen.shard) == (node, shard)]
+
+    def having_seen(self, node: int, shard: int, mark: Mark) -> "Marks":
+        """Return these with a mark of another shard, unless a later one is known."""
+        known = self.of(node, shard)
+        if any(it.incarnation == mark.incarnation and it.number >= mark.number for it in known):
+            return self
+        kept = [*(it for it in known if it.incarnation != mark.incarnation), mark]
+        others = (seen for seen in self.seen if (seen.node, seen.shard) != (node, shard))
+        theirs = (Seen(node, shard, it) for it in kept[-INCARNATIONS_KEPT:])
+        return replace(self, seen=(*others, *theirs))

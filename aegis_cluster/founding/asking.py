@@ -1,0 +1,50 @@
+"""Asks nodes whether they have a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from aegis_cluster import versions
+from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
+from aegis_cluster.wire.messages.founding import AskStanding, Standing
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.connection.cluster import ClusterClient
+
+ANSWER_S: Final = 3.0
+PAUSE_S: Final = 0.25
+"""The time between two attempts."""
+
+Answers: TypeAlias = Mapping[str, Standing | AegisError]
+"""By control endpoint."""
+
+
+async def ask_all(
+    client: ClusterClient, endpoints: Iterable[str], *, is_roll_call: bool = False
+) -> Answers:
+    """Ask each node once, all at the same time."""
+
+    async def ask(endpoint: str) -> Standing | AegisError:
+        try:
+            return await client.ask(endpoint, AskStanding(is_roll_call), client.deadline(ANSWER_S))
+        except UnsupportedVersion as error:
+            hello = client.link(endpoint).hello
+            # A node of an older release runs only with a cluster.
+            return Standing(hello.cluster_id, versions.FIRST, [], [], []) if hello else error
+        except AegisError as error:
+            return error
+
+    wanted = list(dict.fromkeys(endpoints))
+    return dict(zip(wanted, await asyncio.gather(*map(ask, wanted)), strict=True))
+
+
+def members_in(answers: Answers) -> dict[str, Standing]:
+    """Return the answers of the nodes that have a cluster. Raises `ConfigError` if they differ."""
+    members = {at: it for at, it in answers.items() if isinstance(it, Standing) and it.cluster_id}
+    places = {standing.cluster_id: at for at, standing in members.items()}
+    if len(places) > 1:
+        named = ", and ".join(f"{at} to {cluster_id}" for cluster_id, at in places.items())
+        raise ConfigError(f"The peers belong to different clusters: {named}. Correct `peers`.")
+    return members

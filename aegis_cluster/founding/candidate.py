@@ -1,0 +1,103 @@
+"""A node with an empty disk, until it belongs to a cluster.
+
+The idea: a candidate draws its incarnation on its own disk. It gets a cluster in one of three ways:
+the first peer founds it at the word of `aegis cluster init`; another founder finds its incarnation
+in the list of founders that a peer has; any other node is admitted by the controller.
+
+The rule it protects: a candidate takes one cluster, and only by an answer that it has asked for
+since the last roll call. So whoever has twice heard "empty" from the same disks knows that no
+earlier founding can still reach them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from aegis_cluster import versions
+from aegis_cluster.errors import NotReady
+from aegis_cluster.wire.descriptions import node_from_fields, node_to_fields
+from aegis_cluster.wire.messages.founding import Standing
+
+if TYPE_CHECKING:
+    from aegis_cluster.config import NodeAddress
+    from aegis_cluster.wire.descriptions import NodeInfo
+
+
+class Entry(NamedTuple):
+    """A node's place in a cluster. nodes: those that it knows. is_founder: these are the
+    founders."""
+
+    cluster_id: str
+    release: int
+    me: NodeInfo
+    nodes: Sequence[NodeInfo]
+    is_founder: bool
+
+
+class Candidate:
+    """me: with any id. draw: returns a new random id. store: makes an entry durable."""
+
+    def __init__(
+        self,
+        me: NodeInfo,
+        peers: Sequence[NodeAddress],
+        *,
+        draw: Callable[[], str],
+        store: Callable[[Entry], None],
+    ) -> None:
+        self.me = me
+        self.draw = draw
+        self.entry: Entry | None = None
+        self.roll_calls = 0
+        self.why = "it has not asked its peers yet."
+        """Why it still waits."""
+        self._peers = peers
+        self._store = store
+
+    @property
+    def waiting(self) -> str:
+        """The sentence for clients and probes."""
+        return f"{self.me.name} has an empty disk and waits: {self.why}"
+
+    def standing(self) -> Standing:
+        entry = self.entry
+        if entry is None:
+            return Standing("", versions.NEWEST, node_to_fields(self.me), [], list(self._peers))
+        founders = [node_to_fields(node) for node in entry.nodes if entry.is_founder]
+        return Standing(entry.cluster_id, entry.release, node_to_fields(entry.me), founders, [])
+
+    def roll_call(self) -> Standing:
+        self.roll_calls += 1
+        return self.standing()
+
+    def found(self, founders: Sequence[NodeInfo]) -> Standing:
+        """Found a cluster, unless this node has one. Raises `NotReady`."""
+        if self.entry is None:
+            if not founders or not self._is_me(founders[0]):
+                raise NotReady(f"{self.me.name} is not the first of these founders.")
+            self.enter(Entry(self.draw(), versions.NEWEST, founders[0], founders, True))
+        return self.standing()
+
+    def heard(self, standing: Standing, roll_calls: int) -> bool:
+        """Take a peer's cluster if this disk is among its founders, and return whether it is.
+
+        roll_calls: their number when the peer was asked.
+        """
+        founders = [node_from_fields(fields) for fields in standing.founders]
+        me = next(filter(self._is_me, founders), None)
+        if me is not None and roll_calls == self.roll_calls:
+            self.enter(Entry(standing.cluster_id, standing.release, me, founders, True))
+        return me is not None
+
+    def enter(self, entry: Entry) -> None:
+        """Become a member, unless it is one. Nobody hears of that before it is durable."""
+        if self.entry is None:
+            self._store(entry)
+            self.entry = entry
+
+    def _is_me(self, node: NodeInfo) -> bool:
+        """Disks that were cloned while they waited have one incarnation, but not one address."""
+        me = self.me
+        is_here = (node.host, node.base_port) == (me.host, me.base_port)
+        return is_here and node.incarnation == me.incarnation

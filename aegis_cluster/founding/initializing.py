@@ -1,0 +1,149 @@
+"""`aegis cluster init`: founds a cluster if all peers have empty disks.
+
+The idea: two roll calls in a row must find the same empty disks at all peers. Only the first peer
+is then told to found the cluster, so two commands at once cannot found two. The others hear it from
+that one; see `candidate`.
+
+The rule it protects: once any node was seen with a cluster, this call founds none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from aegis_cluster.client.connection.link import WrongPort
+from aegis_cluster.config import NodeAddress, control_endpoint
+from aegis_cluster.errors import (
+    AegisError,
+    ConfigError,
+    Forbidden,
+    NotReady,
+    OutcomeUnknown,
+    RequestTimeout,
+    Unauthorized,
+    Unavailable,
+)
+from aegis_cluster.founding.asking import ANSWER_S, PAUSE_S, ask_all, members_in
+from aegis_cluster.ids import NodeId
+from aegis_cluster.wire.descriptions import node_from_fields, node_to_fields
+from aegis_cluster.wire.messages.founding import Found, Standing
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.founding.asking import Answers
+    from aegis_cluster.wire.descriptions import NodeInfo
+
+_FOR_EVER = (ConfigError, Forbidden, Unauthorized, WrongPort)
+
+
+class Initialized(NamedTuple):
+    """is_new: no node had a cluster when the call began. nodes: the names of those that have
+    started."""
+
+    cluster_id: str
+    is_new: bool
+    nodes: list[str]
+
+
+async def initialize(
+    client: ClusterClient, bootstrap: Sequence[str], deadline: float, tell: Callable[[str], None]
+) -> Initialized:
+    """Found a cluster unless there is one, and wait until it serves. tell: gets reasons to wait.
+
+    Raises `ConfigError` for peers that disagree; `NotAccepted`; `RequestTimeout`.
+    """
+    endpoints, founders, told, is_new = list(bootstrap), None, "", False
+    while True:
+        answers = await ask_all(client, endpoints, is_roll_call=True)
+        if members := members_in(answers):
+            standing = next(iter(members.values()))
+            return await _serving(client, standing, deadline, is_new=is_new)
+        peers = _peers_in(answers)
+        wanted = list(dict.fromkeys([*bootstrap, *(control_endpoint(*peer) for peer in peers)]))
+        if wanted != endpoints:
+            endpoints = wanted
+            continue
+        try:
+            before, founders = founders, None
+            founders = founders_in(answers, peers)
+            if founders != before:
+                continue
+            is_new = True
+            first = control_endpoint(founders[0].host, founders[0].base_port)
+            request = Found([node_to_fields(founder) for founder in founders])
+            standing = await client.ask(first, request, client.deadline(ANSWER_S))
+        except (NotReady, OutcomeUnknown, Unavailable) as error:
+            if client.now() >= deadline:
+                raise RequestTimeout(f"No cluster is founded yet. {error}") from error
+            if str(error) != told:
+                tell(told := str(error))
+            await asyncio.sleep(PAUSE_S)
+        else:
+            return await _serving(client, standing, deadline, is_new=True)
+
+
+def _peers_in(answers: Answers) -> list[NodeAddress]:
+    """Return the peers of the nodes that answer, in one order. Raises if waiting would not help."""
+    errors = [answer for answer in answers.values() if isinstance(answer, AegisError)]
+    if refusals := [error for error in errors if isinstance(error, _FOR_EVER)]:
+        raise refusals[0]
+    lists = {
+        tuple(sorted(NodeAddress(*peer) for peer in answer.peers)): at
+        for at, answer in answers.items()
+        if isinstance(answer, Standing)
+    }
+    if len(lists) > 1:
+        named = "; ".join(f"{at} has {','.join(map(str, it))}" for it, at in lists.items())
+        raise ConfigError(f"The nodes have different `peers`: {named}. Give all the same.")
+    if () in lists:
+        raise ConfigError(f"The node at {lists[()]} has no `peers`, so it only joins a cluster.")
+    return list(next(iter(lists), ()))
+
+
+def founders_in(answers: Answers, peers: Sequence[NodeAddress]) -> list[NodeInfo]:
+    """Return the founders with their ids. Raises `NotReady` unless all peers have answered, and
+    `ConfigError`."""
+    if not peers:
+        raise NotReady(f"No node answers. {next(iter(answers.values()))}")
+    founders = []
+    for number, peer in enumerate(peers, start=1):
+        answer = answers[control_endpoint(*peer)]
+        if isinstance(answer, AegisError):
+            raise NotReady(f"All peers must run, since any of them may have a cluster. {answer}")
+        node = node_from_fields(answer.node)
+        if (own := NodeAddress(node.host, node.base_port)) != peer:
+            raise ConfigError(
+                f"The node at {peer} takes {own} for its address. Name each node once in `peers`,"
+                " and set its `host` to that entry."
+            )
+        founders.append(replace(node, node=NodeId(number)))
+    name, count = Counter(founder.name for founder in founders).most_common(1)[0]
+    if count > 1:
+        raise ConfigError(f"{count} nodes are called {name}. Give each a `name` of its own.")
+    return founders
+
+
+async def _serving(
+    client: ClusterClient, standing: Standing, deadline: float, *, is_new: bool
+) -> Initialized:
+    """Wait for a controller, and in a new cluster for all its nodes."""
+    wanted = len(standing.founders) if is_new else 1
+    while True:
+        try:
+            await client.controller_endpoint(max(deadline, client.deadline(ANSWER_S)))
+            await client.refresh([], client.deadline(ANSWER_S))
+            nodes = [info.name for _, info in sorted(client.metadata.nodes.items()) if info.boot_id]
+            if len(nodes) >= wanted:
+                return Initialized(standing.cluster_id, is_new, nodes)
+            why = f"Only {len(nodes)} of its {wanted} nodes have started."
+        except (NotReady, Unavailable) as error:
+            why = str(error)
+        if client.now() >= deadline:
+            raise RequestTimeout(
+                f"The cluster {standing.cluster_id} is founded, but does not serve yet. {why}"
+            )
+        await asyncio.sleep(PAUSE_S)

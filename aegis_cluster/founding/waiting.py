@@ -1,0 +1,93 @@
+"""Runs a node with an empty disk until it has a cluster, before any shard starts."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import uuid
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics import system
+from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.broker.network.transport import Listener
+from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
+from aegis_cluster.config import control_endpoint
+from aegis_cluster.founding.answers import answer
+from aegis_cluster.founding.candidate import Candidate
+from aegis_cluster.founding.probes import serve_probes
+from aegis_cluster.founding.seeking import Seeker
+from aegis_cluster.node.directory.adding import described
+from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
+from aegis_cluster.node.node_security import listening_host, node_keys, secrets_of
+from aegis_cluster.node.supervisor import STOP_SIGNALS
+from aegis_cluster.security.key_owner import KeyOwner
+from aegis_cluster.security.secret import admin_links
+from aegis_cluster.storage.files.disk import RealDisk
+
+if TYPE_CHECKING:
+    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.founding.candidate import Entry
+
+POLL_S: Final = 0.02
+
+
+def wait_for_cluster(config: NodeConfig, tell: Callable[[str], None]) -> bool:
+    """Return True once the node's directory has an identity, and False if the node was asked to
+    stop before. Raises `ConfigError`."""
+    return asyncio.run(_wait(config, tell))
+
+
+async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
+    disk, directory = RealDisk(), str(config.data)
+
+    def store(entry: Entry) -> None:
+        enter_cluster(disk, config.data, config.others, *entry)
+        how = "is a founder of" if entry.is_founder else "joins"
+        tell(f"{config.name} {how} cluster {entry.cluster_id}, as node {entry.me.node}")
+
+    me = replace(described(config), incarnation=own_incarnation(disk, directory, _draw))
+    candidate = Candidate(me, config.peers, draw=_draw, store=store)
+    secrets = secrets_of(config)
+    seeker = Seeker(
+        candidate,
+        [control_endpoint(*other) for other in config.others],
+        tell,
+        admin_links(secrets) if secrets else None,
+        insecure=config.insecure,
+    )
+    stop = asyncio.Event()
+    with ExitStack() as stack:
+        for number in STOP_SIGNALS:
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                system.on_signal(asyncio.get_running_loop(), number, stop.set)
+        endpoint = control_endpoint(listening_host(config), config.base_port)
+        sockets = ZeroMQSockets(
+            {Listener.CONTROL: endpoint}, keys=node_keys(config), insecure=config.insecure
+        )
+        stack.callback(sockets.close)
+        for address in filter(None, (config.http, config.http_metrics)):
+            stack.callback((await serve_probes(candidate, config, address)).close)
+        async with meanwhile(stop.wait(), seeker.seek(), _listen(candidate, sockets)) as tasks:
+            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in ended:
+                task.result()
+    return not stop.is_set()
+
+
+async def _listen(candidate: Candidate, sockets: ZeroMQSockets) -> None:
+    while True:
+        sockets.poll(0)
+        for origin, message in iter(partial(sockets.receive, Listener.CONTROL), None):
+            is_admin = not sockets.proof or KeyOwner.read(sockets.proof).is_operator
+            if (reply := answer(candidate, message, is_admin=is_admin)) is not None:
+                sockets.reply(Listener.CONTROL, origin, reply)
+        list(sockets.clients_gone())
+        await asyncio.sleep(POLL_S)
+
+
+def _draw() -> str:
+    return uuid.uuid4().hex

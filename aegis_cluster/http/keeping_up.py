@@ -1,0 +1,39 @@
+"""Follows whether this node carries its share, for `/ready`.
+
+The idea: after its start, a node has to be seen in sync in all of its logs. From then on,
+only its own lasting failures count. Otherwise a moment of lag, or one broken peer, would take all
+nodes out of a load balancer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from aegis_cluster.client.admin.readiness import Blame, Shortfall
+
+LASTING_S: Final = 10.0
+AGAIN_S: Final = 5.0
+"""The time between two surveys while all is well."""
+
+
+class KeepingUp:
+    """The shortfalls of one node since the last start of any of its shards."""
+
+    def __init__(self, boot_ids: tuple[str, ...] = ()) -> None:
+        self.boot_ids = boot_ids
+        self._was_ready = False
+        self._since: dict[Shortfall, float] = {}
+        self._calm_until = 0.0
+
+    def needs_survey(self, now: float) -> bool:
+        return now >= self._calm_until
+
+    def judge(self, found: Iterable[Shortfall], now: float) -> list[Shortfall]:
+        """Return those of a new survey's shortfalls that count."""
+        counted = {Blame.NODE} if self._was_ready else {Blame.NODE, Blame.UNCLEAR}
+        self._since = {it: self._since.get(it, now) for it in found if it.blame in counted}
+        if not self._since:
+            self._was_ready, self._calm_until = True, now + AGAIN_S
+        patience_s = LASTING_S if self._was_ready else 0.0
+        return [it for it, since in self._since.items() if now - since >= patience_s]

@@ -1,0 +1,57 @@
+"""Turns an empty data directory into that of a cluster's member, on the node's own machine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from aegis_cluster import versions
+from aegis_cluster.cluster.address_book import of_new_node
+from aegis_cluster.config import NodeAddress
+from aegis_cluster.errors import CorruptLog
+from aegis_cluster.node.directory.address_file import write_book
+from aegis_cluster.node.directory.identity import CANDIDATE_NAME, Founder, Identity, write_identity
+from aegis_cluster.storage.files.checked_file import read_typed, write_checked
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from aegis_cluster.storage.files.disk import Disk
+    from aegis_cluster.wire.descriptions import NodeInfo
+
+
+def own_incarnation(disk: Disk, directory: str, draw: Callable[[], str]) -> str:
+    """Return the incarnation of an empty directory. It is durable, so that a restart during the
+    founding does not look like a lost disk."""
+    path, version = f"{directory}/{CANDIDATE_NAME}", versions.FOUNDING.since
+    with suppress(FileNotFoundError, CorruptLog):
+        incarnation = read_typed(disk, path, kind=CANDIDATE_NAME, version=version, shape=str)
+        disk.sync_dir(directory)  # the last start may have ended before that
+        return incarnation
+    incarnation = draw()
+    write_checked(disk, path, kind=CANDIDATE_NAME, version=version, body=incarnation)
+    return incarnation
+
+
+def enter_cluster(
+    disk: Disk,
+    data: Path,
+    listed: Sequence[NodeAddress],
+    cluster_id: str,
+    release: int,
+    me: NodeInfo,
+    nodes: Sequence[NodeInfo],
+    is_founder: bool,
+) -> None:
+    """Store where the other nodes are, and then the identity. is_founder: `nodes` are the
+    founders."""
+    address = NodeAddress(me.host, me.base_port)
+    write_book(disk, data, of_new_node(me.node, me.name, address, listed, nodes))
+    first = nodes if is_founder else ()
+    founders = tuple(Founder(*node.member, node.host, node.base_port) for node in first)
+    names = tuple(node.name for node in first)
+    write_identity(
+        disk, str(data), Identity(cluster_id, *me.member, founders, release, names, True)
+    )
+    disk.remove(f"{data}/{CANDIDATE_NAME}")

@@ -1,0 +1,41 @@
+"""Requests by which nodes with empty disks find their cluster, or found one."""
+
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from aegis_cluster.limits import NODE_ID_MAX
+from aegis_cluster.wire.messages.base import Message, Number, Request
+from aegis_cluster.wire.messages.joining import Host, Port
+from aegis_cluster.wire.protocol import Api, Identifier
+
+_Nodes = Annotated[list[list[Any]], Meta(max_length=NODE_ID_MAX)]
+"""See `wire.descriptions`."""
+
+
+class Standing(Message):
+    """What a node knows about the founding of its cluster.
+
+    cluster_id: empty while it has none. node: the node itself; see `wire.descriptions`.
+    founders: empty if it has joined later. peers: those in its settings, while it has no cluster.
+    """
+
+    cluster_id: Identifier
+    release: Number
+    node: list[Any]
+    founders: _Nodes
+    peers: list[tuple[Host, Port]]
+
+
+class AskStanding(Request[Standing]):
+    """is_roll_call: a founding may follow, so the node forgets what it has asked others before."""
+
+    api = Api.STANDING
+    is_roll_call: bool
+
+
+class Found(Request[Standing]):
+    """Have the first of these nodes found a cluster of them, unless it has one."""
+
+    api = Api.FOUND
+    founders: _Nodes
