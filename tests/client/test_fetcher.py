@@ -53,6 +53,27 @@ def test_compressed_batches_are_decoded_as_they_are_read(monkeypatch: pytest.Mon
     run(test())
 
 
+def test_replies_that_have_waited_for_a_slow_reader_come_in_one_poll() -> None:
+    """With one reply a poll, a reader that commits after each falls behind a steady writer."""
+
+    async def test() -> None:
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+            engine.subscribe("t", EARLIEST) as subscriber,
+        ):
+            fetcher = subscriber._buffer.reader()
+            for _ in range(2):
+                for _ in range(10):
+                    before = fetcher._buffered
+                    node.append(1, encode_batch([(TIME_MS, None, b"x", [])]))
+                    await until(lambda before=before: fetcher._buffered > before)
+                assert len(await subscriber.poll()) == 10
+            assert subscriber.positions == {0: 20}
+
+    run(test())
+
+
 def test_partitions_fetched_by_separate_requests_share_one_buffer() -> None:
     """The program reads no partition while each of them has a fetch request of its own."""
     count = 100

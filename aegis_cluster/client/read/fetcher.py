@@ -111,6 +111,7 @@ class _Cursor:
     """The positions in one partition: the next offset to fetch, and the next one to deliver.
 
     skip_before_ms: skip the first records while they are older than this time; None: skip none.
+    newest: the last of its chunks that wait; None: it has none.
     fingerprint: of the record before `fetch_offset`; None: its history is not checked.
     """
 
@@ -122,7 +123,7 @@ class _Cursor:
     held: bool = False
     failures: int = 0
     log_start: int = 0
-    chunks: int = 0
+    newest: _Chunk | None = None
     fingerprint: int | None = None
 
     @property
@@ -288,7 +289,7 @@ class Fetcher:
         self._log_starts.pop(partition, None)
         if partition == self.failure_of:
             self._failure = self.failure_of = None
-        if self._cursors[partition].chunks:
+        if self._cursors[partition].newest is not None:
             dropped = sum(len(c.frames) for c in self._chunks if c.partition == partition)
             self._chunks = deque(chunk for chunk in self._chunks if chunk.partition != partition)
             self._release(dropped)
@@ -396,7 +397,8 @@ class Fetcher:
     def _finish(self, chunk: _Chunk) -> None:
         cursor = self._cursors[chunk.partition]
         self._chunks.popleft()
-        cursor.chunks -= 1
+        if cursor.newest is chunk:
+            cursor.newest = None
         self._release(len(chunk.frames))
         cursor.read_offset = max(cursor.read_offset, chunk.position)
 
@@ -535,8 +537,19 @@ class Fetcher:
         if annotated and cursor.info.settings.holds_events:
             events = read_annotation(frame_annotation(frames, *annotated), annotated[0].time_ms)
             self._cluster.note_stamp(cursor.info.name, events.stamp)
-        self._chunks.append(_Chunk(cursor.partition, frames, cursor.fetch_offset, result.aborted))
-        cursor.chunks += 1
+        self._keep(cursor, frames, result.aborted)
+
+    def _keep(self, cursor: _Cursor, frames: bytes, aborted: Sequence[Sequence[int]]) -> None:
+        """Small replies that wait are joined. Otherwise a reader that commits after each would
+        fall behind for ever once a commit takes longer than the time between two writes."""
+        chunk = cursor.newest
+        if chunk is not None and len(chunk.frames) + len(frames) <= DECODE_BYTES:
+            chunk.frames += frames
+            chunk.position = cursor.fetch_offset
+            chunk.aborted = [*chunk.aborted, *aborted]
+        else:
+            cursor.newest = _Chunk(cursor.partition, frames, cursor.fetch_offset, aborted)
+            self._chunks.append(cursor.newest)
         self._buffered += len(frames)
         self._news.set()
 
