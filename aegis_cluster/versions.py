@@ -437,10 +437,12 @@ TIMELINES: Final = Addition(
 )
 LIVENESS: Final = Addition(
     "requests between nodes; replies to greetings",
-    "whether a shard is overloaded; calls through a third node; a node's `link_timeout`",
+    "whether a shard is overloaded or loses packets; calls through a third node; a node's"
+    " `link_timeout`",
     5,
     True,
 )
+GATEWAY_WATCH: Final = Addition("requests", "whether a node's Kafka gateway is silent", 5)
 MUST_KEEP: Final = Addition(
     "requests that change a topic", "whether the change must not remove records", 5, True
 )

@@ -23,18 +23,20 @@ from aegis_cluster.testing.simulator.scheduler import MS
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
+    from aegis_cluster import ReceivedMessage
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.testing.world import World
 
     Step = Callable[[], Awaitable[object]]
 
-FAULTS: Final = ("hung loop", "hung sync", "blocked connections", "bridge", "cut", "pause")
+FAULTS: Final = ("hung loop", "hung sync", "blocked connections", "bridge", "cut", "pause", "loss")
 OVERLOADS: Final = ("starved", "narrow network")
 PAUSE_S_MAX: Final = 5.0
 OVERLOADED_S_MAX: Final = 60.0
 FAULT_S: Final = 6.0
 REST_S: Final = 8.0
 """Time for leaders to return to their nodes, and for logs to become quiet."""
+LOOK_S: Final = 0.5
 PARTITIONS: Final = 5
 KEYS: Final = keys_of(PARTITIONS)
 LARGE_BYTES: Final = 150_000
@@ -49,6 +51,8 @@ class Clients:
         self._numbers = itertools.count()
         self._written: dict[str, list[int]] = {"plain": [], "new": [], "ledger": []}
         self._appends = 0
+        self._undone: set[int] = set()
+        """The jobs that were published and not acknowledged."""
         self.steps: dict[str, Step] = {
             "a producer": self._produce,
             "a new client": self._come_and_go,
@@ -110,11 +114,21 @@ class Clients:
         await self._news.commit()
 
     async def _work(self) -> None:
-        wanted = await self._publish(self._worker, "jobs")
-        while wanted:
-            job = await anext(self._jobs)
-            await job.ack()
-            wanted.discard(job.payload)
+        """A job whose delivery is lost comes again after `ack_timeout`. Later ones do not wait."""
+        fresh: set[int] = set()
+        lacking = set(range(PARTITIONS))
+        while lacking:
+            published = await self._publish(self._worker, "jobs")
+            fresh |= published
+            self._undone |= published
+            while lacking and (jobs := await self._work_off(LOOK_S)):
+                lacking -= {job.partition for job in jobs if job.payload in fresh}
+
+    async def _work_off(self, timeout_s: float) -> list[ReceivedMessage[Any]]:
+        jobs = await self._jobs.poll(timeout=timeout_s)
+        await self._jobs.ack(jobs)
+        self._undone -= {job.payload for job in jobs}
+        return jobs
 
     async def _append(self) -> None:
         streams = [f"stream-{number}" for number in range(2 * PARTITIONS)]
@@ -124,6 +138,10 @@ class Clients:
     async def problems(self) -> list[str]:
         """Compare what is stored with what was acknowledged."""
         problems = []
+        while self._undone and await self._work_off(OVERLOADED_S_MAX):
+            pass
+        if self._undone:
+            problems.append(f"{len(self._undone)} jobs were never delivered")
         for topic, written in self._written.items():
             stored = await self._admin.history(topic, 2 * len(written) + 1)
             if sorted(message.payload for message in stored) != sorted(written):
@@ -226,6 +244,8 @@ class Run:
             network.block(self._rng.choice((outwards, inwards)))
         elif fault == "pause":
             node.pause()
+        elif fault == "loss":
+            network.lossy.add(node.number)
         else:
             network.block([*outwards, *(pair[::-1] for pair in outwards)])
             if fault == "cut" and self._rng.random() < 0.5:

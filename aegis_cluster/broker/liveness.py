@@ -6,7 +6,8 @@ does not reply loses its link until it does. A shard whose own messages stop cou
 Raft, which wakes the quiet logs that it leads.
 
 A shard whose loop runs late, or that sends much data, says that it is *busy*. Its heartbeats may
-then come late, so Raft's timers run slower here until no shard is busy.
+then come late, so Raft's timers run slower here until no shard is busy. A shard also says if its
+node is *lossy* (`packet_loss`), and others then lead in its place.
 
 The rule it protects: a stuck shard loses its leadership, and an overloaded one keeps it. A wrong
 judgement costs time, never a record.
@@ -18,6 +19,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
+from aegis_cluster.broker.network.packet_loss import PacketLoss
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.ids import NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
@@ -36,7 +38,8 @@ LOOK_EVERY_MS: Final = 250
 COUNTED_MS_MAX: Final = 400
 """No more of the time between two looks counts, since our own pause says nothing about others."""
 TELL_EVERY_MS: Final = 1_000
-TELL_BUSY_EVERY_MS: Final = 250
+TELL_OFTEN_EVERY_MS: Final = 250
+"""The same for a shard that is busy, or suspects packet loss."""
 LATE_MS: Final = RAFT_TICK_MS
 LATE_AGAIN_MS: Final = 3_000
 """One late tick is a pause. Another one within this time shows overload."""
@@ -62,9 +65,10 @@ class Liveness:
         self._replicas = replicas
         self._disks = disks
         self._stuck_ms = env.context.timeouts.stuck_ms
-        self._clock_ms = 0
+        self.clock_ms = 0
         """The time in which this shard's own loop has run."""
-        self._looked_ms = self._tell_at_ms = env.now_ms
+        self._looked_ms = env.now_ms
+        self._told_ms = env.now_ms - TELL_EVERY_MS
         self._told_full = False
         self._answered_ms: dict[PeerKey, int] = {}
         """For each link that is up, when it has last brought a reply."""
@@ -73,6 +77,8 @@ class Liveness:
         self._silent: set[PeerKey] = set()
         """The shards that were heard, and have fallen silent."""
         self._busy_shards: set[PeerKey] = set()
+        self._lossy_shards: set[PeerKey] = set()
+        self._loss = PacketLoss(env.now_ms)
         self._late_ms = self._busy_until_ms = env.now_ms - LATE_AGAIN_MS
         env.parts.register(
             peer_handlers={ShardState: self._state_heard}, jobs=[(LOOK_EVERY_MS, self._look)]
@@ -104,13 +110,48 @@ class Liveness:
         if not was_busy:
             self._tell_all()
 
+    # ---- packet loss
+
+    @property
+    def is_lossy_here(self) -> bool:
+        return self._loss.is_lossy(self._env.now_ms)
+
+    def is_lossy(self, key: PeerKey) -> bool:
+        """Whether another shard has last said so of its node."""
+        return key in self._lossy_shards
+
+    def _time_round_trip(self, key: PeerKey, asked_ms: int) -> None:
+        if self.is_busy or key in self._busy_shards or key.node == self._env.here.node:
+            return  # overload delays replies too
+        was_lossy = self.is_lossy_here
+        linked = {other.node for other in self._answered_ms} - {self._env.here.node}
+        self._loss.note(key.node, asked_ms, self._env.now_ms, linked)
+        if self.is_lossy_here and not was_lossy:
+            self._announce_loss()
+
+    def note_unheard_majority(self) -> None:
+        """Note that a leader here has stepped down, although its links are up."""
+        if self.needs_patience:
+            return
+        was_lossy = self.is_lossy_here
+        self._loss.note_silence(self._env.now_ms)
+        if not was_lossy:
+            self._announce_loss()
+
+    def _announce_loss(self) -> None:
+        log.warning(
+            "Replies from most other nodes come late, so this node's network seems to lose packets."
+            " Other nodes lead its partitions meanwhile."
+        )
+        self._tell_all()
+
     # ---- our links
 
     def link_up(self, key: PeerKey, member: Member) -> None:
         log.info("Linked to node %s, shard %s.", key.node, key.shard)
         self._silent.discard(key)
         if key != self._env.here:  # a message to this node's earlier incarnation opens one
-            self._answered_ms[key] = self._clock_ms
+            self._answered_ms[key] = self.clock_ms
             self._tell(key)
         self._replicas.link_up(key, member)
 
@@ -123,20 +164,22 @@ class Liveness:
 
     def _tell_all(self) -> None:
         env = self._env
-        self._tell_at_ms = env.now_ms + (TELL_BUSY_EVERY_MS if self.is_busy else TELL_EVERY_MS)
+        self._told_ms = env.now_ms
         self._told_full = env.store.space.is_full
         for key in list(self._answered_ms):
             self._tell(key)
 
     def _tell(self, key: PeerKey) -> None:
         env = self._env
-        state = ShardState(env.store.space.is_full, self._disks.sync_ms, self.is_busy)
-        done = partial(self._answered, key)
+        is_full, sync_ms = env.store.space.is_full, self._disks.sync_ms
+        state = ShardState(is_full, sync_ms, self.is_busy, self.is_lossy_here)
+        done = partial(self._answered, key, env.now_ms)
         env.call(key, state, done, wait_ms=self._stuck_ms)
 
-    def _answered(self, key: PeerKey, reply: Reply | AegisError) -> None:
+    def _answered(self, key: PeerKey, asked_ms: int, reply: Reply | AegisError) -> None:
         if isinstance(reply, Reply) and key in self._answered_ms:
-            self._answered_ms[key] = self._clock_ms
+            self._answered_ms[key] = self.clock_ms
+            self._time_round_trip(key, asked_ms)
 
     # ---- their links
 
@@ -146,7 +189,7 @@ class Liveness:
         assert hello is not None, "a peer has greeted"
         assert member is not None, "a peer has greeted"
         key = PeerKey(NodeId(hello.node), ShardId(hello.shard))
-        self._heard[key] = (self._clock_ms, member)
+        self._heard[key] = (self.clock_ms, member)
         if key in self._silent:
             self._silent.remove(key)
             if self._env.links.is_up(key):
@@ -160,6 +203,10 @@ class Liveness:
             self._busy_shards.add(key)
         else:
             self._busy_shards.discard(key)
+        if state.is_lossy:
+            self._lossy_shards.add(key)
+        else:
+            self._lossy_shards.discard(key)
         exchange.reply([])
         self._disks.heard(key, full=state.full, sync_ms=state.sync_ms)
 
@@ -167,14 +214,16 @@ class Liveness:
 
     def _look(self) -> None:
         env = self._env
-        self._clock_ms += min(env.now_ms - self._looked_ms, COUNTED_MS_MAX)
+        self.clock_ms += min(env.now_ms - self._looked_ms, COUNTED_MS_MAX)
         self._looked_ms = env.now_ms
-        since_ms = self._clock_ms - self._stuck_ms
+        since_ms = self.clock_ms - self._stuck_ms
         for key in [key for key, at_ms in self._answered_ms.items() if at_ms <= since_ms]:
             self._give_up_link(key)
         for key in [key for key, (at_ms, _) in self._heard.items() if at_ms <= since_ms]:
             self._miss(key)
-        if env.now_ms >= self._tell_at_ms or env.store.space.is_full != self._told_full:
+        is_often = self.is_busy or self._loss.is_suspected(env.now_ms)
+        every_ms = TELL_OFTEN_EVERY_MS if is_often else TELL_EVERY_MS
+        if env.now_ms - self._told_ms >= every_ms or env.store.space.is_full != self._told_full:
             self._tell_all()
 
     def _give_up_link(self, key: PeerKey) -> None:

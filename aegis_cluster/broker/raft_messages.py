@@ -14,6 +14,7 @@ from aegis_cluster.broker.reconcile.members import prefers_us, succeeds
 from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId
 from aegis_cluster.raft.codec import message_from_fields, message_to_fields
 from aegis_cluster.raft.messages import (
+    AppendRequest,
     Heartbeat,
     HeartbeatReply,
     PreVoteReply,
@@ -97,8 +98,10 @@ class RaftMessages:
             if partition is None:
                 continue
             if sender in partition.replica.voters or self._knows(sender, partition):
-                partition.receive(sender, message_from_fields(item.fields), frames)
-                partition.due()
+                message = message_from_fields(item.fields)
+                if not self._is_in_vain(sender, message, partition):
+                    partition.receive(sender, message, frames)
+                    partition.due()
             else:
                 self.violations.say(
                     "Ignored a Raft message for %s: its sender, node %s, is neither a member nor"
@@ -106,6 +109,15 @@ class RaftMessages:
                     partition.name,
                     sender.node,
                 )
+
+    def _is_in_vain(self, sender: Member, message: RaftMessage, partition: Partition) -> bool:
+        """Whether a leader's message cannot be answered, because our own link to it is lost. It
+        would only keep a leader in office that can commit nothing."""
+        return (
+            sender in partition.replica.links_lost
+            and isinstance(message, (Heartbeat, AppendRequest))
+            and not self.env.links.is_up(self.env.shard_of(sender.node, partition.log_id))
+        )
 
     def _knows(self, sender: Member, partition: Partition) -> bool:
         """Whether the sender may be a member of the partition.

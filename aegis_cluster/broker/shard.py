@@ -20,6 +20,7 @@ from aegis_cluster.broker.acl.authorization import Authorization
 from aegis_cluster.broker.acl.listener_warnings import ListenerWarnings
 from aegis_cluster.broker.acl.requests import AclRequests
 from aegis_cluster.broker.api import supervisor as supervisor_requests
+from aegis_cluster.broker.api.gateway_watch import GatewayWatch
 from aegis_cluster.broker.api.listeners import ClientListeners, PeerListener
 from aegis_cluster.broker.api.status import Status
 from aegis_cluster.broker.audit import Audit
@@ -274,8 +275,10 @@ class Shard:
         self.settling = Settling(env, self.compaction)
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.liveness = Liveness(env, self.raft, self.disks)
+        self.manager.changes.on_unheard = self.liveness.note_unheard_majority
+        GatewayWatch(env, self.liveness)
         relay.register(env)
-        self.leadership = Leadership(env, self.disks)
+        self.leadership = Leadership(env, self.disks, self.liveness)
         moves.register(env, controller, finalizing, self.leadership, self.manager.pace)
         Status(env, finalizing, self.violations, self.scrub, self.compaction, self.manager.changes)
         supervisor_requests.register(env, supervisor)
@@ -366,6 +369,7 @@ class Shard:
             self.links.flush()
 
     def _tick(self) -> None:
+        self.manager.campaigns.is_lossy = self.liveness.is_lossy_here
         self.manager.tick(self.liveness.needs_patience)
         self.links.expire(self.env.now_ms)
         self.violations.tick()

@@ -1,10 +1,11 @@
 """The brokers: where Kafka clients reach the nodes, and which of the nodes are down.
 
 The idea: each node registers the addresses of its gateway in the cluster's metadata, and each
-gateway finds out by itself which nodes answer. A node without a gateway is no broker. What it leads
-is then served by another gateway, its *stand-in*, which forwards requests as any client of the
-cluster does. All gateways choose the same one, so a client is not sent back and forth. Only a
-cluster that is not finalized yet has the addresses in the cluster view instead.
+gateway finds out by itself which nodes answer. A node is no broker if it has no gateway, or says
+that its gateway has fallen silent. What it leads is then served by another gateway, its *stand-in*,
+which forwards requests as any client of the cluster does. All gateways choose the same one, so a
+client is not sent back and forth. Only a cluster that is not finalized yet has the addresses in the
+cluster view instead.
 
 The rules it protects: every node that leads something has a broker that clients can connect to. And
 a gateway that is cut off still names the other brokers, because a client forgets all addresses that
@@ -18,11 +19,12 @@ import contextlib
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster import versions
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
-from aegis_cluster.wire.messages.records import AskMetadata, AskView
+from aegis_cluster.wire.messages.records import AskMetadata, AskNodeState, AskView, NodeState
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -71,7 +73,10 @@ class Brokers:
         self._cluster = cluster
         self._is_ready = asyncio.Event()
         self._misses: dict[NodeId, int] = {}
-        self._down_since: dict[NodeId, float] = {}
+        self._silent: set[NodeId] = set()
+        """The nodes that are up, but whose gateways do not work."""
+        self._gone_since: dict[NodeId, float] = {}
+        """Since when each broker is down or silent."""
         self._announced: dict[NodeId, Mapping[str, tuple[str, int]]] = {}
         """The listeners that the cluster view has told."""
         self._brokers: dict[NodeId, Broker] = {}
@@ -89,7 +94,7 @@ class Brokers:
     def lately_reached_by(self, listener: str) -> list[tuple[NodeId, str, int]]:
         """Return the same for the brokers that are down, but for less than `REMEMBERED_S`."""
         nodes, since = self._cluster.metadata.nodes, self._cluster.now() - REMEMBERED_S
-        lately = (node for node, at in self._down_since.items() if at > since and node in nodes)
+        lately = (node for node, at in self._gone_since.items() if at > since and node in nodes)
         brokers = (self._broker_of(nodes[node]) for node in lately)
         return [address for broker in brokers if (address := broker.reached_by(listener))]
 
@@ -107,12 +112,16 @@ class Brokers:
             if self.is_down(node):
                 self._made_from = None
             self._misses[node] = 0
-            self._down_since.pop(node, None)
+            if node not in self._silent:
+                self._gone_since.pop(node, None)
+
+    def _is_gone(self, node: NodeId) -> bool:
+        return self.is_down(node) or node in self._silent
 
     def _by_node(self) -> dict[NodeId, Broker]:
         nodes = self._cluster.metadata.nodes
         if nodes is not self._made_from:
-            up = (self._broker_of(info) for info in nodes.values() if not self.is_down(info.node))
+            up = (self._broker_of(info) for info in nodes.values() if not self._is_gone(info.node))
             brokers = {broker.node: broker for broker in (*up, self._own) if broker.listeners}
             self._brokers, self._made_from = dict(sorted(brokers.items())), nodes
         return self._brokers
@@ -148,25 +157,22 @@ class Brokers:
     async def _look(self) -> bool:
         """Ask all nodes. Returns whether it is known of all that are up where they are reached."""
         metadata = self._cluster.metadata
-        if (own := await self._ask(self.endpoint)) is not None:
+        if (own := await self._ask_metadata(self.endpoint)) is not None:
             metadata.merge(own, [])
         others = {node: info for node, info in metadata.nodes.items() if node != self._own.node}
         endpoints = {node: metadata.routes.control(info) for node, info in others.items()}
-        answers = await asyncio.gather(*map(self._ask, endpoints.values()))
-        up = [node for node, answer in zip(others, answers, strict=True) if answer is not None]
-        replies = [answer for answer in answers if answer is not None]
+        up = await self._ask_states(endpoints)
+        self._silent = {node for node, state in up.items() if state.is_gateway_silent}
         self.note_up(up)
-        # The own node does not know the release yet if it has just joined.
-        metadata.release = max([metadata.release, *(told.release for told in replies)])
         # If nobody else knows a controller, it may be this node that is cut off.
-        self.is_cut_off = bool(others) and not any(told.controller for told in replies)
+        self.is_cut_off = bool(others) and not any(state.controller for state in up.values())
         if not self.is_cut_off:
             # A new gateway has seen no node answer, and must not name one that is long dead.
             before = 0 if self._is_ready.is_set() else MISSES_MAX
             for node in sorted(others.keys() - up):
                 self._misses[node] = self._misses.get(node, before) + 1
-                if self.is_down(node):
-                    self._down_since.setdefault(node, self._cluster.now())
+            for node in filter(self._is_gone, others):
+                self._gone_since.setdefault(node, self._cluster.now())
         unregistered = {node for node, info in others.items() if info.listeners is None}
         for endpoint in (self.endpoint, *map(endpoints.__getitem__, up)) if unregistered else ():
             if await self._read_view(endpoint):
@@ -175,7 +181,26 @@ class Brokers:
         unknown = unregistered - self._announced.keys()
         return bool(metadata.nodes) and all(map(self.is_down, unknown))
 
-    async def _ask(self, endpoint: str) -> Metadata | None:
+    async def _ask_states(self, endpoints: Mapping[NodeId, str]) -> dict[NodeId, NodeState]:
+        """Return the answers of these nodes. The own node is asked too, as a sign of life."""
+        metadata = self._cluster.metadata
+        if endpoints and versions.may_write(versions.GATEWAY_WATCH, metadata.release):
+            asked = map(self._ask_state, (self.endpoint, *endpoints.values()))
+            _, *states = await asyncio.gather(*asked)
+        else:
+            replies = await asyncio.gather(*map(self._ask_metadata, endpoints.values()))
+            states = [NodeState(told.controller, False) if told else None for told in replies]
+            # The own node does not know the release yet if it has just joined.
+            metadata.release = max([metadata.release, *(told.release for told in replies if told)])
+        return {node: state for node, state in zip(endpoints, states, strict=True) if state}
+
+    async def _ask_state(self, endpoint: str) -> NodeState | None:
+        deadline = self._cluster.now() + NODE_ANSWER_S
+        with contextlib.suppress(AegisError):
+            return await self._cluster.ask(endpoint, AskNodeState(self._own.node), deadline)
+        return None
+
+    async def _ask_metadata(self, endpoint: str) -> Metadata | None:
         deadline = self._cluster.now() + NODE_ANSWER_S
         with contextlib.suppress(AegisError):
             return await self._cluster.ask(endpoint, AskMetadata(0, [], stale_ok=True), deadline)

@@ -103,8 +103,11 @@ class Leadership:
 
     @property
     def _quorum_ticks(self) -> int:
-        """The time for which a member counts as heard."""
-        return self._config.quorum_ticks * self._core.slowdown
+        """The time for which a member counts as heard. Overload explains no lost links."""
+        core = self._core
+        if core.slowdown > 1 and sum(v not in core.links_lost for v in core.voters) >= core.quorum:
+            return self._config.quorum_ticks * core.slowdown
+        return self._config.quorum_ticks
 
     def _is_established(self) -> bool:
         """Whether the leader's own no-op is committed, so that it knows the commit index."""
@@ -271,6 +274,7 @@ class Leadership:
         if self._core.quiet:
             self.wake()
         progress.link_lost = True
+        self._quorum_due = min(self._quorum_due, self._core.now + self._config.quorum_ticks)
         if member == self.successor:
             self.successor = None  # it has probably ended, and nothing is accepted meanwhile
         progress.probe(progress.next_index)
@@ -511,6 +515,7 @@ class Leadership:
             self.ask_all()
         if core.now >= self._quorum_due and not self._check_quorum():
             self.has_lost_majority = True
+            self._wake_members()
             core.become_follower(core.term, None)
             return
         self._heartbeat_elapsed += 1
@@ -616,6 +621,12 @@ class Leadership:
             # A lost probe is sent again only at a beat, and until then its member is not caught up.
             and not any(each.waiting for each in self._linked())
         )
+
+    def _wake_members(self) -> None:
+        """Members that were told to be quiet would not miss this leader."""
+        if 0 < self._config.quiet_ticks <= self._core.now - self._active_at:
+            for progress in self._linked():
+                self._say_heartbeat(progress, is_quiet=False)
 
     def _linked(self) -> list[MemberProgress]:
         return [progress for progress in self.progress.values() if not progress.link_lost]

@@ -152,6 +152,7 @@ class Api(IntEnum):
 
     CLUSTER_VIEW = 40
     LEASE = 41
+    NODE_STATE = 42
 
     FEED_FENCE = 60
     FEED_APPEND = 61

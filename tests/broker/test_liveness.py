@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
+from aegis_cluster import StreamingEngine
+from aegis_cluster.broker.liveness import Liveness
+from aegis_cluster.testing import simulated
 from tests.broker.harness import Client, Cluster, batch
 
 
@@ -29,3 +33,25 @@ def test_a_leader_whose_sync_does_not_return_hands_over_and_reports_it(caplog):
     assert "stuck disk" in [problem.get("about") for problem in stuck.alive.damaged]
     assert "it has handed over, because its disk is stuck" in caplog.text
     assert cluster.elect(log_id).alive.manager.changes.counts["handover"] >= 1
+
+
+def test_a_busy_leader_that_only_sends_is_replaced_once_the_links_to_it_are_lost(monkeypatch):
+    monkeypatch.setattr(Liveness, "needs_patience", True)
+
+    def leaders():
+        ours = [(node, it) for node in world.nodes for _, it in node.partitions() if it.leads]
+        return [node for node, partition in ours if partition.name.topic == "orders"]
+
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await engine.create_topic("orders", partitions=1)
+            await engine.publish("orders", 1)
+            (deaf,) = leaders()
+            world.network.block([(it.number, deaf.number) for it in world.nodes if it is not deaf])
+            async with asyncio.timeout(2.5):
+                await engine.publish("orders", 2)
+            assert len(leaders()) == 1
+            assert deaf not in leaders()
+
+    with simulated(1) as world:
+        world.run(main())

@@ -75,6 +75,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.LIST_OFFSETS: [[1]],
     Api.STATUS: [],
     Api.CLUSTER_VIEW: [],
+    Api.NODE_STATE: [1],
     Api.LEASE: ["acquire", "job", "holder", 0, 5_000],
     Api.REGISTER_NODE: [[1, "incarnation-1", "node-1", "127.0.0.1", 7100, 1, "boot"]],
     Api.NODE_ADD: [[1, "incarnation-9", "node-9", "127.0.0.1", 7900, 1, ""], False, True],

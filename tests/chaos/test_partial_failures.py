@@ -49,6 +49,10 @@ def heartbeats_wait_behind_data(patch):
     patch.setattr(links, "_clear_way", lambda link: link)
 
 
+def a_node_that_loses_packets_keeps_leading(patch):
+    patch.setattr(Liveness, "is_lossy_here", False)
+
+
 def calls_need_a_direct_link(patch):
     patch.setattr(Environment, "_relay_to", lambda *_: None)
 
@@ -64,6 +68,7 @@ def calls_need_a_direct_link(patch):
         timers_ignore_overload,
         heartbeats_wait_behind_data,
         calls_need_a_direct_link,
+        a_node_that_loses_packets_keeps_leading,
     ],
     ids=lambda mistake: mistake.__name__,
 )

@@ -40,7 +40,7 @@ def cases(log):
     data, creating = [batch(b"x")], (need("create", "cluster"),)
     queue = ["t", "s"]
     return [
-        *each("INTERNAL_TOPIC STATUS CLUSTER_VIEW"),
+        *each("INTERNAL_TOPIC STATUS CLUSTER_VIEW NODE_STATE"),
         *each("GROUP_LIST SUBSCRIPTION_LIST TRANSACTION_LIST"),
         case(Api.METADATA, fields=[0, None], note="of all"),
         case(Api.METADATA, SEE, fields=[0, ["t"]], instead=AS_CLUSTER),

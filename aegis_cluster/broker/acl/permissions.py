@@ -280,6 +280,7 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     transactions.ListTransactions: Declared(),  # its handler makes pages of what is not hidden
     # ---- the cluster
     records.AskStatus: Declared(reply_filter=reply_filters.status, repairs=True),
+    records.AskNodeState: Declared(repairs=True),
     records.AskView: Declared(reply_filter=reply_filters.view, repairs=True),
     records.StepDown: _NODE_CHANGE._replace(repairs=True),
     records.Finalize: _NODE_CHANGE,

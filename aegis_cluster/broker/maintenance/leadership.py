@@ -1,9 +1,10 @@
 """Moves the leadership of partitions to other nodes.
 
-There are five reasons:
+There are six reasons:
 - The disk here is full, so users' partitions move to nodes that have space.
 - The disk here is stuck, or far slower than the others. Heartbeats do not show this, yet every
   write waits for it (a *gray failure*).
+- The network here loses packets, which delays every write in the same way.
 - A node has returned after a failure. Partitions move back to the replica that placement prefers,
   once it has kept up for a while.
 - This node is drained or leaves the cluster, or a partition moves.
@@ -26,6 +27,7 @@ from aegis_cluster.wire.messages.records import StepDown
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.liveness import Liveness
     from aegis_cluster.broker.maintenance.disks import Disks
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
@@ -48,9 +50,10 @@ log = logging.getLogger(__name__)
 class Leadership:
     """Moves the leadership of partitions that this shard leads."""
 
-    def __init__(self, env: Environment, disks: Disks) -> None:
+    def __init__(self, env: Environment, disks: Disks, liveness: Liveness) -> None:
         self._env = env
         self._disks = disks
+        self._liveness = liveness
         self._rotation = CheckRotation(env.partitions)
         self._steady_since_ms: dict[LogId, int] = {}
         self._slow_since_ms: int | None = None
@@ -67,11 +70,13 @@ class Leadership:
         table = self._env.table
         is_drained = not table.may_lead(self._env.here.node)
         left = ORDERED_HANDOVERS_MAX if is_drained or table.moves else HANDOVERS_MAX
-        if self._disks.is_stuck_here:
+        is_lossy = self._liveness.is_lossy_here
+        if self._disks.is_stuck_here or (is_lossy and not self._env.awaits_cut):
             left = len(self._env.partitions)
         elif self._env.awaits_cut:
             left = 0
-        everyone, also = is_full or is_slow or is_drained, {*self._steady_since_ms, *table.moves}
+        everyone = is_full or is_slow or is_lossy or is_drained
+        also = {*self._steady_since_ms, *table.moves}
         for partition in self._rotation.due(everyone=everyone, also=also):
             if not partition.serving:
                 self._steady_since_ms.pop(partition.log_id, None)
@@ -90,6 +95,8 @@ class Leadership:
             return "it is drained"
         if partition.log_id in table.moves:
             return "the partition moves"
+        if self._liveness.is_lossy_here:
+            return "its network loses packets"
         return "the preferred replica has caught up"
 
     def _leave_full_disk(self, partition: Partition) -> None:
@@ -132,14 +139,19 @@ class Leadership:
         voters, table = partition.replica.membership.voters, self._env.table
         preferred = preferred_of(self._env, log_id) or me
         must_go = is_slow or not table.may_lead(me.node)
-        if preferred != me and preferred in voters and self._may_lead(preferred, partition):
+        is_moving = log_id in table.moves
+        is_fit = self._may_lead if is_moving else self._leads_well
+        if preferred != me and preferred in voters and is_fit(preferred, partition):
             since_ms = self._steady_since_ms.setdefault(log_id, now_ms)
-            if must_go or log_id in table.moves or now_ms - since_ms >= STEADY_MS:
+            if must_go or is_moving or now_ms - since_ms >= STEADY_MS:
                 return preferred
         else:
             self._steady_since_ms.pop(log_id, None)
-        others = (voter for voter in voters if voter != me and self._may_lead(voter, partition))
-        return next(others, None) if must_go else None
+        if not must_go and (is_moving or not self._liveness.is_lossy_here):
+            return None
+        able = [voter for voter in voters if voter != me and self._may_lead(voter, partition)]
+        best = [voter for voter in able if self._leads_well(voter, partition)]
+        return next(iter(best + able if must_go else best), None)
 
     def is_passing_on(self, partition: Partition) -> bool:
         """Whether this leader is about to hand over, for a move or because its node is drained."""
@@ -156,6 +168,11 @@ class Leadership:
             and not self._disks.is_slow(member, partition)
         )
 
+    def _leads_well(self, member: Member, partition: Partition) -> bool:
+        """Whether it may lead, and its network loses no packets."""
+        shard = self._env.shard_of(member.node, partition.log_id)
+        return self._may_lead(member, partition) and not self._liveness.is_lossy(shard)
+
     # ---- an operator's elections
 
     def _elect(self, exchange: Exchange, request: ElectPreferred) -> None:
@@ -168,7 +185,8 @@ class Leadership:
         first = replicas[0]
         if first == self._env.context.me:
             return Election.LEADS
-        if first not in partition.replica.membership.voters or not self._may_lead(first, partition):
+        is_voter = first in partition.replica.membership.voters
+        if not is_voter or not self._leads_well(first, partition):
             return Election.UNABLE
         partition.step_aside(first, "an operator has asked for the preferred replica")
         return Election.HANDED_OVER

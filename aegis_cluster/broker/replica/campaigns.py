@@ -4,7 +4,8 @@ The idea: every election costs its voters some work. If all replicas of a shard 
 moment, the votes arrive after the campaigns have timed out, everyone tries again, and no leader is
 ever elected. So in each tick, time passes only for a limited number of replicas without a leader,
 in rotation. Replicas that should lead by placement come first. If only a few lack a leader, none is
-delayed. The cluster's own logs never are, because all clients depend on them.
+delayed. The cluster's own logs never are, because all clients depend on them. A node that loses
+packets lets the others go first, since its own campaign would only disturb theirs.
 
 The rule it protects: every replica gets ticks, so none has to wait for one that can't win.
 """
@@ -19,12 +20,17 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, NodeId
 
 CAMPAIGNS_PER_TICK: Final = 64
+LOSSY_SLOWDOWN: Final = 4
+"""On a lossy node, replicas without a leader get one of this many ticks."""
 
 
 class Campaigns:
     """The elections of one shard's replicas."""
 
     def __init__(self, node: NodeId) -> None:
+        self.is_lossy = False
+        """Whether this node's network loses packets."""
+        self._ticks = 0
         self._wanted: dict[LogId, Partition] = {}
         """Replicas that are waiting to start a campaign."""
         self._room = CAMPAIGNS_PER_TICK
@@ -34,6 +40,8 @@ class Campaigns:
 
     def want(self, partition: Partition) -> None:
         """Start a campaign now if the limit allows it, or else at a later tick."""
+        if self.is_lossy and len(partition.replica.voters) > 1:
+            return
         if self._room:
             self._room -= 1
             partition.replica.campaign()
@@ -46,6 +54,9 @@ class Campaigns:
         waiting: all active replicas without a leader.
         """
         self._room = CAMPAIGNS_PER_TICK
+        self._ticks += 1
+        if self.is_lossy and self._ticks % LOSSY_SLOWDOWN:
+            return
         yield from self._begin({partition.log_id: partition for partition in waiting})
         if len(waiting) > self._room:
             yield from [partition for partition in waiting if partition.is_internal]

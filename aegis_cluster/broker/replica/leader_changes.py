@@ -12,6 +12,8 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.raft.leading import Leadership
     from aegis_cluster.raft.replica import Replica
@@ -36,6 +38,8 @@ class LeaderChanges:
     def __init__(self) -> None:
         self.counts = dict.fromkeys(REASONS, 0)
         """The elections that replicas have won here, by reason."""
+        self.on_unheard: Callable[[], None] = lambda: None
+        """Called when a leader has heard no majority, although all its links are up."""
         self._unsaid: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
 
     def began(self, name: TopicPartition, replica: Replica) -> None:
@@ -56,6 +60,8 @@ class LeaderChanges:
             why = f"it has handed over, because {handover}"
         elif leadership.has_lost_majority:
             why = "it has not heard a majority within the election timeout"
+            if not replica.links_lost and len(replica.voters) > 2:
+                self.on_unheard()
         elif replica.damaged:
             why = "its replica is damaged"
         elif not replica.is_voter:

@@ -31,6 +31,7 @@ CLIENTS_FROM: Final = 2_000
 FIRST_HOST: Final = "127.0.0.1"
 RESEND_US: Final = 200 * MS
 """The time after which TCP sends lost data again; later data waits for it."""
+LOSSY_SHARE: Final = 0.25
 RECONNECT_US: Final = 50 * MS
 RECONNECT_US_MAX: Final = 500 * MS
 SILENT_US: Final = LINK_TIMEOUT_MS_DEFAULT * MS
@@ -157,6 +158,8 @@ class Network:
         self.blocked: set[tuple[int, int]] = set()
         """The (from, to) pairs of machines for which nothing passes on the connections that the
         first opens to the second; only for lookups."""
+        self.lossy: set[int] = set()
+        """The machines that lose `LOSSY_SHARE` of their packets, in and out; only for lookups."""
         self.bytes_per_s = 0
         """The speed of each connection between nodes; 0: without a limit."""
         self.hidden: set[int] = set()
@@ -290,6 +293,7 @@ class Network:
         """End all cuts."""
         self.cuts.clear()
         self.blocked.clear()
+        self.lossy.clear()
         self.hidden.clear()
 
     def reset_some(self, share: float) -> None:
@@ -313,6 +317,8 @@ class Network:
             if connection.repeats:
                 return
             connection.arrivals[way] = self._scheduler.now_us + RESEND_US
+        if connection.source.machine in self.lossy or connection.target.machine in self.lossy:
+            self._send_until_it_passes(connection, way)
         repeats = connection.repeats and faults.duplication
         copies = 2 if repeats and self._rng.random() < faults.duplication else 1
         parts = [bytes(part) for part in message]
@@ -332,6 +338,13 @@ class Network:
             call = self.at_next_data.pop(connection.source.machine, None)
             if call is not None:
                 self._scheduler.after(0, call)
+
+    def _send_until_it_passes(self, connection: Connection, way: int) -> None:
+        """Delay a message as TCP does, which doubles its wait after each loss."""
+        delay_us = 0
+        while self._rng.random() < LOSSY_SHARE and delay_us < SILENT_US:
+            delay_us = 2 * delay_us + RESEND_US
+        connection.arrivals[way] = max(connection.arrivals[way], self._scheduler.now_us + delay_us)
 
     def _maybe_repeat(self, repeats: Repeats, connection: Connection, parts: list[bytes]) -> None:
         """Keep a copy of a client's request, to deliver it again 1 s to 60 s later."""

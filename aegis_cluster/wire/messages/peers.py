@@ -98,12 +98,14 @@ class AskCompacted(Request[Compacted]):
 
 class ShardState(Request[Nothing]):
     """A sign of life from a shard's loop, with the state of its disk. sync_ms: duration of a sync.
-    is_busy: it is overloaded, so its heartbeats may come late."""
+    is_busy: it is overloaded, so its heartbeats may come late. is_lossy: its node's network loses
+    packets."""
 
     api = Api.DISK_STATE
     full: bool
     sync_ms: Number
     is_busy: bool = False
+    is_lossy: bool = False
 
 
 RELAYED: Final = frozenset(

@@ -259,6 +259,21 @@ class AskView(Request[View]):
     api = Api.CLUSTER_VIEW
 
 
+class NodeState(Message):
+    """controller: number of its node, 0 if unknown. is_gateway_silent: the node's Kafka gateway has
+    stopped calling."""
+
+    controller: Number
+    is_gateway_silent: bool
+
+
+class AskNodeState(Request[NodeState]):
+    """Asked by a Kafka gateway. asker: its node, for which this is the gateway's sign of life."""
+
+    api = Api.NODE_STATE
+    asker: Number
+
+
 class LeaseState(Message):
     """The state of a lease.
 

@@ -141,6 +141,39 @@ def test_a_node_without_a_gateway_has_one_stand_in_until_it_gets_a_gateway():
         world.run(main())
 
 
+def test_others_stand_in_for_a_gateway_that_is_paused_beside_its_running_shards(caplog):
+    caplog.set_level("WARNING", "aegis_cluster.broker")
+
+    async def main():
+        await create_orders(world, partitions=3)
+        assert await brokers_of("node-1") == await brokers_of("node-3") == ALL
+        await asyncio.sleep(NOTICED_S)
+        leaders = await leaders_of("node-1")
+        assert sorted(leaders) == [1, 2, 3]
+        world.nodes[2].gateways[0].pause()
+        await asyncio.sleep(2)
+        assert await brokers_of("node-1") == ALL
+        await asyncio.sleep(NOTICED_S)
+        assert [*await brokers_of("node-1")] == [1, 2]
+        assert await leaders_of("node-1") == [min(leader, 2) for leader in leaders]
+        assert "Kafka gateway has been silent" in caplog.text
+        async with AIOKafkaProducer(bootstrap_servers="node-1:9092") as producer:
+            for partition in range(3):
+                await producer.send_and_wait("orders", b"x", partition=partition)
+        options = {"bootstrap_servers": "node-1:9092", "auto_offset_reset": "earliest"}
+        for group in ("a", "b", "c", "d", "e", "f"):  # some have their coordinator on that node
+            async with AIOKafkaConsumer("orders", group_id=group, **options) as consumer:
+                assert {(await consumer.getone()).partition for _ in range(3)} == {0, 1, 2}
+                await consumer.commit()
+        world.nodes[2].gateways[0].resume()
+        await asyncio.sleep(3)
+        assert await brokers_of("node-1") == ALL
+        assert await leaders_of("node-1") == leaders
+
+    with simulated(1) as world:
+        world.run(main())
+
+
 def test_a_broker_stays_one_while_its_gateway_starts_again_and_while_it_pauses_briefly():
     async def main():
         assert await brokers_of("node-1") == await brokers_of("node-3") == ALL

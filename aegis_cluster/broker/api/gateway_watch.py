@@ -1,0 +1,61 @@
+"""Tells the Kafka gateways of other nodes whether this node's gateway works.
+
+The idea: the kernel accepts connections for a gateway that is paused or stuck, so only its loop can
+show that it works. It calls the first shard once a second. If those calls stop, the other gateways
+stand in for it (`kafka.brokers`).
+
+The rule it protects: a gateway that has never called is not judged, and a pause of this shard does
+not count against it.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.wire.messages.records import AskNodeState, NodeState
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.liveness import Liveness
+    from aegis_cluster.broker.network.exchange import Exchange
+
+CALLS_EVERY_MS: Final = 1_000
+
+log = logging.getLogger(__name__)
+
+
+class GatewayWatch:
+    """When the gateway of this shard's node has last called."""
+
+    def __init__(self, env: Environment, liveness: Liveness) -> None:
+        self._env = env
+        self._liveness = liveness
+        self._silent_ms = CALLS_EVERY_MS + env.context.timeouts.stuck_ms
+        self._called_ms: int | None = None
+        self._is_silent = False
+        env.parts.register(handlers={AskNodeState: self._ask})
+
+    def _ask(self, exchange: Exchange, request: AskNodeState) -> None:
+        if request.asker == self._env.here.node and exchange.client.caller.is_trusted:
+            self._called()
+        else:
+            self._judge()
+        controller = self._env.controller
+        exchange.reply(NodeState(controller.node if controller else 0, self._is_silent))
+
+    def _called(self) -> None:
+        if self._is_silent:
+            log.info("This node's Kafka gateway works again.")
+        self._called_ms, self._is_silent = self._liveness.clock_ms, False
+
+    def _judge(self) -> None:
+        if self._called_ms is None or self._is_silent:
+            return
+        if self._liveness.clock_ms - self._called_ms >= self._silent_ms:
+            self._is_silent = True
+            log.warning(
+                "This node's Kafka gateway has been silent for %.1f s. It is stuck, paused or down."
+                " Other gateways serve its clients until it works again.",
+                self._silent_ms / 1_000,
+            )
