@@ -21,7 +21,7 @@ from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.scheduler import MS
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
     from aegis_cluster import ReceivedMessage
     from aegis_cluster.testing.simulator.node import SimulatedNode
@@ -124,7 +124,7 @@ class Clients:
             while lacking and (jobs := await self._work_off(LOOK_S)):
                 lacking -= {job.partition for job in jobs if job.payload in fresh}
 
-    async def _work_off(self, timeout_s: float) -> list[ReceivedMessage[Any]]:
+    async def _work_off(self, timeout_s: float) -> Sequence[ReceivedMessage[Any]]:
         jobs = await self._jobs.poll(timeout=timeout_s)
         await self._jobs.ack(jobs)
         self._undone -= {job.payload for job in jobs}

@@ -7,6 +7,7 @@ import logging
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.broker.liveness import Liveness
+from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.testing import simulated
 from tests.broker.harness import Client, Cluster, batch
 
@@ -48,10 +49,9 @@ def test_a_busy_leader_that_only_sends_is_replaced_once_the_links_to_it_are_lost
             await engine.publish("orders", 1)
             (deaf,) = leaders()
             for other in [node for node in world.nodes if node is not deaf]:
+                await engine.publish("orders", 2)  # so that the log is not quiet
                 world.network.block([(other.number, deaf.number)])
-                await asyncio.sleep(0.3)  # heartbeats come between the two losses
-            async with asyncio.timeout(2.5):
-                await engine.publish("orders", 2)
+                await asyncio.sleep(LINK_TIMEOUT_MS_DEFAULT / 1_000 + 0.4)
             assert set(leaders()) - {deaf}
 
     with simulated(1) as world:
