@@ -41,3 +41,15 @@ def test_importing_the_engine_loads_no_connection_and_no_broker(package) -> None
     command = [sys.executable, "-c", LOADED.format(package=package)]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert not set(json.loads(done.stdout)) & ON_FIRST_USE
+
+
+def test_the_process_of_the_cluster_view_does_not_load_cryptography() -> None:
+    program = """
+import sys
+from aegis_cluster.node import view_host
+view_host._leave_out_cryptography()
+import aegis_cluster.node.view.view
+print(*(name for name, module in sys.modules.items() if module))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert {b"pysyncobj", b"cryptography"} & {*done.stdout.split()} == {b"pysyncobj"}

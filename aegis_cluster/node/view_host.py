@@ -15,6 +15,7 @@ import logging
 import math
 import signal
 import socket
+import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -239,6 +240,11 @@ def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def _leave_out_cryptography() -> None:
+    """pysyncobj loads these 6 MB if they are installed, for links of its own that we do not use."""
+    sys.modules["cryptography"] = None  # type: ignore[assignment]
+
+
 def main() -> None:
     """Parse the command line, and run the view until SIGTERM."""
     parser = argparse.ArgumentParser(prog="aegis-view", description=__doc__)
@@ -250,6 +256,7 @@ def main() -> None:
     parser.add_argument("line", type=int)
     given = parser.parse_args()
     log_to_parent()
+    _leave_out_cryptography()
     config = identified(replace(own_node_config(given.config), id=given.node))
     host = ViewHost(
         Who(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
