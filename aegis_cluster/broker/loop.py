@@ -99,6 +99,7 @@ class ShardLoop:
         self._look_ms = 0
         """When `_look_around` runs next."""
         self._stopping = False
+        sockets.link_timeout_ms = context.timeouts.link_ms  # before the shard opens its links
         self.shard = Shard(
             context=context,
             store=store,
@@ -110,7 +111,6 @@ class ShardLoop:
             note_release=note_release,
             store_book=store_book,
         )
-        sockets.link_timeout_ms = context.timeouts.link_ms
         sockets.count_in(store.disk.count)
         self._workers_fd = workers.fd
         sockets.register(self._workers_fd)

@@ -14,11 +14,11 @@ import zmq
 
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
-from aegis_cluster.network import closing, tcp_info
+from aegis_cluster.network import closing, dialer, tcp_info, zeromq
 from aegis_cluster.network.dialer import CONNECTED, LinkSocket
 from aegis_cluster.network.zeromq import listen
-from aegis_cluster.security.handshakes import Handshakes, connect_with
-from aegis_cluster.security.keys import KeyList, NodeKeys, new_pair, write_public
+from aegis_cluster.security.handshakes import ROUNDS_BEFORE_REPORT, Handshakes, connect_with
+from aegis_cluster.security.keys import KeyList, LinkKeys, NodeKeys, new_pair, write_public
 from chaos.hostile import GREETING
 from tests.waiting import PATIENCE_S, wait_until
 
@@ -95,6 +95,26 @@ def test_a_closed_listener_has_no_connection_while_its_handler_of_keys_is_not_se
         wait_until(lambda: shard.poll(10) or shard.receive(Listener.DATA), "it is connected")
         shard._close_listener(Listener.DATA)
         assert monitor.poll(PATIENCE_S * 1_000)
+
+
+def test_a_handshake_that_gets_no_answer_is_not_blamed_on_keys(monkeypatch):
+    """The kernel accepts connections for a process that is stuck."""
+    monkeypatch.setattr(zeromq, "HANDSHAKE_MS", 50)
+    monkeypatch.setattr(dialer, "UNANSWERED_S", 0)
+    with socket.create_server(("127.0.0.1", 0)) as stuck, zmq.Context() as context:
+        address = f"tcp://127.0.0.1:{stuck.getsockname()[1]}"
+        keys = LinkKeys(new_pair("client"), None, also=(new_pair("node").public,))
+        handshakes = Handshakes(address, keys, who="this client")
+        for _ in range(ROUNDS_BEFORE_REPORT):
+            link = LinkSocket(context, address, handshakes)
+            try:
+                assert link.monitor.poll(PATIENCE_S * 1_000)
+                while not (events := list(link.events(0))):
+                    assert link.monitor.poll(PATIENCE_S * 1_000)
+            finally:
+                link.close()
+            handshakes.failed(events[0])
+        assert handshakes.trouble is None
 
 
 def test_a_link_ends_its_connection_before_its_socket_and_sends_its_last_message(monkeypatch):
