@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
 
 CALLS_EVERY_MS: Final = 1_000
+BUSY_FACTOR: Final = 5
+"""On an overloaded node, the gateway may be silent this many times as long."""
 
 log = logging.getLogger(__name__)
 
@@ -52,10 +54,11 @@ class GatewayWatch:
     def _judge(self) -> None:
         if self._called_ms is None or self._is_silent:
             return
-        if self._liveness.clock_ms - self._called_ms >= self._silent_ms:
+        silent_ms = self._liveness.clock_ms - self._called_ms
+        if silent_ms >= self._silent_ms * (BUSY_FACTOR if self._liveness.is_busy else 1):
             self._is_silent = True
             log.warning(
                 "This node's Kafka gateway has been silent for %.1f s. It is stuck, paused or down."
                 " Other gateways serve its clients until it works again.",
-                self._silent_ms / 1_000,
+                silent_ms / 1_000,
             )
