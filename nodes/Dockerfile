@@ -13,14 +13,9 @@ RUN pip install --no-cache-dir --prefix=/installed ".[backup,crypto,http,mysql,p
 
 FROM python:3.12-slim
 COPY --from=build /installed /usr/local
-RUN useradd --system --uid 10001 aegis \
-    && for volume in node-1 node-2 node-3 public client; do \
-        install -d -m 755 -o aegis /var/lib/aegis/$volume; done
+RUN useradd --system --uid 10001 aegis && install -d -m 755 -o aegis /var/lib/aegis
 
-COPY nodes/docker /etc/aegis
-COPY nodes/entrypoint /usr/local/bin/aegis-entrypoint
-
-USER aegis
-WORKDIR /var/lib/aegis/client
-ENTRYPOINT ["aegis-entrypoint"]
+USER 10001
+WORKDIR /var/lib/aegis
+ENTRYPOINT ["aegis"]
 CMD ["--help"]

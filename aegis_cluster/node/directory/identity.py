@@ -309,11 +309,11 @@ def note_release(disk: Disk, directory: str, release: int) -> None:
         write_identity(disk, directory, identity._replace(release=release))
 
 
-def renew_incarnation(disk: Disk, directory: str) -> None:
+def renew_incarnation(disk: Disk, directory: str, incarnation: str = "") -> None:
     """Make a directory that has gone back in time a new member. Its logs stay, without a vote."""
     identity = read_identity(disk, directory)
     assert identity is not None, "its shards have run"
-    renewed = identity._replace(incarnation=uuid.uuid4().hex, has_gone_back=True)
+    renewed = identity._replace(incarnation=incarnation or uuid.uuid4().hex, has_gone_back=True)
     write_identity(disk, directory, renewed)
 
 

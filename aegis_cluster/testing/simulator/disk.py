@@ -20,6 +20,7 @@ import os
 import posixpath
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 from weakref import WeakKeyDictionary
@@ -305,6 +306,12 @@ class SimulatedDisk:
         """Forget pending writes after a failed sync: pages count as clean, so no later sync writes
         them."""
         inode.pending = [change for change in inode.pending if isinstance(change, _Truncate)]
+
+    def copy(self) -> SimulatedDisk:
+        """Return a snapshot, which has the unsynced changes too."""
+        twin = SimulatedDisk(capacity=self.capacity)
+        twin._root, twin._pending_names = deepcopy((self._root, self._pending_names))
+        return twin
 
     # The end of a process
 

@@ -59,6 +59,8 @@ class Machine:
         self.disk = new_disk()
         self.finalized = finalized
         """The finalized release in its directory; see `node.directory.identity`."""
+        self.has_gone_back = False
+        """Whether its directory has become a new member, as an old copy."""
         self.limits = limits
         self.traits = MachineTraits()
         self.shards = shards
@@ -133,6 +135,7 @@ class Machine:
             finalized=self.finalized,
             listeners=self.listeners,
             rack=self.rack,
+            has_gone_back=self.has_gone_back,
             group_retention_ms=self.group_retention_ms,
         )
 

@@ -8,10 +8,11 @@ loss ends all of them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from aegis_cluster import versions
 from aegis_cluster.broker.metadata.removal import NodeRemoved
+from aegis_cluster.broker.witness import DiskWentBack
 from aegis_cluster.config import NodeAddress, control_endpoint
 from aegis_cluster.errors import Corruption, StorageFailed
 from aegis_cluster.ids import LogId, Member, NodeId
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.shard import Shard
+    from aegis_cluster.cluster.address_book import AddressBook
 
 
 class GatewayOfNode(Protocol):
@@ -37,6 +39,15 @@ class GatewayOfNode(Protocol):
     def pause(self) -> None: ...
 
     def resume(self) -> None: ...
+
+
+class DiskCopy(NamedTuple):
+    """A snapshot of a node's disk, with what a simulated node keeps beside it."""
+
+    disk: SimulatedDisk
+    member: Member
+    book: AddressBook | None
+    has_gone_back: bool
 
 
 class SimulatedNode(Machine):
@@ -60,6 +71,7 @@ class SimulatedNode(Machine):
         self.gateways: list[GatewayOfNode] = []
         self._boots = 0
         self._wipes = 0
+        self._may_be_old = False
         self._on_turn = on_turn
         self._processes: list[SimulatedProcess] = []
         """A process for each shard that ever ran here; those beyond `shards` are down."""
@@ -144,6 +156,7 @@ class SimulatedNode(Machine):
         self.member = self._next_member()
         self.finalized = versions.FIRST  # until it has joined, and reads the cluster's release
         self.settled, self.older, self.book = {}, {}, None
+        self._may_be_old = self.has_gone_back = False
         return lost
 
     def move_to(self, host: str, join: Sequence[NodeAddress]) -> None:
@@ -162,6 +175,22 @@ class SimulatedNode(Machine):
         self.kill("it gets its old disk back")
         self.disk, self.member = disk, member
         self.disk.restart()
+
+    def copy_disk(self) -> DiskCopy:
+        """Take a snapshot of the disk, also while the node runs."""
+        return DiskCopy(self.disk.copy(), self.member, self.book, self.has_gone_back)
+
+    def restore(self, copy: DiskCopy) -> None:
+        """Replace the disk by a snapshot, as after a loss of power."""
+        self.kill("its disk goes back in time")
+        self.disk, self.member, self.book = copy.disk.copy(), copy.member, copy.book
+        self.disk.crash(self.rng)
+        self.has_gone_back, self._may_be_old = copy.has_gone_back, True
+        self.settled, self.older = {}, {}
+
+    def _renew(self) -> None:
+        """Become a new member with the same files, as the supervisor has it done."""
+        self.member, self.has_gone_back = self._next_member(), True
 
     def reshard(self, shards: int) -> None:
         """Restart with another number of shards."""
@@ -244,6 +273,13 @@ class SimulatedNode(Machine):
             self.lose_power("power lost within a disk operation")
         except NodeRemoved as removed:
             self.destroy(str(removed))
+        except DiskWentBack as went_back:
+            if not self._may_be_old:
+                raise
+            self._may_be_old = False
+            self.kill(str(went_back))
+            self._renew()
+            self.scheduler.after(0, self.start)
         except (StorageFailed, Corruption) as error:
             why = f"{type(error).__name__}: {error}"
             if shard is None:

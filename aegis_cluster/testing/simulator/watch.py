@@ -142,6 +142,12 @@ class ReplicaWatch:
         """The members of a log; none while they are its founders."""
         return self._logs[log_id].members.newest
 
+    def forget(self, node: SimulatedNode) -> None:
+        """Hold a node to none of its promises, because its disk has gone back in time."""
+        for known in (self._promises, self._kept):
+            for key in [key for key in known if key[0].node == node.number]:
+                del known[key]
+
     def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
         """Check everything that the last turn of a process may have changed."""
         node.disk.inspected = True
