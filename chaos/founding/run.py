@@ -118,7 +118,7 @@ class Forming(Simulation):
         self._pass(TROUBLE_US)
         self._is_troubled = False
 
-    def _init(self) -> asyncio.Task[None]:
+    def _init(self) -> None:
         async def command() -> None:
             bootstrap = bootstrap_of([self._chance.choice(self.nodes)])
             with suppress(AegisError):
@@ -126,9 +126,8 @@ class Forming(Simulation):
                     await initialize(client, addresses_of(bootstrap), deadline, lambda _: None)
 
         program = self.programs.new("init")
-        task = self._inits[program] = program.start(command())
+        self._inits[program] = program.start(command())
         self._was_asked = True
-        return task
 
     def _step_taken(self, node: FormingNode, chance: float = 0.06) -> None:
         rng = self._chance
@@ -179,7 +178,8 @@ class Forming(Simulation):
         for node in self.nodes:
             node.start()
         if not self._cluster_ids():
-            self._until("the last init does not end", self._init().done)
+            self._init()
+            self._until("the last init does not end", list(self._inits.values())[-1].done)
         if self._wait(self.scheduler.now_us + STEP_US // 3, self._is_formed):
             return
         if self._cluster_ids() and not self._has_lost_most_voters():

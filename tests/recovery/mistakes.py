@@ -58,7 +58,16 @@ def offsets_are_given_again(monkeypatch):
 
 
 def a_replica_that_returns_trusts_its_commits(monkeypatch):
-    monkeypatch.setattr(Replica, "_may_differ", lambda _: False)
+    on_append = Replica._on_append_request
+
+    def trusting(self, sender, request):
+        is_older = request.prev_index < self.commit_index
+        on_append(self, sender, request)
+        if is_older and not self.damaged:
+            self._acknowledge(sender, self.commit_index)
+
+    monkeypatch.setattr(Replica, "_contradiction", lambda *_: None)
+    monkeypatch.setattr(Replica, "_on_append_request", trusting)
 
 
 def nobody_ends_hanging_transactions(monkeypatch):

@@ -1,0 +1,36 @@
+"""Empty nodes form one cluster, old disks lose nothing, and these runs find mistakes there."""
+
+from __future__ import annotations
+
+import pytest
+
+from aegis_cluster.testing.simulation import Verdict
+from chaos.founding.run import run_seed
+from chaos.soak import describe
+from tests.chaos import founding_mistakes as mistakes
+from tests.planted import find
+
+pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
+
+
+@pytest.mark.sampled
+@pytest.mark.simulation
+@pytest.mark.parametrize("seed", range(4))
+def test_one_cluster_forms_and_keeps_its_writes(seed):
+    report = run_seed(seed, rollbacks=2 if seed < 1 else 0)
+    assert report.verdict is Verdict.OK, describe(report)
+
+
+@pytest.mark.sampled
+@pytest.mark.mistakes
+@pytest.mark.parametrize(
+    ("mistake", "rollbacks", "finding"),
+    [
+        (mistakes.the_first_peer_founds_at_its_start, 0, "founded unasked"),
+        (mistakes.an_old_disk_is_trusted, 1, "state machine safety"),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+def test_a_planted_mistake_is_found(monkeypatch, mistake, rollbacks, finding):
+    mistake(monkeypatch)
+    find(mistake, lambda seed: any(finding in it for it in run_seed(seed, rollbacks).problems))

@@ -1,0 +1,68 @@
+"""The small decisions of the founding, of old disks and of readiness."""
+
+from __future__ import annotations
+
+import pytest
+
+from aegis_cluster.client.admin.readiness import Blame, Shortfall
+from aegis_cluster.cluster.disk_marks import RUNS_KEPT, Marks
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.http.keeping_up import LASTING_S, KeepingUp
+from aegis_cluster.ids import Member
+from aegis_cluster.node.supervision import EXIT_WENT_BACK
+from aegis_cluster.security import secret
+from tests.node.test_supervision import S0, S1, started, without_reports
+
+ME = Member(1, "disk")
+
+
+def test_a_copy_is_known_however_far_it_counts_on():
+    copy = Marks().advanced(ME, "first")
+    told = copy.advanced(ME, "first")
+    for run in range(5):
+        copy = copy.advanced(ME, f"copy-{run}")
+    assert copy.lacks(ME, told.own)
+    assert not copy.lacks(Member(1, "renewed"), told.own)
+
+
+def test_a_witness_that_was_away_for_many_restarts_accuses_nobody():
+    marks = told = Marks().advanced(ME, "first")
+    for run in range(RUNS_KEPT + 1):
+        marks = marks.advanced(ME, str(run))
+        assert not marks.lacks(ME, told.own)
+
+
+def test_no_shard_runs_when_the_disk_becomes_a_new_member():
+    core = started(2)
+    core.renew = lambda: core.asked.append(("renew", None))
+    core.exited(S0, EXIT_WENT_BACK, 10)
+    core.tick(10_000)
+    assert without_reports(core) == [("kill", S1)]
+    core.exited(S1, -9, 10_010)
+    core.tick(10_010)
+    assert without_reports(core) == [("renew", None), ("start", S0), ("start", S1)]
+
+
+def test_a_node_that_was_ready_fails_only_by_its_own_lasting_fault():
+    own, unclear = Shortfall("own"), Shortfall("unclear", blame=Blame.UNCLEAR)
+    node = KeepingUp()
+    assert node.judge([own, unclear], 0) == [own, unclear]
+    assert node.judge([Shortfall("another's", blame=Blame.OTHERS)], 1) == []
+    assert node.judge([own, unclear], 2) == []
+    assert node.judge([own, unclear], 2 + LASTING_S) == [own]
+
+
+def test_a_rotation_changes_all_keys_but_the_one_that_applications_know():
+    old = secret.new_secret()
+    before, after = secret.derive(old), secret.derive(secret.new_secret(old))
+    assert before.server == after.server
+    for use in ("node", "admin", "gateway"):
+        assert getattr(before, use).public != getattr(after, use).public
+
+
+@pytest.mark.parametrize("text", ["tiny-one", "has white space in its middle"])
+def test_a_bad_secret_or_credential_is_refused_and_not_shown(text):
+    for read in (lambda: secret.read_secrets(text, None), lambda: secret.credential_links(text)):
+        with pytest.raises(ConfigError) as refused:
+            read()
+        assert text not in str(refused.value)
