@@ -21,6 +21,7 @@ MINIO = Path(sys.prefix, "minio", "bin", "minio")
 AXE = Path(sys.prefix, "axe", "node_modules", "axe-core", "axe.min.js")
 CHROMIUM = shutil.which(os.environ.get("AEGIS_CHROMIUM") or "chromium")
 NGINX = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
+PGBOUNCER = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
 NFT = shutil.which("nft") or shutil.which("/usr/sbin/nft")
 CONDA_PYTHON = Path(os.environ.get("AEGIS_OTHER_PYTHON") or f"{sys.prefix}/conda-python/bin/python")
 DJANGO6_PYTHON = Path(os.environ.get("AEGIS_DJANGO6_PYTHON") or f"{sys.prefix}/django6/bin/python")
@@ -42,6 +43,9 @@ def needs_mysql(version: str = "9") -> pytest.MarkDecorator:
 
 needs_mariadb = needs("databases", "MariaDB", mariadb_server.is_there)
 needs_django6 = needs("databases", "Django 6 on Python 3.12", DJANGO6_PYTHON.exists)
+needs_pgbouncer = needs(
+    "databases", "PostgreSQL and PgBouncer", lambda: PGBOUNCER and postgres_server.is_there()
+)
 needs_minio = needs("databases", "MinIO", MINIO.exists)
 needs_root = needs("system", "the rights of root", lambda: os.geteuid() == 0)
 needs_nftables = needs("system", "nftables", lambda: NFT)
