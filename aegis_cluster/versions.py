@@ -464,6 +464,18 @@ DISK_MARKS: Final = Addition(
     5,
     True,
 )
+SINK_COUNTS: Final = Addition(
+    "the offsets topic of a processor, `aegis_stream_fences`",
+    "the number of each task's rows in a `DatabaseSink`",
+    5,
+    True,
+)
+TARGET_NOTES: Final = Addition(
+    "`aegis_projection`, `aegis_cdc_offsets`, the columns of a `TableSink`",
+    "a projection's decoding, layout and unsent dead letters; a chosen schema; guessed types",
+    5,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

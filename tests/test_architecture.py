@@ -47,7 +47,7 @@ CLIENTS = (
     "client.topics", "client.health", "client.read", "client.publish", "client.subscriptions",
     "client", "kafka", "schemas", "query", "backup", "founding", "embedded", "shared_directory",
     "engine_calls", "channel",
-    "engine", "worker", "event",
+    "engine", "databases", "worker", "event",
     "scheduling", "background",
     "explain", "cdc", "stream", "sync", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",

@@ -36,6 +36,7 @@ class Failure:
         """Note the error that has ended the work."""
         is_ours = isinstance(error, AegisError)
         reason = f"{self.name} has stopped: {error if is_ours else repr(error)}"
+        reason = " ".join([reason, *getattr(error, "__notes__", ())])
         if not vars(error).get("_is_logged"):  # by the work within this one
             vars(error)["_is_logged"] = True
             trace = vars(error).get("_crash") if is_ours else error

@@ -21,7 +21,7 @@ from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
 from aegis_cluster.cdc.connector import Connector
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig, DebeziumPublisher
-from aegis_cluster.cdc.mirror.mirror import Mirror
+from aegis_cluster.cdc.mirror.mirror import Mirror, target_of
 from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.source import table_names
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.report import VerifyProgress, VerifyReport
+    from aegis_cluster.databases.address import Place
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
 
@@ -216,7 +217,7 @@ class CDCEngine:
         tables: str | Sequence[str] | None = None,
         config: VerifyConfig | None = None,
         *,
-        mirrors: Target | Mirror | Sequence[Target | Mirror] = (),
+        mirrors: Place | Target | Mirror | Sequence[Place | Target | Mirror] = (),
         on_progress: Callable[[VerifyProgress], object] = lambda _: None,
         **options: Any,
     ) -> VerifyReport:
@@ -233,11 +234,7 @@ class CDCEngine:
         config = given(VerifyConfig, config, options)
         names = None if tables is None else table_names(tables)
         listed = mirrors if isinstance(mirrors, (list, tuple)) else [mirrors]
-        targets: list[Any] = [getattr(mirror, "target", mirror) for mirror in listed]
-        if not all(hasattr(target, "twin") for target in targets):
-            raise Misuse(
-                f"mirrors is {mirrors!r:.60}; give a SQLiteTarget(…) or PostgresTarget(…)."
-            )
+        targets = [target_of(getattr(mirror, "target", mirror), "A mirror") for mirror in listed]
         engine, source, tracker = self._engine, self._source, Tracker(self.feed, self._tables)
         link = ConnectorLink(
             engine, source, self._connector, digest_of(self._tables), config.wait_s
@@ -297,20 +294,22 @@ class CDCEngine:
         return await tables_of(self._engine, self.feed)
 
     def apply_to(
-        self, target: Target, tables: str | Sequence[str] = "*", *, skip: str | Sequence[str] = ()
+        self,
+        target: Place | Target,
+        tables: str | Sequence[str] = "*",
+        *,
+        skip: str | Sequence[str] = (),
     ) -> Mirror:
         """Apply the feed's changes of some tables to another database, exactly once: the target
         stores the progress in the same transaction as the rows.
 
-            async with cdc.apply_to(SQLiteTarget("copy.db")) as mirror:
+            async with cdc.apply_to("copy.db") as mirror:
                 await mirror.caught_up()
 
-        target: a `SQLiteTarget` or a `PostgresTarget`. tables: as in `subscribe`. skip: the ids of
-        changes to continue without if the target rejects them, as in `CDCEngine`.
+        target: a path, a URL, a `SQLiteTarget` or a `PostgresTarget`. tables: as in `subscribe`.
+        skip: the ids of changes to continue without if the target rejects them, as in `CDCEngine`.
         """
-        if not hasattr(target, "prepare"):  # projections have targets of the same names
-            hint = "give a SQLiteTarget or PostgresTarget of aegis_cluster.cdc"
-            raise Misuse(f"target is {target!r:.80}; {hint}.")
+        target = target_of(target)
         mirror = Mirror(self._engine, self.feed, target, table_names(tables), skip_ids(skip))
         self._mirrors.add(mirror)
         return self._watched(mirror, f"mirror {getattr(target, 'name', '')} {tables}")

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster.databases.address import quoted as quoted
+
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
 
@@ -30,11 +32,6 @@ class Tables(NamedTuple):
     now: Mapping[ChangeSource, Sequence[str]]
     before: Mapping[ChangeSource, Sequence[Sequence[str]]]
     renamed: Mapping[ChangeSource, ChangeSource]
-
-
-def quoted(name: str) -> str:
-    """Quote a name as an SQL identifier."""
-    return '"' + name.replace('"', '""') + '"'
 
 
 def without_case(name: str) -> str:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import json
 import logging
 from collections.abc import Sequence
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import click
 
@@ -22,6 +23,7 @@ from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.terminal import note, write, write_exactly
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.client.message_json import readable
+from aegis_cluster.errors import Misuse
 from aegis_cluster.event import (
     TOPIC,
     Event,
@@ -238,6 +240,45 @@ def _load_projections(
     return Projections(target, made)
 
 
+def _load_store(context: click.Context, _option: click.Parameter, target: str | None) -> Any:
+    if target is None or context.resilient_parsing:
+        return None
+    return load_variable(target, example="app:make_store")
+
+
+async def _store_of(given: Any, engine: StreamingEngine) -> EventStore:
+    """Return a store like the application's, on the command's engine."""
+    with users_code("--store"):
+        store = given(engine) if callable(given) else given
+        store = await store if inspect.isawaitable(store) else store
+    store = getattr(store, "_inner", store)  # of `aegis_cluster.sync`
+    if not isinstance(store, EventStore):
+        raise click.UsageError("--store is an EventStore, or a function from an engine to one.")
+    if store.engine is engine:
+        return store
+    return EventStore(engine, store.topic, upcasters=store._upcasters, subject_keys=store._keys)
+
+
+async def _require_plain_store(runner: ProjectionRunner, name: str, topic: str) -> None:
+    """Refuse to read events in another way than the application that has built the tables."""
+    try:
+        await runner._once(runner._target.open)
+        stored = await runner._on_target(runner._stored_decoding)
+    finally:
+        await runner._once(runner._target.close)
+    if stored is None:
+        note(
+            f"An earlier release has built {name}. If its application has upcasters or"
+            " subject_keys, give --store."
+        )
+    elif stored.options or stored.topic != topic:
+        how = f"with {stored.options}" if stored.options else f"from the topic {stored.topic}"
+        raise Misuse(
+            f"The tables of projection {name!r} were built {how}, and are unchanged. Name the"
+            " application's store with --store MODULE:FUNCTION."
+        )
+
+
 @event.command()
 @click.argument("projections", metavar="MODULE:PROJECTION", callback=_load_projections)
 @click.option("--file", "path", type=UserPath(dir_okay=False), help="The SQLite file.")
@@ -246,6 +287,20 @@ def _load_projections(
 @click.option("--rebuild", is_flag=True, help="Build the tables again from all events.")
 @click.option("--accept-loss", is_flag=True, help="Keep the tables although events were lost.")
 @click.option("--follow", is_flag=True, help="Keep applying new events until Ctrl-C or SIGTERM.")
+@click.option(
+    "--store",
+    "given_store",
+    metavar="MODULE:FUNCTION",
+    callback=_load_store,
+    help="Returns the application's EventStore for an engine, with its topic, upcasters and keys.",
+)
+@click.option(
+    "--on-error",
+    type=click.Choice(["stop", "skip", "dead_letter"]),
+    default="stop",
+    help="What to do with an event at which a projection fails.",
+)
+@click.option("--dead-letter", metavar="TOPIC", help="The topic for those; by default NAME.dead.")
 @topic_option
 @on_cluster()
 async def project(
@@ -257,6 +312,9 @@ async def project(
     rebuild: bool,
     accept_loss: bool,
     follow: bool,
+    given_store: Any,
+    on_error: Literal["stop", "skip", "dead_letter"],
+    dead_letter: str | None,
     topic: str,
 ) -> Output:
     """Build tables in SQLite or PostgreSQL from events, by one projection or several.
@@ -278,15 +336,30 @@ async def project(
     def target() -> str | PostgresTarget:
         return path or PostgresTarget(postgres or "", rebuild_in_place=in_place)
 
-    store = EventStore(engine, topic)
+    store = (
+        EventStore(engine, topic) if given_store is None else await _store_of(given_store, engine)
+    )
+    if topic not in (TOPIC, store.topic):
+        raise click.UsageError(f"--store reads the topic {store.topic}; leave --topic out.")
     with users_code(f"{projections.target} on {path or 'PostgreSQL'}"), Bars("events") as bars:
         runners = {
-            each.name: ProjectionRunner(store, each, target()) for each in projections.listed
+            each.name: ProjectionRunner(
+                store, each, target(), on_error=on_error, dead_letter=dead_letter
+            )
+            for each in projections.listed
         }
+        for name, runner in runners.items() if given_store is None else ():
+            await _require_plain_store(runner, name, topic)
         applied = await _project(
             runners, bars, rebuild=rebuild, accept_loss=accept_loss, follow=follow
         )
-    return applied, [f"{name}: {counted(n, 'event')} applied." for name, n in applied.items()]
+    lines = []
+    for name, runner in runners.items():
+        skipped = f", {runner.skipped:,} skipped" if runner.skipped else ""
+        lines.append(
+            f"{name}: {counted(runner.applied - runner.skipped, 'event')} applied{skipped}."
+        )
+    return applied, lines
 
 
 async def _project(

@@ -47,7 +47,8 @@ def users_code(name: str) -> Iterator[None]:
             cause = cause.exceptions[0]
         if isinstance(cause, AegisError):
             raise cause from None
+        notes = "".join(f" {note}" for note in getattr(cause, "__notes__", ()))
         raise CommandFailed(
-            f"{name} failed with {type(cause).__name__}: {cause}{line_of(cause)}."
+            f"{name} failed with {type(cause).__name__}: {cause}{line_of(cause)}.{notes}"
             f" {DEBUG_VARIABLE}=1 shows the traceback."
         ) from error

@@ -252,9 +252,16 @@ class EventLog:
             if upcaster is None:
                 return event
             before, stored = event.event_type, event
-            event = upcaster(event)
+            earlier = getattr(stored, "_upcast_from", ())
+            try:
+                event = upcaster(event)
+            except Exception as error:
+                place = f"version {stored.version} of stream {stored.aggregate_id!r}"
+                error.add_note(f"The upcaster of {before!r} failed at {place}.")
+                raise
             if not isinstance(event, Event):
                 raise Misuse(f"The upcaster of {before!r} returned no event.")
+            event._upcast_from = (*earlier, before)
             if event is not stored:
                 event.take_place_of(stored)
             if event.event_type == before:

@@ -57,6 +57,7 @@ class Event:
         "_id",
         "_time_ms",
         "_types",
+        "_upcast_from",
         "aggregate_id",
         "data",
         "event_type",
@@ -66,6 +67,8 @@ class Event:
         "subject",
         "version",
     )  # fmt: skip
+    _upcast_from: tuple[str, ...]
+    """The types whose upcasters have made it. It is set only if there are any."""
 
     def __init__(
         self,

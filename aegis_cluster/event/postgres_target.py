@@ -1,7 +1,7 @@
 """PostgreSQL as the target of projections.
 
 A rebuild creates the new tables in a *staging schema*, which comes first in its search path and has
-a position of its own. One short transaction then drops the old tables and moves the new ones in.
+a position of its own. One transaction then gives the old tables the new rows, or replaces them.
 
 The rules it protects: tables and position change in one transaction, which a projection cannot end.
 And a rebuild writes nothing outside its schema, or events would be applied twice there.
@@ -11,62 +11,77 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import re
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache, partial
 from typing import Any, Final, Literal, Self
 
-from aegis_cluster.basics.database_errors import is_unavailable, sqlstate_of
-from aegis_cluster.basics.postgres import connect, library
-from aegis_cluster.errors import ConfigError, Misuse, SourceUnavailable
-from aegis_cluster.event.target import NOT_ITS_OWN, NOT_OPEN, PROGRESS_TABLE
+from aegis_cluster.databases.address import Address
+from aegis_cluster.databases.catalog import Catalog, Lost
+from aegis_cluster.databases.errors import described, sqlstate_of
+from aegis_cluster.databases.postgres import Postgres, library
+from aegis_cluster.errors import ConfigError, Misuse, SourceError, SourceUnavailable
+from aegis_cluster.event.projections.postgres_rebuild import (
+    WRITTEN,
+    Rebuild,
+    as_lost,
+    as_text,
+    layout_of,
+    undone,
+)
+from aegis_cluster.event.target import NOT_ITS_OWN, NOT_OPEN, PROGRESS_TABLE, OwnTarget, note_name
 
-SCHEMES: Final = ("postgresql://", "postgres://")
-_SESSION: Final = (
-    "SET default_transaction_read_only = on; SET lock_timeout = '3s';"
-    " SET idle_in_transaction_session_timeout = '60s'"
-)
-"""Nothing is written after a projection's ROLLBACK, and a frozen runner loses its locks."""
+SETTINGS = {"lock_timeout": "3s", "idle_in_transaction_session_timeout": "60s"}
+"""A projection's own code runs within the transaction, so it may be idle for longer."""
 _GUARD: Final = "aegis_commit_in_projection"
-_BEGIN: Final = (
-    "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; DECLARE aegis_guard CURSOR WITH HOLD FOR"
-    f" SELECT ('{_GUARD}' || random())::int"
-)
+_BEGIN: Final = f"DECLARE aegis_guard CURSOR WITH HOLD FOR SELECT ('{_GUARD}' || random())::int"
 """A COMMIT computes this cursor, and so fails unless the runner has closed it."""
+_ROLLBACK: Final = re.compile(r"(?i)(?:^|;)\s*(?:ROLLBACK|ABORT)\b(?!\s+(?:\w+\s+)?TO\b)")
+_NO_SQL: Final = re.compile(r"""(?s)'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(\$\w*\$).*?\1""")
+_IDLE: Final = 0
+_NOTES: Final = ("decoding", "layout")
 _DUPLICATE_TABLE: Final = "42P07"
 _OTHER_TABLES: Final = (
     "SELECT oid, oid::regclass::text FROM pg_class WHERE relkind IN ('r', 'p', 'v', 'm', 'f')"
     " AND relpersistence <> 't' AND oid >= 16384 AND relnamespace <> %s::regnamespace"
     " AND oid <> %s::regclass"
 )
-_WRITTEN: Final = (
-    "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid()"
-    " AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')"
-)
-_NEXT_OBJECT: Final = (
-    "SELECT replace(replace(o.type, ' object', ''), 'composite ', ''), o.identity"
-    " FROM pg_depend d, pg_identify_object(d.classid, d.objid, 0) o"
-    " WHERE d.refclassid = 'pg_namespace'::regclass AND d.refobjid = %s::regnamespace"
-    " ORDER BY o.type <> 'extension', o.type <> 'table', d.objid LIMIT 1"
-)
-"""Extensions and tables come first, because they take their own objects with them."""
-_GRANTS: Final = (
-    "SELECT format('GRANT %%s ON %%I.%%I TO %%s%%s', a.privilege_type, %(staged)s, o.relname,"
-    " CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END,"
-    " CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' END)"
-    " FROM pg_class o JOIN pg_class n USING (relname, relkind), aclexplode(o.relacl) a"
-    " WHERE o.relnamespace = %(live)s::regnamespace AND n.relnamespace = %(staged)s::regnamespace"
-)
 _IN_PLACE: Final = "PostgresTarget(…, rebuild_in_place=True), or --in-place"
+
+
+@cache
+def _guarded(base: type) -> type:
+    """Return a class of cursors that write nothing after a ROLLBACK, which would commit at once."""
+
+    class Cursor(base):  # type: ignore[misc]
+        def execute(self, query: Any, vars: Any = None) -> None:
+            if self.connection.get_transaction_status() == _IDLE or (
+                type(query) is str and ";" in query and _ROLLBACK.search(_NO_SQL.sub(" ", query))
+            ):
+                raise Misuse(NOT_ITS_OWN)
+            super().execute(query, vars)
+
+        def executemany(self, query: Any, vars_list: Any) -> None:
+            if self.connection.get_transaction_status() == _IDLE:
+                raise Misuse(NOT_ITS_OWN)
+            super().executemany(query, vars_list)
+
+    return Cursor
 
 
 class PostgresConnection:
     """The connection that projections get: that of psycopg2, with the shortcuts of `sqlite3`."""
 
-    def __init__(self, connection: Any) -> None:
-        self.cursor = connection.cursor
+    def __init__(self, database: Postgres) -> None:
+        self._database, self._plain = database, _guarded(library().extensions.cursor)
+
+    def cursor(self, name: str | None = None, cursor_factory: Any = None, **options: Any) -> Any:
+        kind = self._plain if cursor_factory is None else _guarded(cursor_factory)
+        return self._database.cursor(kind, name=name, **options)
 
     def execute(self, sql: Any, parameters: Any = ()) -> Any:
         """Run a statement with `%s` or `%(name)s` for its parameters, and return its cursor."""
-        cursor = self.cursor()
+        cursor = self._database.cursor(self._plain)
         cursor.execute(sql, parameters or None)
         return cursor
 
@@ -93,102 +108,151 @@ class PostgresConnection:
         return False
 
 
-class PostgresTarget:
+class PostgresTarget(OwnTarget):
     """A PostgreSQL database as the target of projections; see `Target`. Tables and positions are in
     the first schema of the search path."""
 
     def __init__(self, dsn: str, *, rebuild_in_place: bool = False) -> None:
         """dsn: an address, as libpq takes it. rebuild_in_place: a rebuild begins with `drop`, as in
         SQLite; for projections that write to tables which they do not create."""
-        self._dsn = dsn
+        self._address = Address(dsn, True)
         self.rebuilds_in_place = rebuild_in_place
-        self._connection: Any = None
+        self._database: Any = None
         self._schema = self._search_path = ""
         self._staged = ""
         """The staging schema while this runner takes part in a rebuild."""
         self._in_transaction = False
+        self._is_held = False
+        """Whether transactions are only savepoints of a longer one; see `hold`."""
+        self._read: dict[str, tuple[int, str] | None] = {}
+        """Rows of positions and notes that the open transaction has read under its lock."""
         self._others: dict[int, str] = {}
         """The tables that the open transaction must not write to."""
 
     def open(self) -> None:
         """Connect to the database. Raises `ConfigError`, `SourceUnavailable`."""
+        self.close()
+        self._database = Postgres(self._address, "aegis projection", SETTINGS)
         try:
-            with self._outages():
-                self._connect()
-                schema, self._search_path = self._execute(
-                    "SELECT quote_ident(current_schema()), current_setting('search_path')"
-                ).fetchone()
-            if schema is None:
-                raise ConfigError(f"PostgreSQL has no schema {self._search_path}; create it.")
-            self._schema = schema
-            with self.transaction():
-                self._execute("SELECT pg_advisory_xact_lock(%s)", self._key(""))
-                if not self._execute("SELECT to_regclass(%s)", self._table).fetchone()[0]:
-                    columns = "name text PRIMARY KEY, revision bigint, position text"
-                    self._execute(f"CREATE TABLE {self._table} ({columns})")
-        except library().Error as error:
-            said = "invalid address" if "invalid dsn" in str(error) else _first_line(error)
-            raise ConfigError(f"PostgreSQL cannot hold projections: {said}.") from None
+            with self._database.transaction():
+                self._prepare()
+        except (library().Error, SourceError) as error:
+            raise ConfigError(f"PostgreSQL cannot hold projections: {described(error)}.") from None
+
+    def _prepare(self) -> None:
+        schema, self._search_path = self._execute(
+            "SELECT quote_ident(current_schema()), current_setting('search_path')"
+        ).fetchone()
+        if schema is None:
+            raise ConfigError(f"PostgreSQL has no schema {self._search_path}; create it.")
+        self._schema = self._schema or schema
+        if not self._execute("SELECT to_regclass(%s)", self._table).fetchone()[0]:
+            columns = "name text PRIMARY KEY, revision bigint, position text"
+            self._lock("")
+            self._execute(f"CREATE TABLE IF NOT EXISTS {self._table} ({columns})")
 
     def close(self) -> None:
-        connection, self._connection, self._staged = self._connection, None, ""
-        if connection is not None:
-            connection.close()
+        database, self._database = self._database, None
+        self._schema = self._staged = ""
+        self._is_held = False
+        if database is not None:
+            database.close()
+
+    @contextlib.contextmanager
+    def _session(self, first: str = "") -> Iterator[None]:
+        """A transaction for the target's own statements, or the one that is open."""
+        if self._database is None:
+            raise Misuse(NOT_OPEN)
+        if self._in_transaction:
+            yield
+            return
+        database, is_held = self._database, self._is_held
+        undo = "ROLLBACK TO aegis_held; RELEASE aegis_held" if is_held else "ROLLBACK"
+        try:
+            with database.guarding(undo):
+                if database.connection is None:
+                    with database.transaction():
+                        self._prepare()  # a restore may have removed the table
+                if not database.connection.get_transaction_status():
+                    database.begin()
+                self._in_transaction = True
+                if start := ("SAVEPOINT aegis_held;" if is_held else "") + first:
+                    self._execute(start)
+                yield
+                close = "CLOSE aegis_guard;" if first else ""
+                self._execute(close + ("RELEASE aegis_held" if is_held else "COMMIT"))
+        finally:
+            self._in_transaction, self._read = False, {}
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[PostgresConnection]:
-        with self._outages():
-            self._execute(_BEGIN)
-            self._in_transaction, self._others = True, {}
-            try:
-                yield PostgresConnection(self._connection)
+        self._others = {}
+        try:
+            with self._session(_BEGIN):
+                yield PostgresConnection(self._database)
                 self._check_writes()
-                self._execute("CLOSE aegis_guard; COMMIT")
-            except BaseException as error:
-                self._roll_back(error)
-                raise
-            finally:
-                self._in_transaction = False
-
-    def _roll_back(self, error: BaseException) -> None:
-        """Raises `Misuse` in place of an error that the projection has caused."""
-        if self._connection.closed:
-            raise SourceUnavailable(f"PostgreSQL is gone: {_first_line(error)}") from error
-        idle = library().extensions.TRANSACTION_STATUS_IDLE
-        has_ended = self._connection.get_transaction_status() == idle
-        self._execute("ROLLBACK")
-        state = sqlstate_of(error)
-        if _GUARD in str(error) or state in ("25006", "34000") or (has_ended and state == "25P01"):
-            raise Misuse(NOT_ITS_OWN) from error
-        if self._others and state == _DUPLICATE_TABLE:
-            raise _outside(_first_line(error)) from error
+        except library().Error as error:
+            state = sqlstate_of(error)
+            if _GUARD in str(error) or state in ("25P01", "34000"):
+                raise Misuse(NOT_ITS_OWN) from error
+            if self._others and state == _DUPLICATE_TABLE:
+                raise _outside(described(error)) from error
+            raise
 
     def progress(self, name: str) -> tuple[int, str] | None:
         """Within a transaction, other runners of the projection wait from here on."""
-        with self._outages():
-            if self._in_transaction:
-                self._execute("SELECT pg_advisory_xact_lock(%s)", self._key(name))
-            if self._staged and (staged := self._row(self._staged)):
-                self._enter_staging()
+        is_writing = self._in_transaction
+        with self._session():
+            holders = [name, self._staged] if self._staged else [name]
+            names = [*holders, *(note_name("decoding", holder) for holder in holders)]
+            self._read_rows(names, locked=name if is_writing else None)
+            if self._staged and (staged := self._read[self._staged]):
+                if is_writing:
+                    self._enter_staging()
                 return staged
             self._staged = ""  # any runner may have finished the rebuild
-            return self._row(name)
-
-    def _row(self, name: str) -> tuple[int, str] | None:
-        sql = f"SELECT revision, position FROM {self._table} WHERE name = %s"
-        row: tuple[int, str] | None = self._execute(sql, name).fetchone()
-        return row
+            return self._read[name]
 
     def note_progress(self, name: str, revision: int, position: str) -> None:
-        self._execute(
-            f"INSERT INTO {self._table} VALUES (%s, %s, %s) ON CONFLICT (name) DO UPDATE"
-            " SET revision = excluded.revision, position = excluded.position",
-            self._staged or name, revision, position,
-        )  # fmt: skip
+        self._write_row(self._holder(name), revision, position)
 
     def query(self, sql: str, parameters: Any = ()) -> list[tuple[Any, ...]]:
-        with contextlib.closing(connect(self._dsn)) as connection:
-            return list(PostgresConnection(connection).execute(sql, parameters).fetchall())
+        database = Postgres(self._address, "aegis projection", {})
+        with contextlib.closing(database), database.guarding():
+            database.begin(writes=False)
+            rows = list(database.execute(sql, parameters).fetchall())
+            database.execute("ROLLBACK")  # or a pooler would close its connection to the server
+            return rows
+
+    def stamp(self) -> object:
+        with self._session():
+            return self._execute(f"SELECT sum(xmin::text::int8) FROM {self._table}").fetchone()[0]
+
+    def _holder(self, name: str) -> str:
+        return self._staged or name
+
+    def _row(self, name: str) -> tuple[int, str] | None:
+        with self._session():
+            if name not in self._read:
+                self._read_rows([name])
+            return self._read[name]
+
+    def _read_rows(self, names: list[str], locked: str | None = None) -> None:
+        lock = "" if locked is None else f"SELECT pg_advisory_xact_lock({self._key(locked)});"
+        table = self._table.replace("%", "%%")
+        try:
+            rows = self._execute(f"{lock}SELECT * FROM {table} WHERE name = ANY (%s)", names)
+        except library().errors.UndefinedTable as error:
+            raise SourceUnavailable(f"PostgreSQL has lost the table {self._table}.") from error
+        self._read |= dict.fromkeys(names) | {row[0]: (row[1], row[2]) for row in rows}
+
+    def _write_row(self, name: str, revision: int, text: str) -> None:
+        self._read[name] = revision, text
+        self._execute(
+            f"INSERT INTO {self._table.replace('%', '%%')} VALUES (%s, %s, %s) ON CONFLICT (name)"
+            " DO UPDATE SET revision = excluded.revision, position = excluded.position",
+            name, revision, text,
+        )  # fmt: skip
 
     # ---- rebuilds, for the runner
 
@@ -196,9 +260,31 @@ class PostgresTarget:
     def is_rebuilding(self) -> bool:
         return bool(self._staged)
 
+    def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
+        name, revision, create = (
+            projection.name,
+            projection.revision,
+            partial(projection.create, db),
+        )
+        if self._staged:
+            create()
+            return
+        self._lock("")  # so that the new objects are not another projection's
+        if old_revision is None:
+            catalog = Catalog(self._database.execute, self._schema)
+            before = {*catalog.objects()}
+            create()
+            layout = layout_of(catalog.parts(it for it in catalog.objects() if it not in before))
+        else:
+            with as_lost():
+                layout = self._rebuild(name, revision, partial(projection.drop, db)).in_place(
+                    create
+                )
+        self.write_note("layout", name, revision, as_text(layout))
+
     def stage(self, name: str, revision: int, *, anew: bool) -> bool:
         """Begin a rebuild in the open transaction. Returns False if it continues an earlier one."""
-        self._staged = f"aegis_rebuild_{self._key(name):x}"
+        self._staged = self._staging_of(name)
         if not anew and (begun := self._row(self._staged)) and begun[0] >= revision:
             return False
         allowed = "SELECT has_database_privilege(current_database(), 'CREATE')"
@@ -211,44 +297,83 @@ class PostgresTarget:
         self._enter_staging()
         return True
 
+    def rehearse(self, name: str, revision: int, drop: Callable[[Any], None]) -> None:
+        """Try the switch, and undo it. If it fails, give the rebuild up, and raise `Lost`."""
+        lost = None
+        with self.transaction() as db:
+            if self.progress(name) is None or not self._staged:
+                return
+            self._leave_staging()
+            try:
+                with undone(self._database.execute):
+                    self._rebuild(name, revision, partial(drop, db)).switch(is_rehearsal=True)
+            except Lost as error:
+                lost = error
+                self._execute(f"DROP SCHEMA {self._staged} CASCADE")
+                self._delete_rows(self._staged)
+        if lost is not None:
+            self._staged = ""
+            raise lost
+
     def hold(self, name: str, held: bool) -> None:
-        """Make other runners wait across transactions, so that the old tables do not get ahead."""
-        with self._outages():
-            self._execute(f"SELECT pg_advisory_{'' if held else 'un'}lock(%s)", self._key(name))
-            self._execute(f"SET idle_session_timeout = {60_000 if held else 'DEFAULT'}")
+        """Make other runners wait, so that the old tables do not get ahead. All transactions until
+        the end of the hold are one, which has their lock."""
+        self._is_held = held
+        with self._session():
+            if held:
+                self._lock(name)
 
     def switch(self, name: str, revision: int, drop: Callable[[Any], None], at: str) -> None:
-        """Replace the old tables by the staged ones, unless another runner has moved these away
-        from the position `at`."""
-        with self.transaction() as db:
+        """Put the staged tables in place, unless another runner has moved them away from the
+        position `at`. Raises `Lost`."""
+        with as_lost(), self.transaction() as db:
             if self.progress(name) != (revision, at) or not self._staged:
                 return
-            self._others = {}
-            self._use(self._search_path)
-            self._execute("SET LOCAL lock_timeout = 250")  # readers wait behind a waiting DROP
-            schemas = {"staged": self._staged, "live": self._schema}
-            for (grant,) in db.execute(_GRANTS, schemas).fetchall():
-                self._execute(grant)
-            drop(db)
-            while found := self._execute(_NEXT_OBJECT, self._staged).fetchone():
-                self._execute(f"ALTER {found[0]} {found[1]} SET SCHEMA {self._schema}")
-            self._execute(
-                f"DROP SCHEMA {self._staged}; DELETE FROM {self._table} WHERE name = %s;"
-                f" UPDATE {self._table} SET name = %s WHERE name = %s",
-                name, name, self._staged,
-            )  # fmt: skip
+            self._leave_staging()
+            layout = self._rebuild(name, revision, partial(drop, db)).switch(is_rehearsal=False)
+            decoding = self.note("decoding", name, revision)
+            self._delete_rows(self._staged)
+            self._delete_rows(name)
+            self._write_row(name, revision, at)
+            for kind, text in zip(_NOTES, (decoding, as_text(layout)), strict=True):
+                if text is not None:
+                    self._write_row(note_name(kind, name), revision, text)
+        self.hold(name, False)
         self._staged = ""
 
+    def _rebuild(self, name: str, revision: int, drop: Callable[[], None]) -> Rebuild:
+        old_revision = (self._row(name) or (0, ""))[0]
+        noted, layout = self._row(note_name("layout", name)) or (None, None)
+        return Rebuild(
+            self._database.execute,
+            (self._schema, self._staging_of(name)),
+            drop,
+            layout if noted == old_revision else None,
+            is_same_revision=old_revision == revision,
+        )
+
+    def _delete_rows(self, holder: str) -> None:
+        names = [holder, *(note_name(kind, holder) for kind in _NOTES)]
+        self._execute(f"DELETE FROM {self._table.replace('%', '%%')} WHERE name = ANY (%s)", names)
+
+    def _staging_of(self, name: str) -> str:
+        return f"aegis_rebuild_{self._key(name):x}"
+
     def _enter_staging(self) -> None:
-        if self._in_transaction:
-            self._use(f"{self._staged}, {self._search_path}")
-            self._others = dict(self._execute(_OTHER_TABLES, self._staged, self._table).fetchall())
+        self._use(f"{self._staged}, {self._search_path}")
+        self._others = dict(self._execute(_OTHER_TABLES, self._staged, self._table).fetchall())
+
+    def _leave_staging(self) -> None:
+        """Readers wait behind a waiting DROP, so it gives up soon. Copying rows may take long."""
+        self._others = {}
+        self._use(self._search_path)
+        self._execute("SET LOCAL lock_timeout = 250; SET LOCAL statement_timeout = 0")
 
     def _use(self, search_path: str) -> None:
         self._execute("SELECT set_config('search_path', %s, true)", search_path)
 
     def _check_writes(self) -> None:
-        for (table,) in self._execute(_WRITTEN).fetchall() if self._others else ():
+        for (table,) in self._execute(WRITTEN).fetchall() if self._others else ():
             if table in self._others:
                 raise _outside(f"it changes {self._others[table]}")
 
@@ -261,30 +386,11 @@ class PostgresTarget:
     def _key(self, name: str) -> int:
         return int.from_bytes(hashlib.sha256(f"{self._table} {name}".encode()).digest()[:7])
 
-    def _connect(self) -> None:
-        self._connection = connect(self._dsn, fallback_application_name="aegis projection")
-        self._connection.autocommit = True
-        self._execute(_SESSION)
+    def _lock(self, name: str) -> None:
+        self._execute("SELECT pg_advisory_xact_lock(%s)", self._key(name))
 
     def _execute(self, sql: str, *values: Any) -> Any:
-        if self._connection is None:
-            raise Misuse(NOT_OPEN)
-        if self._connection.closed and not self._in_transaction:
-            self._connect()
-        return PostgresConnection(self._connection).execute(sql, values)
-
-    @contextlib.contextmanager
-    def _outages(self) -> Iterator[None]:
-        try:
-            yield
-        except library().Error as error:
-            if not is_unavailable(error):
-                raise
-            raise SourceUnavailable(f"PostgreSQL is not available: {_first_line(error)}") from error
-
-
-def _first_line(error: BaseException) -> str:
-    return str(error).strip().partition("\n")[0]
+        return self._database.execute(sql, values)
 
 
 def _outside(what: str) -> Misuse:

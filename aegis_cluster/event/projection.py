@@ -22,30 +22,46 @@ only copy of events that the store has lost, and then only `rebuild` empties the
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
+import math
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypeVar, cast
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.failure import Failure
 from aegis_cluster.basics.loop_thread import in_thread_to_end
+from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.retries import RESTART, outlast
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check, has_lost_records
 from aegis_cluster.client.started import Started
-from aegis_cluster.errors import Misuse, OffsetOutOfRange, SourceUnavailable
+from aegis_cluster.databases import positions
+from aegis_cluster.databases.address import ALLOWED, Address, Place
+from aegis_cluster.databases.catalog import Lost
+from aegis_cluster.databases.errors import Trouble, classify, described, is_drivers, is_unavailable
+from aegis_cluster.errors import (
+    ConfigError,
+    Misuse,
+    OffsetOutOfRange,
+    SourceUnavailable,
+    TopicExists,
+)
 from aegis_cluster.event.names import Filter, check_plain
-from aegis_cluster.event.postgres_target import SCHEMES, PostgresConnection, PostgresTarget
+from aegis_cluster.event.postgres_target import PostgresConnection, PostgresTarget
+from aegis_cluster.event.projections import dead_letters
+from aegis_cluster.event.projections.dead_letters import Failed
+from aegis_cluster.event.projections.decoding import Decoding, types_in
 from aegis_cluster.event.state import BYTES_AS_TEXT, addition_for, packed, packed_for_old, unpacked
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subscription import Position, is_at_end
-from aegis_cluster.event.target import SQLiteTarget, Target
+from aegis_cluster.event.target import NOT_ITS_OWN, OwnTarget, SQLiteTarget, Target, note_name
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -64,6 +80,8 @@ REBUILD_PASSES: Final = 5
 """The most times that a rebuild catches up before other runners have to wait for its end."""
 PASS_S: Final = 1.0
 """The interval at which the checkpoint passes events of other streams, before they expire."""
+LIVE_S = 0.5
+"""The interval at which `live` looks for the commits of other runners."""
 _GET_STATE: Final = "SELECT state FROM {} WHERE key = CAST(? AS TEXT)"
 _PUT_STATE: Final = (
     "INSERT INTO {} VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET state = excluded.state"
@@ -80,6 +98,30 @@ class _NotAsked(Exception):
 
 class _Closed(Exception):
     """The engine was closed during a rebuild, whose tables are not complete."""
+
+
+class _WentBack(Exception):
+    """The target has lost the commit with which this revision began."""
+
+
+class _Again(Exception):
+    """An event has failed and is to be skipped, so its transaction is repeated."""
+
+
+def _is_configuration(error: Exception) -> bool:
+    return is_drivers(error) and classify(error) is Trouble.CONFIGURATION
+
+
+def _target_of(given: Any) -> Target:
+    if hasattr(given, "note_progress"):
+        return cast("Target", given)
+    if (address := Address.of(given)) is None:
+        raise Misuse(f"target is a {type(given).__name__} that names no database; give {ALLOWED}.")
+    if not address.is_postgres:
+        return SQLiteTarget(address.place)
+    target = PostgresTarget(address.place)
+    target._address = address
+    return target
 
 
 class Projection:
@@ -180,27 +222,47 @@ class ProjectionRunner:
     projection at the same time."""
 
     def __init__(
-        self, store: EventStore, projection: Projection, target: str | Path | Target
+        self,
+        store: EventStore,
+        projection: Projection,
+        target: Place | Target,
+        *,
+        on_error: Literal["stop", "skip", "dead_letter"] = "stop",
+        dead_letter: str | None = None,
     ) -> None:
-        """target: the path of a SQLite file, a `postgresql://` address, or a `Target`. Raises
-        `Misuse` for a projection without a name or with async methods."""
+        """target: the path of a SQLite file, a `postgresql://` address, or a `Target`.
+
+        on_error: what to do with an event at which `apply` fails. `"stop"` raises its error;
+        `"skip"` undoes its writes and logs it; `"dead_letter"` also sends it to the topic
+        `dead_letter`, by default `<name>.dead`.
+
+        Raises `ConfigError`, and `Misuse` for a projection without a name or with async methods.
+        """
         if not hasattr(store, "info"):
             arguments.instance(store, EventStore, "store", "give an aegis_cluster.event.EventStore")
         if isinstance(projection, type) or not hasattr(projection, "apply"):
             arguments.instance(projection, Projection, "projection", "give a Projection object")
-        if not isinstance(target, str) and not hasattr(target, "note_progress"):
-            arguments.instance(target, Path, "target", "give a path, or a postgresql:// address")
+        if on_error not in ("stop", "skip", "dead_letter"):
+            raise refusal("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
+        if dead_letter is not None and on_error != "dead_letter":
+            raise refusal("dead_letter", dead_letter, "None, except with on_error='dead_letter'")
+        self._target = _target_of(target)
         if not projection.name:
             raise Misuse(f"{type(projection).__name__} needs a `name`, by which it is found again.")
         check_plain(projection, "create", "drop", "apply", "key", "begin", "fold")
         self._store = store
         self._projection = projection
-        if isinstance(target, str) and target.startswith(SCHEMES):
-            target = PostgresTarget(target)
-        self._postgres = target if isinstance(target, PostgresTarget) else None
+        self._own = self._target if isinstance(self._target, OwnTarget) else None
+        self._postgres = self._own if isinstance(self._own, PostgresTarget) else None
+        self._decoding = Decoding.of(store) if self._own else Decoding("", {})
+        self._on_error = on_error
+        self._dead_topic = dead_letter or re.sub(r"[^A-Za-z0-9._-]", "-", projection.name) + ".dead"
+        self._failed: dict[tuple[str, int], Failed] = {}
+        """The events to skip in the next transaction, by stream and version."""
+        self._stamp: tuple[float, object] = (-math.inf, None)
+        """When `live` has last looked at the target, and what it has seen."""
         self._in_use = asyncio.Lock()
         self._warning = RepeatedWarning(log)
-        self._target: Target = SQLiteTarget(target) if isinstance(target, str | Path) else target
         self._checkpoint = Checkpoint()
         self._news = asyncio.Event()
         """Set at the next commit, and then replaced by a new event."""
@@ -209,6 +271,8 @@ class ProjectionRunner:
         self._is_open = False
         self.applied = 0
         """The number of events that were applied since the runner was opened or rebuilt."""
+        self.skipped = 0
+        """The number of those at which `apply` has failed; see `on_error`."""
 
     def __repr__(self) -> str:
         return f"<ProjectionRunner {self._projection.name}>"
@@ -241,10 +305,22 @@ class ProjectionRunner:
             try:
                 result = await self._once(partial(work, *arguments))
             except SourceUnavailable as error:
-                if self._postgres is None or not self._store.engine.session.is_open:
+                if self._own is None or not self._store.engine.session.is_open:
                     raise
                 self._outage = f"Projection {self._projection.name!r} waits. {error}"
                 self._warning.warn("target", self._outage)
+            except Lost as lost:
+                raise Misuse(
+                    f"Projection {self._projection.name!r} is not rebuilt, and its tables are"
+                    f" unchanged: {lost}. Remove that and add it again afterwards, or first alter"
+                    " the tables to what `create` makes."
+                ) from lost.__cause__
+            except Exception as error:
+                if self._own is None or not _is_configuration(error):
+                    raise
+                notes = " ".join(getattr(error, "__notes__", ()))
+                where = notes or f"Projection {self._projection.name!r} cannot use its database."
+                raise ConfigError(f"{where} {described(error)}.") from error
             else:
                 self._outage = ""
                 return result
@@ -260,16 +336,34 @@ class ProjectionRunner:
         return self._target.query(sql, parameters)
 
     async def live(self, sql: str, parameters: Any = ()) -> AsyncIterator[list[tuple[Any, ...]]]:
-        """Return the rows of a query now, and again whenever a commit of this runner changes them.
-        The iteration does not end automatically."""
+        """Return the rows of a query now, and again whenever a commit of any runner changes them.
+        The iteration waits through outages, and does not end automatically."""
         shown: list[tuple[Any, ...]] | None = None
         while True:
-            news = self._news
-            rows = self.query(sql, parameters)
+            news, stamp = self._news, await self._last_commit()
+            try:
+                query = partial(self.query, sql, parameters)
+                rows = query() if self._postgres is None else await in_thread_to_end(query)
+            except SourceUnavailable:
+                await asyncio.sleep(RESTART.pause_s(0))
+                continue
             if rows != shown:
                 shown = rows
                 yield rows
-            await news.wait()
+            while not news.is_set() and stamp == await self._last_commit():
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LIVE_S):
+                        await news.wait()
+
+    async def _last_commit(self) -> object:
+        """Return a value that changes with the commits of all runners. Callers share one look."""
+        now = asyncio.get_running_loop().time()
+        if self._is_open and now >= self._stamp[0] + LIVE_S:
+            look = partial(self._target.progress, self._projection.name)
+            self._stamp = now, self._stamp[1]
+            with suppress(SourceUnavailable):
+                self._stamp = now, await self._once(self._own.stamp if self._own else look)
+        return self._stamp[1]
 
     def state(self, key: str) -> Any:
         """The state of one key of a `StateProjection`; None if there was no event for it."""
@@ -337,19 +431,30 @@ class ProjectionRunner:
             await self._on_target(self._apply, [], begin, status.next)
 
     async def _follow(self, progress: Progress | None, ends: dict[int, int], *, live: bool) -> None:
-        await self._require_revision()
-        catch_up = partial(self._subscribe, progress, ends, live=False)
-        with suppress(_Closed):
-            while self._postgres is not None and self._postgres.is_rebuilding:
-                switch = partial(self._switch, self._postgres, catch_up)
-                await (outlast(switch) if live else switch())
-            await self._subscribe(progress, ends, live=live)
+        name, revision = self._projection.name, self._projection.revision
+        catch_up, postgres = partial(self._subscribe, progress, ends, live=False), self._postgres
+        while True:
+            try:
+                await self._require_revision()
+                await (outlast(self._send_dead_letters) if live else self._send_dead_letters())
+                if postgres is not None and postgres.is_rebuilding:
+                    await self._on_target(postgres.rehearse, name, revision, self._projection.drop)
+                while postgres is not None and postgres.is_rebuilding:
+                    switch = partial(self._switch, postgres, catch_up)
+                    await (outlast(switch) if live else switch())
+                await self._subscribe(progress, ends, live=live)
+            except _WentBack:
+                log.warning("The target of projection %r has lost its last rebuild.", name)
+                continue
+            except _Closed:
+                pass
+            return
 
     async def _switch(
         self, target: PostgresTarget, catch_up: Callable[[], Awaitable[None]]
     ) -> None:
         """Complete the staged tables of a rebuild, and try to put them in place of the old ones."""
-        name, revision = self._projection.name, self._projection.revision
+        name = self._projection.name
         for _ in range(REBUILD_PASSES):
             before = self.applied
             await catch_up()
@@ -358,18 +463,23 @@ class ProjectionRunner:
         try:
             await self._on_target(target.hold, name, True)
             await catch_up()
-            await self._once(
-                lambda: target.switch(name, revision, self._projection.drop, str(self._checkpoint))
-            )
-        except SourceUnavailable as error:
-            self._warning.warn(
-                "switch", f"Projection {name!r} cannot drop its old tables yet. {error}"
-            )
+            if why := await self._on_target(self._try_switch, target):
+                text = f"Projection {name!r} cannot drop its old tables yet. {why}"
+                self._warning.warn("switch", text)
         finally:
             with suppress(SourceUnavailable):  # the lock ends with its connection
                 await self._once(partial(target.hold, name, False))
         if target.is_rebuilding:
             await asyncio.sleep(RESTART.pause_s(0))
+
+    def _try_switch(self, target: PostgresTarget) -> str:
+        """Return why the switch has to wait, if it has to."""
+        name, revision = self._projection.name, self._projection.revision
+        try:
+            target.switch(name, revision, self._projection.drop, str(self._checkpoint))
+        except SourceUnavailable as error:
+            return str(error)
+        return ""
 
     async def _subscribe(
         self, progress: Progress | None, ends: dict[int, int], *, live: bool
@@ -400,19 +510,63 @@ class ProjectionRunner:
     ) -> bool:
         """Apply the events of a subscription. Returns False if another runner has moved the
         projection, so that these events are not the next ones."""
+        now = asyncio.get_running_loop().time
+        look_at = now() + positions.LOOK_S
         while True:
             polled = await events._poll_whole(EVENTS_PER_COMMIT, PASS_S)
             end, is_done = events.checkpoint, events.has_ended and not polled
             if end != begin or is_done:
-                if not await self._apply_as_allowed(polled, begin, end):
+                is_next = await self._apply_or_skip(polled, begin, end)
+                self._news.set()
+                self._news, look_at = asyncio.Event(), now() + positions.LOOK_S
+                if not is_next:
                     return False
                 self._report(progress, ends)
-                self._news.set()
-                self._news, begin = asyncio.Event(), end
+                begin = end
+            elif self._postgres is not None and now() >= look_at:
+                if not await self._on_target(self._is_at, begin):  # after a failover
+                    return False
+                look_at = now() + positions.LOOK_S
             if is_done:
                 if events._closed and self._postgres is not None and self._postgres.is_rebuilding:
                     raise _Closed
                 return True
+
+    async def _apply_or_skip(self, events: list[Event], begin: Checkpoint, end: Checkpoint) -> bool:
+        self._failed = {}
+        while True:
+            try:
+                is_next = await self._apply_as_allowed(events, begin, end)
+            except _Again:
+                continue
+            for failed in self._failed.values() if is_next else ():
+                self.skipped += 1
+                text = f"Projection {self._projection.name!r} skips {failed}: {failed.error}"
+                self._warning.warn("skips", text)
+            if is_next and self._failed:
+                await outlast(self._send_dead_letters)
+            return is_next
+
+    async def _send_dead_letters(self) -> None:
+        if self._on_error == "dead_letter" and (failed := await self._on_target(self._unsent)):
+            with suppress(TopicExists):
+                await self._store.engine.create_topic(self._dead_topic, partitions=1)
+            await dead_letters.publish(self._store, self._dead_topic, self._projection.name, failed)
+            await self._on_target(self._note_sent, failed)
+
+    def _unsent(self) -> list[Failed]:
+        read = self._own._row if self._own else self._target.progress
+        row = read(note_name("dead letters", self._projection.name))
+        return dead_letters.failed_in(row[1] if row else None)
+
+    def _note_unsent(self, failed: list[Failed]) -> None:
+        write = self._own._write_row if self._own else self._target.note_progress
+        write(note_name("dead letters", self._projection.name), 0, json.dumps(failed))
+
+    def _note_sent(self, sent: list[Failed]) -> None:
+        with self._target.transaction():
+            self._target.progress(self._projection.name)  # for its lock
+            self._note_unsent([failed for failed in self._unsent() if failed not in sent])
 
     async def _apply_as_allowed(
         self, events: list[Event], begin: Checkpoint, end: Checkpoint
@@ -443,19 +597,93 @@ class ProjectionRunner:
         """
         projection, target = self._projection, self._target
         with target.transaction() as db:
-            if not self._take_up():
-                raise Misuse(
-                    f"Projection {projection.name!r} is no longer of revision"
-                    f" {projection.revision}: another program has rebuilt it."
-                )
-            if self._checkpoint.offsets != begin.offsets:
+            if not self._is_at(begin):
                 return False
+            self._note_decoding(events)
             for event in events:
-                projection.apply(event, db)
+                if self._failed:
+                    self._apply_alone(event, db)
+                    continue
+                try:
+                    projection.apply(event, db)
+                except Exception as error:  # noqa: BLE001 - whatever `apply` raises
+                    self._fail(event, error)
+                    raise _Again from None
+            if self._failed and self._on_error == "dead_letter":
+                self._note_unsent([*self._unsent(), *self._failed.values()])
             target.note_progress(projection.name, projection.revision, str(end))
         self._checkpoint = end
         self.applied += len(events)
         return True
+
+    def _apply_alone(self, event: Event, db: Any) -> None:
+        """Apply an event so that its failure undoes no other, if the target has savepoints."""
+        if (event.aggregate_id, event.version) not in self._failed:
+            try:
+                with db if self._own else nullcontext():
+                    self._projection.apply(event, db)
+            except Exception as error:  # noqa: BLE001
+                self._fail(event, error)
+                if self._own is None:
+                    raise _Again from None
+
+    def _fail(self, event: Event, error: Exception) -> None:
+        """Note an event to be skipped, or raise its error."""
+        if isinstance(error, _NotAsked):
+            raise error
+        failed = Failed.of(event, error)
+        is_general = _is_configuration(error) or str(error) == NOT_ITS_OWN
+        is_outage = isinstance(error, SourceUnavailable) or (
+            is_drivers(error) and is_unavailable(error)
+        )
+        if self._on_error == "stop" or is_general or is_outage:
+            error.add_note(f"Projection {self._projection.name!r} failed at {failed}.")
+            raise error
+        self._failed[failed.stream, failed.version] = failed
+
+    def _is_at(self, begin: Checkpoint) -> bool:
+        """Take up the target's position, whether it is ahead of `begin`, behind it, or equal."""
+        name, revision = self._projection.name, self._projection.revision
+        if not self._take_up():
+            stored = self._target.progress(name)
+            left = self._own._row(note_name("left revision", name)) if self._own else None
+            if stored is None or (
+                self._own and stored[0] < revision and (left or (0,))[0] != revision
+            ):
+                raise _WentBack
+            raise Misuse(
+                f"Projection {name!r} is no longer of revision {revision}: another program has"
+                " rebuilt it."
+            )
+        have = self._checkpoint.offsets
+        if self._own and any(have.get(n, 0) < offset for n, offset in begin.offsets.items()):
+            log.warning(
+                "The target of projection %r has gone back; events are applied again.", name
+            )
+        return have == begin.offsets
+
+    def _note_decoding(self, events: list[Event]) -> None:
+        """Raises `Misuse` if the tables' events were decoded in another way than these."""
+        if self._own is None:
+            return
+        name, revision, own = self._projection.name, self._projection.revision, self._decoding
+        text, coming = self._own.note("decoding", name, revision), types_in(events, own)
+        stored = own if text is None else Decoding.read(text)
+        if difference := stored.difference(own, coming):
+            raise Misuse(
+                f"The tables of projection {name!r} were built {difference}. Use the application's"
+                f" store. If that has changed, increase `revision`, or {_REBUILD}."
+            )
+        if (joined := stored.joined(own, coming)) != stored or text is None:
+            self._own.write_note("decoding", name, revision, str(joined))
+
+    def _stored_decoding(self) -> Decoding | None:
+        """Return how the tables were built, of whatever revision; None if that is not known."""
+        assert self._own is not None
+        if (stored := self._target.progress(self._projection.name)) is None:
+            return self._decoding
+        text = self._own.note("decoding", self._projection.name, stored[0])
+        return None if text is None else Decoding.read(text)
 
     def _report(self, progress: Progress | None, ends: dict[int, int]) -> None:
         if progress is not None:
@@ -474,24 +702,28 @@ class ProjectionRunner:
     def _begin(self, *, force: bool = False) -> None:
         """Create empty tables and reset the position. force: also if the projection has started."""
         projection, target = self._projection, self._target
+        name, revision = projection.name, projection.revision
         with target.transaction() as db:
-            stored = target.progress(projection.name)
+            stored = target.progress(name)
             if not force and stored is not None and stored[0] >= projection.revision:
                 self._take_up()  # another runner was faster
                 return
             postgres = self._postgres
-            if stored is not None and (postgres is None or postgres.rebuilds_in_place):
-                projection.drop(db)
-            elif (
-                stored
-                and postgres
-                and not postgres.stage(projection.name, projection.revision, anew=force)
-            ):
+            is_staged = stored is not None and postgres and not postgres.rebuilds_in_place
+            if postgres and is_staged and not postgres.stage(name, revision, anew=force):
                 self._take_up()
                 return
-            projection.create(db)
-            target.note_progress(projection.name, projection.revision, "")
-        self._checkpoint, self.applied = Checkpoint(), 0
+            if self._own is None:
+                if stored is not None:
+                    projection.drop(db)
+                projection.create(db)
+            else:
+                self._own.begin(projection, db, None if stored is None else stored[0])
+                self._own.write_note("decoding", name, revision, str(self._decoding))
+                if stored is not None and stored[0] > revision:  # which is no loss of commits
+                    self._own._write_row(note_name("left revision", name), stored[0], "")
+            target.note_progress(name, revision, "")
+        self._checkpoint, self.applied, self.skipped = Checkpoint(), 0, 0
 
     # ---- whether the tables fit the store and the program
 

@@ -7,12 +7,19 @@ get a connection on which they cannot end the transaction.
 from __future__ import annotations
 
 import contextlib
+import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, Protocol, Self
 
-from aegis_cluster.errors import Misuse, SourceError
+from aegis_cluster.databases.address import Address, Addressed
+from aegis_cluster.databases.errors import explained, is_unavailable
+from aegis_cluster.databases.sqlite import SQLite
+from aegis_cluster.databases.values import converted, for_sqlite
+from aegis_cluster.errors import Misuse, SourceError, SourceUnavailable
+from aegis_cluster.event.projections import sqlite_rebuild
 
 PROGRESS_TABLE: Final = "aegis_projection"
 _WRONG_PATH: Final = ("SQLITE_CANTOPEN", "SQLITE_NOTADB", "SQLITE_READONLY")
@@ -50,6 +57,54 @@ NOT_ITS_OWN: Final = (
 )
 
 
+class OwnTarget(Addressed):
+    """What SQLite and PostgreSQL have beyond `Target`. *Notes* about a projection are further rows
+    in the table of positions, which releases up to 0.4 pass over."""
+
+    def note(self, kind: str, name: str, revision: int) -> str | None:
+        """Return a note, unless an earlier release has rebuilt the projection since."""
+        stored = self._row(note_name(kind, self._holder(name)))
+        return stored[1] if stored is not None and stored[0] == revision else None
+
+    def write_note(self, kind: str, name: str, revision: int, text: str) -> None:
+        self._write_row(note_name(kind, self._holder(name)), revision, text)
+
+    def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
+        """Give a projection new tables in the open transaction. Raises `Lost`."""
+        raise NotImplementedError
+
+    def stamp(self) -> object:
+        """Return a value that changes with each commit of any runner."""
+        raise NotImplementedError
+
+    def _holder(self, name: str) -> str:
+        """Return the name of the row with a projection's position."""
+        return name
+
+    def _row(self, name: str) -> tuple[int, str] | None:
+        raise NotImplementedError
+
+    def _write_row(self, name: str, revision: int, text: str) -> None:
+        raise NotImplementedError
+
+
+def note_name(kind: str, name: str) -> str:
+    return f"aegis {kind}: {name}"
+
+
+class _Cursor(sqlite3.Cursor):
+    """Takes all types of values."""
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        return super().execute(sql, converted(parameters, for_sqlite))
+
+    def executemany(self, sql: str, rows: Any, /) -> Self:
+        return super().executemany(sql, (converted(row, for_sqlite) for row in rows))
+
+
+_execute: Final[Callable[..., sqlite3.Cursor]] = sqlite3.Connection.execute
+
+
 class _Connection(sqlite3.Connection):
     """The connection that projections get. They cannot end its transaction, because it contains the
     results of many events and the position."""
@@ -57,6 +112,20 @@ class _Connection(sqlite3.Connection):
     is_spoilt = False
     """Whether a projection has called `rollback`."""
     _is_ours = False
+
+    def cursor(self, factory: Any = _Cursor) -> Any:
+        return super().cursor(factory)
+
+    def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
+        try:  # converting only after a failure is much quicker
+            return _execute(self, sql, parameters)
+        except (sqlite3.ProgrammingError, sqlite3.InterfaceError) as error:
+            if "binding parameter" not in str(error):
+                raise
+        return _execute(self, sql, converted(parameters, for_sqlite))
+
+    def executemany(self, sql: str, rows: Any, /) -> sqlite3.Cursor:
+        return _Cursor(self).executemany(sql, rows)
 
     def transact(self, sql: str) -> None:
         """Begin or end the transaction. The SQL comment makes the statement different from those of
@@ -94,7 +163,7 @@ class _Connection(sqlite3.Connection):
     def executescript(self, sql_script: str) -> sqlite3.Cursor:
         """Run statements in the open transaction. The original method of `sqlite3` would commit it
         first."""
-        cursor, statement = self.cursor(), ""
+        cursor, statement = _Cursor(self), ""
         for piece in sql_script.split(";"):
             statement += piece + ";"
             if sqlite3.complete_statement(statement):
@@ -103,79 +172,116 @@ class _Connection(sqlite3.Connection):
         return cursor.execute(statement)
 
 
-class SQLiteTarget:
+class SQLiteTarget(OwnTarget):
     """A SQLite file as the target of projections. Several projections and processes may share it;
     see `Target`."""
 
     def __init__(self, path: str | Path) -> None:
-        self._path = Path(path)
-        self._db: _Connection | None = None
+        self._address = Address(os.fsdecode(Path(path)), False)
+        self._database = SQLite(self._address.place, timeout=BUSY_S, factory=_Connection)
+        self._is_open = False
 
     def open(self) -> None:
-        """Open or create the file. Raises `SourceError`."""
+        """Open or create the file. Raises `SourceError`, `SourceUnavailable`."""
+        self._is_open = True
         try:
-            self._open()
+            with self._outages():
+                self._opened()
         except sqlite3.DatabaseError as error:
             if not error.sqlite_errorname.startswith(_WRONG_PATH):
                 raise
             raise SourceError(
-                f"The projection's target {self._path} cannot be opened: {error}. Give a SQLite"
-                " file, or a new name, in a directory that exists and is writable."
+                f"The projection's target {self._database.name} cannot be opened: {error}. Give a"
+                " SQLite file, or a new name, in a directory that exists and is writable."
             ) from error
 
-    def _open(self) -> None:
-        self._db = sqlite3.connect(
-            self._path, isolation_level=None, timeout=BUSY_S, factory=_Connection
+    def close(self) -> None:
+        self._is_open = False
+        self._database.close()
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[sqlite3.Connection]:
+        with self._outages():
+            db = self._opened()
+            db.is_spoilt = False
+            with self._database.transaction():
+                yield db
+                if db.is_spoilt:
+                    raise Misuse(NOT_ITS_OWN)
+
+    def progress(self, name: str) -> tuple[int, str] | None:
+        return self._row(name)
+
+    def note_progress(self, name: str, revision: int, position: str) -> None:
+        self._write_row(name, revision, position)
+
+    def query(self, sql: str, parameters: Any = ()) -> list[tuple[Any, ...]]:
+        connection = sqlite3.connect(self._database.name, timeout=BUSY_S)
+        with self._outages(), contextlib.closing(connection) as db:
+            return db.execute(sql, converted(parameters, for_sqlite)).fetchall()
+
+    def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
+        name, revision = projection.name, projection.revision
+        layout = sqlite_rebuild.rebuild(
+            db,
+            (lambda: None) if old_revision is None else partial(projection.drop, db),
+            partial(projection.create, db),
+            None if old_revision is None else self.note("layout", name, old_revision),
+            is_same_revision=old_revision == revision,
         )
-        self._db.set_authorizer(self._db.authorize)
-        self._db.execute("PRAGMA journal_mode = WAL")
+        self.write_note("layout", name, revision, layout)
+
+    def stamp(self) -> object:
+        """Each write gives its row a new rowid."""
+        with self._outages():
+            return self._opened().execute(f"SELECT max(rowid) FROM {PROGRESS_TABLE}").fetchone()[0]
+
+    def _row(self, name: str) -> tuple[int, str] | None:
+        with self._outages():
+            db = self._opened()
+            if not db.in_transaction:
+                self._database.check_file()
+            sql = f"SELECT revision, position FROM {PROGRESS_TABLE} WHERE name = ?"
+            row: tuple[int, str] | None = db.execute(sql, (name,)).fetchone()
+            return row
+
+    def _write_row(self, name: str, revision: int, text: str) -> None:
+        self._opened().execute(
+            f"INSERT OR REPLACE INTO {PROGRESS_TABLE} VALUES (?, ?, ?)", (name, revision, text)
+        )
+
+    def _opened(self) -> _Connection:
+        if not self._is_open:
+            raise Misuse(NOT_OPEN)
+        if self._database.connection is None:
+            try:
+                self._prepare(self._database.open())
+            except BaseException:
+                self._database.close()
+                raise
+        db: _Connection = self._database.connection
+        return db
+
+    def _prepare(self, db: _Connection) -> None:
+        db.set_authorizer(db.authorize)
+        db.execute("PRAGMA journal_mode = WAL")
         # A power cut may undo the newest transactions with their progress. They are repeated then.
-        self._db.execute("PRAGMA synchronous = NORMAL")
-        self._db.execute("PRAGMA fullfsync = ON")  # on macOS, past the drive's cache
-        self._db.execute(
+        db.execute("PRAGMA synchronous = NORMAL")
+        db.execute(
             f"CREATE TABLE IF NOT EXISTS {PROGRESS_TABLE}"
             " (name TEXT PRIMARY KEY, revision INTEGER, position TEXT)"
         )
 
-    def close(self) -> None:
-        db, self._db = self._db, None
-        if db is not None:
-            db.close()
-
     @contextlib.contextmanager
-    def transaction(self) -> Iterator[sqlite3.Connection]:
-        db = self._opened()
-        db.is_spoilt = False
-        db.transact("BEGIN IMMEDIATE")
+    def _outages(self) -> Iterator[None]:
         try:
-            yield db
-            if db.is_spoilt:
-                raise Misuse(NOT_ITS_OWN)
-            db.transact("COMMIT")
-        except BaseException as error:
-            if db.in_transaction:  # SQLite ends it by itself if the disk is full
-                db.transact("ROLLBACK")
+            yield
+        except sqlite3.Error as error:
             if getattr(error, "sqlite_errorname", None) == "SQLITE_AUTH":
                 raise Misuse(NOT_ITS_OWN) from error
-            raise
-
-    def progress(self, name: str) -> tuple[int, str] | None:
-        row = self._opened().execute(
-            f"SELECT revision, position FROM {PROGRESS_TABLE} WHERE name = ?", (name,)
-        )
-        progress: tuple[int, str] | None = row.fetchone()
-        return progress
-
-    def note_progress(self, name: str, revision: int, position: str) -> None:
-        self._opened().execute(
-            f"INSERT OR REPLACE INTO {PROGRESS_TABLE} VALUES (?, ?, ?)", (name, revision, position)
-        )
-
-    def query(self, sql: str, parameters: Any = ()) -> list[tuple[Any, ...]]:
-        with contextlib.closing(sqlite3.connect(self._path, timeout=BUSY_S)) as db:
-            return db.execute(sql, parameters).fetchall()
-
-    def _opened(self) -> _Connection:
-        if self._db is None:
-            raise Misuse(NOT_OPEN)
-        return self._db
+            if f"no such table: {PROGRESS_TABLE}" in str(error):  # after a restore
+                self._database.close()
+                raise SourceUnavailable(f"{self._database.name} has lost its positions.") from error
+            if not is_unavailable(error):
+                raise
+            raise explained(error, f"SQLite {self._database.name}") from error

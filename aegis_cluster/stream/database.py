@@ -1,7 +1,7 @@
 """Writes records to a database: each batch is one statement for many rows, and one commit.
 
     upsert = "INSERT INTO totals VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET total = excluded.total"
-    stream.sink(DatabaseSink(lambda: sqlite3.connect("totals.db"), upsert, lambda key, v: (key, v)))
+    stream.sink(DatabaseSink("totals.db", upsert, lambda key, v: (key, v)))
 
 The rules it protects: rows are written before the position is committed. So a crash loses none, and
 some are written again. A row that the database refuses fails alone. An unavailable database causes
@@ -11,35 +11,38 @@ no row to fail. A worker also fences its writes: see `sinks.fencing`.
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
-from datetime import date, time
-from decimal import Decimal
+from dataclasses import dataclass, field
 from typing import Any, Final
-from uuid import UUID
 
-from aegis_cluster.basics.database_errors import is_unavailable, kinds_of, sqlstate_of
-from aegis_cluster.errors import UnsupportedPayload
-from aegis_cluster.wire.types import Unchanged, type_of
-
-IDLE_LIMIT: Final = "SET LOCAL idle_in_transaction_session_timeout = '30s'"
-"""Lets PostgreSQL end the transaction of a frozen worker, whose locks hold its successor up."""
+from aegis_cluster.databases.address import ALLOWED, Address, Place
+from aegis_cluster.databases.drivers import Connector
+from aegis_cluster.databases.errors import Trouble, classify, sqlstate_of
+from aegis_cluster.errors import ConfigError, UnsupportedPayload
+from aegis_cluster.wire.types import Unchanged
 
 
 @dataclass(eq=False)
 class DatabaseSink:
     """Writes records to a database with your own SQL, at least once. See also `TableSink`.
 
-    connect: returns a connection as in PEP 249 (`sqlite3`, `psycopg2`, ...), for one batch. It is
-    called in a helper thread. statement: an SQL statement with placeholders. It should be one that
-    may run again for the same record, such as an upsert. row: returns the parameters for a key and
-    a value, or with `sink(…, with_record=True)` for a `Record`.
+    connect: the path of a SQLite file, a PostgreSQL URL, or a function that returns a connection as
+    in PEP 249, for one batch. That is called in a helper thread.
+
+    statement: an SQL statement with the driver's placeholders. It should be one that may run again
+    for the same record, such as an upsert.
+
+    row: returns the parameters for a key and a value, or with `sink(…, with_record=True)` for a
+    `Record`.
     """
 
-    connect: Callable[[], Any]
+    connect: Callable[[], Any] | Place = field(repr=False)
     statement: str
     row: Callable[..., Sequence[Any]]
+
+    def __post_init__(self) -> None:
+        if not callable(self.connect) and Address.of(self.connect) is None:
+            raise ConfigError(f"A DatabaseSink needs a function, or {ALLOWED}.", key="connect")
 
     async def write(self, rows: list[Sequence[Any]]) -> dict[int, Exception]:
         """Write and commit rows. Returns the errors of the rows that the database rejects, by
@@ -50,122 +53,55 @@ class DatabaseSink:
         """
         return await asyncio.to_thread(self._write, rows)
 
-    def _write(
-        self, rows: list[Sequence[Any]], batch: Transactions | None = None
-    ) -> dict[int, Exception]:
-        batch, connection = batch or Transactions(), self.connect()
-        try:
-            rows = _for_driver(rows, connection)
-            self._insert(connection, rows, len(rows), batch)
-        finally:
-            connection.close()
-        refused = batch.refused
-        unclear = [
-            error for index, error in refused.items() if not _is_the_rows(error, rows[index])
-        ]
-        if unclear and len(unclear) == len(rows):  # if other rows succeed, the statement is right
-            raise unclear[0]
-        return refused
+    def _write(self, rows: list[Sequence[Any]], batch: Batch | None = None) -> dict[int, Exception]:
+        batch = batch or Batch(Connector(self.connect))
+        with batch.connector.connected():
+            rows = batch.connector.adapted(rows)
+            self._insert(rows, len(rows), batch)
+            unclear = [error for error in batch.refused.values() if _is_unclear(error)]
+            if unclear and len(unclear) == len(rows):  # if others succeed, the statement is right
+                raise unclear[0]
+            if len(rows) - 1 in batch.refused:  # it counts, but no commit has followed it
+                self._insert(rows, len(rows), batch)
+        return batch.refused
 
-    def _insert(self, connection: Any, rows: list[Any], end: int, batch: Transactions) -> None:
+    def _insert(self, rows: list[Any], end: int, batch: Batch) -> None:
         """Write the remaining rows before `end` at once. If that fails, write each half."""
-        batch.begin(connection)
+        batch.begin()
         some = rows[batch.done : end]
         try:
             _refuse_unchanged(some)
             if some:
-                connection.cursor().executemany(self.statement, some)
-            batch.commit(connection, end)
+                batch.connector.connection.cursor().executemany(self.statement, some)
+            batch.commit(end)
         except Exception as error:
-            if _is_no_rows(error) or not some:
+            if not some or not (classify(error) is Trouble.ROW or _is_unclear(error)):
                 raise
-            batch.rollback(connection)
+            batch.connector.rollback()
             if len(some) == 1:
                 batch.refused[batch.done], batch.done = error, end
         if batch.done < end:
-            self._insert(connection, rows, batch.done + len(some) // 2, batch)
-            self._insert(connection, rows, end, batch)
+            self._insert(rows, batch.done + len(some) // 2, batch)
+            self._insert(rows, end, batch)
 
 
-class Transactions:
-    """The transactions that write one batch, also if their connection is in autocommit mode.
+class Batch:
+    """The transactions that write one batch.
 
     done: the number of rows that are written or refused. refused: the errors, by index.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, connector: Connector) -> None:
+        self.connector = connector
         self.done = 0
         self.refused: dict[int, Exception] = {}
-        self._by_sql = False
 
-    def begin(self, connection: Any) -> None:
-        mode = getattr(connection, "get_autocommit", lambda: getattr(connection, "autocommit", 0))
-        is_sqlite = isinstance(connection, sqlite3.Connection)
-        self._by_sql = not connection.in_transaction if is_sqlite else mode() is True
-        if self._by_sql:
-            connection.cursor().execute("BEGIN")
-        version = getattr(getattr(connection, "info", None), "server_version", 0)
-        if _drivers(connection) & {"psycopg", "psycopg2"} and version >= 100_000:
-            connection.cursor().execute(IDLE_LIMIT)
+    def begin(self) -> None:
+        self.connector.begin()
 
-    def commit(self, connection: Any, done: int) -> None:
-        if self._by_sql:
-            connection.cursor().execute("COMMIT")
-        else:
-            connection.commit()
-        self.done = done
-
-    def rollback(self, connection: Any) -> None:
-        if self._by_sql and getattr(connection, "in_transaction", True):
-            connection.cursor().execute("ROLLBACK")
-        else:
-            connection.rollback()
-
-
-def _drivers(connection: Any) -> set[str]:
-    return {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
-
-
-def _for_driver(rows: list[Any], connection: Any) -> list[Any]:
-    """Return the rows with text for those values of the table of types that the driver cannot
-    write. An adapter that the program has registered comes first."""
-    drivers = _drivers(connection)
-    if "sqlite3" in drivers:
-        convert = _for_sqlite
-    elif "psycopg2" in drivers:
-        convert = _for_psycopg2
-    else:
-        return rows
-    return [_converted(row, convert) for row in rows]
-
-
-def _converted(row: Any, convert: Callable[[Any], Any]) -> Any:
-    if type(row) is dict:
-        return {name: convert(value) for name, value in row.items()}
-    return tuple(map(convert, row)) if isinstance(row, list | tuple) else row
-
-
-def _for_sqlite(value: Any) -> Any:
-    row = type_of(value)
-    if row is None or row.kind in (bytes, Unchanged):
-        return value
-    adapter = sqlite3.adapters.get((type(value), sqlite3.PrepareProtocol))
-    if adapter is not None and getattr(adapter, "__module__", "") != "sqlite3.dbapi2":
-        return value
-    # Dates and times are written as by Python's own adapters, which are deprecated.
-    return str(value) if isinstance(value, date) else row.to_text(value)
-
-
-def _for_psycopg2(value: Any) -> Any:
-    if type(value) is list:
-        return list(map(_for_psycopg2, value))
-    if isinstance(value, UUID):
-        from psycopg2.extensions import ISQLQuote, adapters
-        from psycopg2.extras import UUID_adapter
-
-        return value if (UUID, ISQLQuote) in adapters else UUID_adapter(value)
-    # It would write an infinity as NaN.
-    return str(value) if isinstance(value, Decimal) and value.is_infinite() else value
+    def commit(self, done: int) -> None:
+        self.connector.commit()
+        self.done = max(self.done, done)
 
 
 def _refuse_unchanged(rows: list[Any]) -> None:
@@ -179,34 +115,13 @@ def _refuse_unchanged(rows: list[Any]) -> None:
             )
 
 
-_PLAIN: Final = (type(None), int, float, str, bytes, date, time)
-"""Types that every driver can write."""
-_WRONG_TYPE: Final = "42804"
-"""PostgreSQL's code for a value of the wrong type."""
 _NO_FUNCTION: Final = "42883"
 """PostgreSQL's code for a missing function, either for values of these types or for all."""
-_RAISED: Final = "P0"
-"""The start of PostgreSQL's codes for errors that a function of the database raises."""
 
 
-def _is_no_rows(error: Exception) -> bool:
-    """Whether no row can have caused the error: the database is unavailable, or refuses the
-    statement."""
+def _is_unclear(error: Exception) -> bool:
+    """Whether an error may be the statement's or a row's, such as a wrong number of values."""
+    if classify(error) is not Trouble.CONFIGURATION:
+        return False
     code = sqlstate_of(error)
-    return (
-        is_unavailable(error)
-        or bool(kinds_of(error) & {"OperationalError", "InterfaceError"})
-        or (code.startswith("42") and code not in (_WRONG_TYPE, _NO_FUNCTION))
-    )
-
-
-def _is_the_rows(error: Exception, row: Sequence[Any] | Mapping[str, Any]) -> bool:
-    """Whether a row has certainly caused the error: by its data, or by a value that the driver
-    refuses, such as a number that is too large, or a nested value."""
-    kinds, code = kinds_of(error), sqlstate_of(error)
-    if kinds & {"DataError", "IntegrityError"} or "Error" not in kinds:
-        return True
-    if code:
-        return code == _WRONG_TYPE or code.startswith(_RAISED)
-    values = row.values() if isinstance(row, Mapping) else row
-    return any(not isinstance(value, _PLAIN) for value in values)
+    return code == _NO_FUNCTION if code else "Operational" not in type(error).__name__

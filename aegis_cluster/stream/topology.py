@@ -22,6 +22,7 @@ from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.tables.specs import TableSpec
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.database import DatabaseSink
     from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.sinks.table_sink import TableSink
     from aegis_cluster.stream.windows import WindowKind
@@ -377,6 +378,10 @@ class Topology:
     def topology_topic(self) -> str:
         """The name of the topic with the application's stored topology."""
         return self.changelog_topic("__topology")
+
+    @property
+    def database_sinks(self) -> list[DatabaseSink]:
+        return [node.spec.target for node in self.nodes if isinstance(node.spec, WriteRows)]
 
     @property
     def offsets_topic(self) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from aegis_cluster import event
 from aegis_cluster.basics import arguments
@@ -28,7 +28,7 @@ from aegis_cluster.sync.engine import StreamingEngine, parts
 from aegis_cluster.sync.queues import PersistentSubscription, Settled
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from aegis_cluster.databases.address import Place
 
 
 class EventSubscription(Steps[event.EventSubscription]):
@@ -151,12 +151,25 @@ class ProjectionRunner(Job[event.ProjectionRunner]):
     states = plain(event.ProjectionRunner.states)
 
     def __init__(
-        self, store: EventStore, projection: event.Projection, target: str | Path | event.Target
+        self,
+        store: EventStore,
+        projection: event.Projection,
+        target: Place | event.Target,
+        *,
+        on_error: Literal["stop", "skip", "dead_letter"] = "stop",
+        dead_letter: str | None = None,
     ) -> None:
         """See `aegis_cluster.event.ProjectionRunner`."""
         arguments.instance(store, EventStore, "store", "give an EventStore of aegis_cluster.sync")
-        super().__init__(store._portal, event.ProjectionRunner(store._inner, projection, target))
-        self._again = lambda: ProjectionRunner(store, projection, target)
+        options: dict[str, Any] = {"on_error": on_error, "dead_letter": dead_letter}
+        runner = event.ProjectionRunner(store._inner, projection, target, **options)
+        super().__init__(store._portal, runner)
+        self._again = lambda: ProjectionRunner(store, projection, target, **options)
+
+    @property
+    def skipped(self) -> int:
+        """See `aegis_cluster.event.ProjectionRunner.skipped`."""
+        return self._inner.skipped
 
     @property
     def position(self) -> Any:

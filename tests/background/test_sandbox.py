@@ -269,8 +269,8 @@ def test_the_crash_of_a_connectors_helper_fails_its_part(engine, shop, monkeypat
 
 
 def test_a_mirror_names_the_targets_that_it_takes(engine, shop):
-    with pytest.raises(Misuse, match=r"aegis_cluster\.cdc"):
-        sync.CDCEngine(engine, SQLiteSource(shop)).apply_to("copy.db")
+    with pytest.raises(Misuse, match="a SQLite file, a postgresql:// URL"):
+        sync.CDCEngine(engine, SQLiteSource(shop)).apply_to("mysql://db/copy")
 
 
 def test_a_lazy_engine_follows_the_sandboxes():

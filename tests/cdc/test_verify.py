@@ -380,8 +380,8 @@ def test_ten_times_the_rows_need_no_more_memory(tmp_path, shop, connection, monk
 def test_wrong_arguments_are_refused(tmp_path, shop):
     async def work(engine):
         async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
-            with pytest.raises(Misuse, match="give a SQLiteTarget"):
-                await cdc.verify(mirrors="copy.db")
+            with pytest.raises(Misuse, match="names no database"):
+                await cdc.verify(mirrors=7)
             with pytest.raises(SourceError, match="There is no mirror"):
                 await cdc.verify(mirrors=SQLiteTarget(tmp_path / "nothing.db"))
             with pytest.raises(Misuse, match="did you mean repair"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -132,3 +132,37 @@ def test_both_sinks_wait_through_a_restart(server, tmp_path, caplog):
     asyncio.run(work())
     assert ask(server, "TABLE counts UNION ALL TABLE last") == [("k", 1), ("k", 2), ("k", 2)]
     assert "cannot fence" not in caplog.text
+
+
+def types_in(server, table):
+    columns = f"pg_attribute WHERE attrelid = '{table}'::regclass AND attnum > 0"
+    return dict(ask(server, f"SELECT attname, format_type(atttypid, atttypmod) FROM {columns}"))
+
+
+def test_a_table_sink_changes_only_the_types_that_it_has_guessed(server):
+    driver = driver_for(TableSink(server.dsn, "typed", columns={"price": "numeric(5, 1)"}))
+    first = {"price": 1, "guessed": 1, "altered": 1, "late": None, "day": date(2026, 1, 1)}
+    driver.pipe("in", [[1, first]])
+    ask(
+        server,
+        "ALTER TABLE typed ALTER altered TYPE numeric(12, 2), ADD mine text; CREATE ROLE reader;"
+        "CREATE VIEW shown AS TABLE typed; GRANT SELECT ON shown TO reader",
+    )
+    second = dict.fromkeys(["price", "guessed", "altered", "late", "mine"], 2.5)
+    driver.pipe("in", [[2, second | {"day": "infinity"}]])
+    assert types_in(server, "typed") == types_in(server, "shown") == {
+        "key": "bigint", "price": "numeric(5,1)", "guessed": "numeric", "altered": "numeric(12,2)",
+        "late": "double precision", "day": "date", "mine": "text",
+    }  # fmt: skip
+    assert ask(server, "SET ROLE reader; SELECT max(guessed) FROM shown") == [(2.5,)]
+    ask(server, "CREATE VIEW doubled AS SELECT late * 2 FROM typed")
+    with pytest.raises(ProcessingFailed, match=r"Column 'late' .* view public\.doubled"):
+        driver.pipe("in", [[3, {"late": "soon"}]])
+
+
+def test_a_table_sink_refuses_the_rows_of_others_and_creates_a_declared_table_at_once(server):
+    ask(server, "CREATE TABLE nightly (key int PRIMARY KEY); INSERT INTO nightly VALUES (1)")
+    with pytest.raises(ProcessingFailed, match=r"has rows that .* has not written"):
+        driver_for(TableSink(server.dsn, "nightly")).pipe("in", [])
+    driver_for(TableSink(server.dsn, "early", key="id", columns={"id": "uuid"})).pipe("in", [])
+    assert (ask(server, "TABLE nightly"), types_in(server, "early")) == ([(1,)], {"id": "uuid"})

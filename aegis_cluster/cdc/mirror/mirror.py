@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip
@@ -38,7 +38,16 @@ from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import Continuity, check, has_lost_records
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
-from aegis_cluster.errors import AegisError, Misuse, OffsetOutOfRange, SourceError
+from aegis_cluster.databases.address import ALLOWED, SEARCH_PATH, Address
+from aegis_cluster.databases.errors import Trouble, classify
+from aegis_cluster.databases.positions import LOOK_S
+from aegis_cluster.errors import (
+    AegisError,
+    Misuse,
+    OffsetOutOfRange,
+    SourceError,
+    SourceUnavailable,
+)
 from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
@@ -67,6 +76,17 @@ _START_AGAIN: Final = (
 log = logging.getLogger(__name__)
 
 
+def target_of(given: Any, what: str = "target") -> Target:
+    """Return a mirror's target for a URL, a path or any target. Raises `Misuse`."""
+    if hasattr(given, "prepare"):
+        return cast("Target", given)
+    if (address := Address.of(given)) is None:
+        raise Misuse(f"{what} is a {type(given).__name__} that names no database; give {ALLOWED}.")
+    if address.is_postgres:
+        return PostgresTarget(address.place, schema=address.schema or SEARCH_PATH)
+    return SQLiteTarget(address.place)
+
+
 class Mirror(FeedFollower):
     """Applies a feed to a target while its `async with` block runs.
 
@@ -92,9 +112,14 @@ class Mirror(FeedFollower):
         """Tables whose names are stored in the target."""
         self._thread: ThreadPoolExecutor | None = None
         self._next: dict[int, int] = {}
+        self._stored: dict[tuple[str, int], int] = {}
+        """The offsets that the target is known to have had, as in `_have`."""
         self._start = Checkpoint()
         self._fingerprints: dict[tuple[int, int], int] = {}
         """The fingerprints of the messages in hand, by partition and offset."""
+        self._is_on_server = isinstance(target, PostgresTarget)
+        self._look_at = 0.0
+        """When an idle mirror next compares its target's offsets."""
         self._is_open = False
         self._moved = asyncio.Event()
 
@@ -125,13 +150,25 @@ class Mirror(FeedFollower):
         """Wait until all current changes of the feed are applied. Raises the errors of
         `stopped`."""
         ends = await self._engine.offsets(self._feed)
-        while any(self._next.get(n, 0) < end.high_watermark for n, end in ends.items()):
+        while (
+            any(self._next.get(n, 0) < end.high_watermark for n, end in ends.items())
+            or await self._may_lack_changes()
+        ):
             if self._running is None or self._running.done():
                 await self.stopped()
                 raise Misuse("This mirror has ended.")
             self._moved.clear()
             async with meanwhile(self._moved.wait()) as (moved,):
                 await asyncio.wait([moved, self._running], return_when=asyncio.FIRST_COMPLETED)
+
+    async def _may_lack_changes(self) -> bool:
+        try:
+            if self._is_on_server and self._running is not None:
+                await self._do(self._look)
+        except (SourceError, SourceUnavailable):
+            self._look_at = 0.0  # its own task deals with that
+            return True
+        return False
 
     async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         feed = (partition for partition in ends if partition.topic == self._feed)
@@ -153,6 +190,11 @@ class Mirror(FeedFollower):
         numbers = range(len(info.partitions))
         self._start = Checkpoint({n: min(at.points[n] for at in starts.values()) for n in numbers})
         self._next, self._is_open = self._start.offsets, True
+        self._stored = {
+            (name, number): offset
+            for name, start in starts.items()
+            for number, offset in start.offsets.items()
+        }
 
     def _opened(self) -> offsets.Rows:
         self._written.clear()
@@ -176,6 +218,12 @@ class Mirror(FeedFollower):
             )
         start = status.require(_START_AGAIN)
         if await has_lost_records(cluster, info, new, deadline):
+            if any(self._stored.get((name, number)) for number in new):
+                raise SourceError(
+                    f"The target has lost changes that retention has removed from the feed"
+                    f" {self._feed}. Start the mirror again, and run `aegis cdc snapshot` for each"
+                    " table."
+                )
             log.warning(
                 "Retention has shortened the feed %s, so the mirror of %s may lack older rows. Run"
                 " `aegis cdc snapshot` for each table.", self._feed, name,
@@ -206,6 +254,20 @@ class Mirror(FeedFollower):
         applied = self._target.offsets(self._feed)
         return {(key[start:] or "*", number): offset for (key, number), offset in applied.items()}
 
+    def _have_no_less(self) -> dict[tuple[str, int], int]:
+        """Return `_have`. Raises `SourceUnavailable` if the target has lost commits, so that the
+        mirror begins again at its offsets."""
+        have = self._have()
+        if any(have.get(place, 0) < offset for place, offset in self._stored.items()):
+            text = f"The target of feed {self._feed} has lost commits, which are applied again."
+            log.warning("%s", text)
+            raise SourceUnavailable(text)
+        return have
+
+    def _look(self) -> None:
+        with self._target.transaction(self._feed):
+            self._have_no_less()
+
     async def _follow(self) -> None:
         try:
             if not self._is_open:
@@ -234,8 +296,18 @@ class Mirror(FeedFollower):
                 del held[:count]
                 if not held:
                     self._next = feed.positions  # also past offsets without records
+                if self._is_on_server:
+                    await self._keep_looking(has_written=count > 0)
                 self._moved.set()
                 self._progressed()
+
+    async def _keep_looking(self, *, has_written: bool) -> None:
+        """Notice a failover also while no changes come."""
+        now = self._engine.cluster.now()
+        if has_written or now >= self._look_at:
+            if not has_written:
+                await self._do(self._look)
+            self._look_at = now + LOOK_S
 
     async def _apply_or_read_on(
         self, held: list[ReceivedMessage], count: int, feed: SourceOrder
@@ -298,7 +370,12 @@ class Mirror(FeedFollower):
         change = None if record is None else change_from(record)
         if record is None or change is None:
             raise refusal
-        bad = bad_record(record, change, str(refusal))
+        why, row = str(refusal), getattr(change, "new_row", {})
+        if isinstance(self._target, PostgresTarget) and classify(refusal) is Trouble.ROW:
+            known = {name: value for name, value in row.items() if value is not UNCHANGED}
+            column = await self._do(partial(self._target.unfit_column, change.source.table, known))
+            why += f" See the column {column}." if column else ""
+        bad = bad_record(record, change, why)
         if not self._skips.has(bad):
             raise SourceError(f"{bad} {how_to_skip(bad)}") from refusal
         await self._skips.record(bad)
@@ -316,7 +393,7 @@ class Mirror(FeedFollower):
         end = Checkpoint({n: Point(at + 1, self._fingerprints.get((n, at), 0)) for n, at in last})
         order = self._rows.in_any_order() if in_any_order else nullcontext()
         with self._target.transaction(self._feed), order:
-            have = self._have()
+            have = self._have_no_less()
             changes = []
             for message in () if is_skipped else messages:
                 change = change_from(message, json_as_text=True)
@@ -333,6 +410,7 @@ class Mirror(FeedFollower):
             for name in self._tables:
                 self._move_on(name, end, have)
         self._next.update(end.offsets)
+        self._stored |= {(name, n): at for name in self._tables for n, at in end.offsets.items()}
         self.applied += len(changes)
 
     def _is_due(self, change: ChangeEvent, have: Mapping[tuple[str, int], int]) -> bool:

@@ -5,23 +5,24 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 import msgspec
 
 from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
 from aegis_cluster.cdc.names import quoted
-from aegis_cluster.cdc.postgres.connection import connect, library
 from aegis_cluster.cdc.postgres.types import FORMS
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.cdc.values import JsonText
+from aegis_cluster.databases.address import SEARCH_PATH, Address, Addressed, chosen
+from aegis_cluster.databases.errors import sqlstate_of
+from aegis_cluster.databases.postgres import Postgres, library
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 STATEMENTS_MAX: Final = 200
 STATEMENT_BYTES_MAX: Final = 1 << 16
@@ -62,6 +63,28 @@ _REFERENCES: Final = f"""
 SELECT 1 FROM pg_constraint WHERE confrelid = to_regclass({HOLE})
     AND current_setting('session_replication_role') <> 'replica'
 """
+_SCHEMA_OF: Final = f"""
+SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE c.oid = to_regclass({HOLE})
+"""
+_FULL_TYPES: Final = f"""
+SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute
+    WHERE attrelid = to_regclass({HOLE}) AND attnum > 0 AND NOT attisdropped
+"""
+_LOCK: Final = f"SELECT pg_advisory_xact_lock(hashtext({HOLE}))"
+_FOREIGN_KEYS: Final = (
+    "Rows come table by table, so a mirror needs foreign keys that are not checked: let it be a"
+    " superuser, or 'GRANT SET ON PARAMETER session_replication_role' to it (PostgreSQL 15), or"
+    " drop them in the target."
+)
+_FOLLOWS_PATH: Final = "search_path:"
+"""Begins the key of a row in `public`'s offsets, which says that a writer is there by choice.
+Releases up to 0.4 wrote to `public`, whatever the search path was."""
+_WRITERS_ROWS: Final = f"""
+SELECT DISTINCT feed = '{_FOLLOWS_PATH}' || writer FROM {{}}, (SELECT {HOLE}::text) g (writer)
+    WHERE writer IN (split_part(feed, '/', 1), 'sink:' || split_part(feed, '/', 2))
+        OR feed = '{_FOLLOWS_PATH}' || writer
+"""
 
 
 class _Columns(NamedTuple):
@@ -73,9 +96,11 @@ class _Columns(NamedTuple):
     counted: frozenset[str]
 
 
-class PostgresTarget(Target):
-    """A database of a PostgreSQL server. Its tables have to exist in `schema`, with the same names
-    and columns and with a primary key (or unique constraint) on the same columns.
+class PostgresTarget(Addressed, Target):
+    """A database of a PostgreSQL server. Its tables have to exist, with the same names and columns
+    and with a primary key (or unique constraint) on the same columns.
+
+    schema: that of the tables; by default they are found by the connection's `search_path`.
 
     triggers: whether the target's own triggers run and its foreign keys are checked and cascade. If
     False, rows are written without them, as in PostgreSQL's own replication. That requires a
@@ -90,68 +115,109 @@ class PostgresTarget(Target):
     equal = "{}::text IS NOT DISTINCT FROM ({})::text"
     same_text = '{}::text = ({})::text COLLATE "C"'
 
-    def __init__(self, dsn: str, *, schema: str = "public", triggers: bool = False) -> None:
-        self._dsn, self._schema, self._triggers = dsn, schema, triggers
+    def __init__(self, dsn: str, *, schema: str = SEARCH_PATH, triggers: bool = False) -> None:
+        self._address, self._triggers = Address(dsn, True, chosen(schema)), triggers
+        self._database = Postgres(Address(dsn, True), "aegis cdc mirror", dict(FORMS))
+        self._given = schema
+        self._schema = schema
+        """The schema of the offsets, and of new tables."""
+        self._follows_path = chosen(schema) is None
+        self._writers: set[str] = set()
+        """The feeds and applications whose offsets were looked for on this connection."""
+        self._names: dict[str, str] = {}
         self._known: dict[str, _Columns] = {}
         self._waiting: list[bytes] = []
         """Statements that wait to be sent together."""
 
     def open(self) -> None:
         """See `Target`."""
-        self._known.clear()
-        self._waiting.clear()
-        with self._explained():
-            self._connection = connect(self._dsn, application_name="aegis cdc mirror")
-            with self._connection, self._connection.cursor() as cursor:
-                cursor.execute("".join(f"SET {name} = '{value}';" for name, value in FORMS))
-                # IF NOT EXISTS needs the privilege to create, and fails beside another creation.
-                if self.key_of(OFFSETS) is None:
-                    cursor.execute(
-                        f"SELECT pg_advisory_xact_lock(hashtext('{OFFSETS}'));"
-                        f"CREATE TABLE IF NOT EXISTS {self.named(OFFSETS)} (feed text, partition"
-                        " int, next bigint NOT NULL, PRIMARY KEY (feed, partition))"
-                    )
+        self.close()
+        self._database.settings.pop("session_replication_role", None)
+        with self.reading():
+            if self._follows_path:
+                ((schema, path),) = self.ask(
+                    "SELECT current_schema, current_setting('search_path')"
+                )
+                if schema is None:
+                    raise SourceError(f"PostgreSQL {self.name} has no schema {path}; create it.")
+                self._schema = schema
             if not self._triggers:
                 self._without_triggers()
 
     def _without_triggers(self) -> None:
         try:
-            with self._connection, self._connection.cursor() as cursor:
-                cursor.execute("SET session_replication_role = replica")
+            self.execute("SET LOCAL session_replication_role = replica", ())
+            self._database.settings["session_replication_role"] = "replica"
         except library().errors.InsufficientPrivilege:
             log.info("The target's triggers run, and its foreign keys are checked.")
 
-    @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
-        psycopg2 = library()
+    def close(self) -> None:
+        """See `Target`."""
+        self._database.close()
+        for known in (self._writers, self._names, self._known, self._waiting):
+            known.clear()
+
+    def _find_offsets(self, writer: str) -> None:
+        """Go on in `public` if an earlier release has begun there."""
+        if self._follows_path and self._schema != "public":
+            there = {schema: self._rows_of(writer, schema) for schema in ("public", self._schema)}
+            if there["public"] == [(False,)] and not there[self._schema]:
+                log.warning(
+                    "%s stays in the schema public, where an earlier release has put it. Say so"
+                    " with schema='public'.", writer,
+                )  # fmt: skip
+                self._schema, self._follows_path = "public", False
+                self._names.clear()
+
+    def _rows_of(self, writer: str, schema: str) -> list[Any]:
+        """Return whether a writer's rows of offsets are its mark, once for each answer."""
+        readable = (
+            f"SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname ="
+            f" {HOLE} AND relname = '{OFFSETS}' AND has_schema_privilege(n.oid, 'USAGE')"
+            " AND has_table_privilege(c.oid, 'SELECT')"
+        )
+        rows = _WRITERS_ROWS.format(f"{quoted(schema)}.{OFFSETS}")
+        return self.ask(readable, schema) and self.ask(rows, writer)
+
+    def _create_offsets(self, writer: str) -> None:
+        # IF NOT EXISTS needs the privilege to create, and fails beside another creation.
+        if self.key_of(OFFSETS) is None:
+            self.execute(
+                f"SELECT pg_advisory_xact_lock(hashtext('{OFFSETS}'));"
+                f"CREATE TABLE IF NOT EXISTS {self.named(OFFSETS)} (feed text, partition"
+                " int, next bigint NOT NULL, PRIMARY KEY (feed, partition))",
+                (),
+            )
+        if self._schema == "public" and (self._follows_path or self._address.schema):
+            self.move_offset(_FOLLOWS_PATH + writer, -1, 0)
+
+    def offsets(self, feed: str) -> dict[tuple[str, int], int]:
+        """See `Target`."""
+        if not self._writers:  # a verification, which creates nothing
+            self._find_offsets(feed)
+            if self.key_of(OFFSETS) is None:
+                return {}
         try:
-            yield
-        except (psycopg2.Error, ValueError, OverflowError) as error:
-            text = str(error).strip().splitlines()[0] if str(error).strip() else repr(error)
-            code = getattr(error, "pgcode", None)
-            lost = (psycopg2.OperationalError, psycopg2.InterfaceError)
-            if isinstance(error, lost) if code is None else code.startswith(_PASSING):
-                raise SourceUnavailable(f"The target does not answer: {text}") from error
-            raise SourceError(f"The target rejected a change: {text}.{_hint(code)}") from error
+            return super().offsets(feed)
+        except library().errors.UndefinedTable as error:
+            raise SourceUnavailable(f"PostgreSQL {self.name} has lost {OFFSETS}.") from error
 
     @property
     def name(self) -> str:
         """See `Target`."""
-        try:
-            parts = library().extensions.parse_dsn(self._dsn)
-        except library().Error:
-            parts = {}  # `open` says what is wrong
-        server = ":".join(parts[part] for part in ("host", "port") if part in parts)
-        return f"{server}/{parts.get('dbname', '')}.{self._schema}"
+        path = self._database.settings.get("search_path") if chosen(self._given) is None else None
+        return f"{self._database.name}.{path or self._given}"
 
     def twin(self) -> PostgresTarget:
-        """See `Target`."""
-        return PostgresTarget(self._dsn, schema=self._schema, triggers=self._triggers)
+        """See `Target`. It may keep a transaction open while it waits for the feed."""
+        twin = PostgresTarget(self._address.place, schema=self._given, triggers=self._triggers)
+        twin._database.settings["idle_in_transaction_session_timeout"] = "0"
+        return twin
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
         """See `Target`."""
-        with self._explained(), self._connection:
+        with self._database.explaining(), self._database.transaction(writes=False):
             yield
 
     def present(self, table: str, columns: Sequence[str]) -> list[str]:
@@ -174,13 +240,14 @@ class PostgresTarget(Target):
     ) -> Iterator[Sequence[Sequence[Any]] | None]:
         """See `Target`."""
         listed = ", ".join(f"{quoted(name)}::text" for name in columns)
-        with self._connection.cursor("aegis_cdc_verify") as cursor:
-            cursor.execute(f"SELECT {listed} FROM {self.named(table)}")
-            count = 1
-            while rows := cursor.fetchmany(count):
-                yield rows
-                size = sum(len(value or "") for row in rows for value in row)
-                count = max(1, min(rows_max, 4 * count, CHUNK_BYTES * count // (size + 1)))
+        query = f"SELECT {listed} FROM {self.named(table)}"
+        self.execute(f"DECLARE aegis_cdc_verify NO SCROLL CURSOR FOR {query}", ())
+        count = 1
+        while rows := self.ask(f"FETCH {count} FROM aegis_cdc_verify"):
+            yield rows
+            size = sum(len(value or "") for row in rows for value in row)
+            count = max(1, min(rows_max, 4 * count, CHUNK_BYTES * count // (size + 1)))
+        self.execute("CLOSE aegis_cdc_verify", ())
 
     def counted(self, table: str) -> frozenset[str]:
         """See `Target`."""
@@ -188,30 +255,67 @@ class PostgresTarget(Target):
 
     def named(self, table: str) -> str:
         """See `Target`."""
-        return f"{quoted(self._schema)}.{quoted(table)}"
+        if table not in self._names:
+            schema = self._schema
+            if self._follows_path and table != OFFSETS and self._database.connection:
+                if not (found := self.ask(_SCHEMA_OF, quoted(table))):
+                    return f"{quoted(schema)}.{quoted(table)}"
+                ((schema,),) = found
+            self._names[table] = f"{quoted(schema)}.{quoted(table)}"
+        return self._names[table]
 
-    def _run(self, sql: str, values: Sequence[Any], answer: Callable[[Any], T]) -> T:
+    def _run(self, sql: str, values: Sequence[Any]) -> Any:
         self._send()
-        with self._connection.cursor() as cursor:
-            cursor.execute(sql.replace("%", "%%").replace(HOLE, "%s"), values)
-            return answer(cursor)
+        cursor = self._database.cursor()
+        cursor.execute(
+            sql.replace("%", "%%").replace(HOLE, "%s") if values else sql, values or None
+        )
+        return cursor
 
     def ask(self, sql: str, *values: Any) -> list[Any]:
         """See `Target`."""
-        return self._run(sql, values, lambda cursor: list(cursor.fetchall()))
+        return list(self._run(sql, values).fetchall())
 
     def execute(self, sql: str, values: Sequence[Any]) -> int:
         """See `Target`."""
-        return self._run(sql, values, lambda cursor: int(cursor.rowcount))
+        return int(self._run(sql, values).rowcount)
 
     @contextlib.contextmanager
     def transaction(self, feed: str) -> Iterator[None]:
         """See `Target`."""
         self._waiting.clear()
-        with self._explained(), self._connection:
-            self.ask(f"SELECT pg_advisory_xact_lock(hashtext({HOLE}))", f"aegis cdc mirror {feed}")
-            yield
-            self._send()
+        try:
+            with self._database.explaining(), self._database.transaction():
+                self._formatter = self._database.connection.cursor()
+                self.execute(_LOCK, [f"aegis cdc mirror {feed}"])
+                if feed not in self._writers:
+                    self._find_offsets(feed)
+                    self._create_offsets(feed)
+                    self._writers.add(feed)
+                yield
+                self._send()
+        except BaseException as error:
+            for known in (self._writers, self._names, self._waiting):
+                known.clear()
+            if sqlstate_of(error.__cause__ or error) == "23503" and not feed.startswith("sink:"):
+                raise SourceError(f"{error} {_FOREIGN_KEYS}") from error.__cause__
+            raise
+
+    def unfit_column(self, table: str, row: Mapping[str, Any]) -> str | None:
+        """Return the column whose type rejects its value, which PostgreSQL's errors do not say."""
+        with contextlib.suppress(SourceError):
+            with self.reading():
+                types = dict(self.ask(_FULL_TYPES, self.named(table)))
+            for name in (name for name in row if name in types):
+                try:
+                    with self.reading():
+                        self.types_of(table)
+                        (hole,), values = self.bound(table, {name: row[name]})
+                        record = f"jsonb_to_record(jsonb_build_object('v', ({hole})::text))"
+                        self.ask(f"SELECT v FROM {record} AS r (v {types[name]})", *values)
+                except SourceError:
+                    return f"{name} ({types[name]})"
+        return None
 
     def key_of(self, table: str) -> list[str] | None:
         """See `Target`."""
@@ -280,8 +384,7 @@ class PostgresTarget(Target):
 
     def write(self, sql: str, values: Sequence[Any]) -> None:
         """See `Target`."""
-        with self._connection.cursor() as cursor:
-            statement = cursor.mogrify(sql.replace("%", "%%").replace(HOLE, "%s"), values)
+        statement = self._formatter.mogrify(sql.replace("%", "%%").replace(HOLE, "%s"), values)
         self._waiting.append(statement)
         if len(self._waiting) >= STATEMENTS_MAX or len(statement) >= STATEMENT_BYTES_MAX:
             self._send()
@@ -290,23 +393,7 @@ class PostgresTarget(Target):
         """Send all waiting statements in one message."""
         waiting, self._waiting = self._waiting, []
         if waiting:
-            with self._connection.cursor() as cursor:
-                cursor.execute(b";".join(waiting))
-
-
-_PASSING: Final = ("08", "57", "53", "40", "55", "25006")
-"""The codes of PostgreSQL's temporary errors. The last one means that the server is still a
-standby."""
-
-
-def _hint(code: str | None) -> str:
-    if code != "23503":
-        return ""
-    return (
-        " Rows come table by table, so a mirror needs foreign keys that are not checked: let it be"
-        " a superuser, or 'GRANT SET ON PARAMETER session_replication_role' to it (PostgreSQL 15),"
-        " or drop them in the target."
-    )
+            self._database.execute(b";".join(waiting))
 
 
 def _for_postgres(value: Any, kind: str) -> Any:

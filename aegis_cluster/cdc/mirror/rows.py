@@ -12,9 +12,9 @@ from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.database_errors import sqlstate_of
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.values import UNCHANGED
+from aegis_cluster.databases.errors import sqlstate_of
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:

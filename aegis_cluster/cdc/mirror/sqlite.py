@@ -6,7 +6,6 @@ import contextlib
 import json
 import math
 import os
-import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -18,7 +17,9 @@ from aegis_cluster.cdc.names import quoted, without_case
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES, describe, holes, unique_constraints
 from aegis_cluster.cdc.sqlite.table_rows import pieces_of, text_of
 from aegis_cluster.cdc.values import JsonText
-from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.databases.address import Address, Addressed
+from aegis_cluster.databases.sqlite import SQLite
+from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -43,7 +44,7 @@ class _Column(NamedTuple):
     position_in_key: int
 
 
-class SQLiteTarget(Target):
+class SQLiteTarget(Addressed, Target):
     """A SQLite database file, which is created if it does not exist.
 
     Tables and later columns are created on demand, without types, so they store each value
@@ -52,45 +53,43 @@ class SQLiteTarget(Target):
     """
 
     def __init__(self, path: str | Path) -> None:
-        self._path = path
+        self._path, self._address = path, Address(os.fsdecode(path), False)
+        self._database = SQLite(self._address.place, timeout=10, check_same_thread=False)
         self._known: dict[str, _Known] = {}
+        self._declared: Mapping[str, str] = {}
+        """The types of columns that are created. Only a table sink has any."""
+
+    @property
+    def _connection(self) -> Any:
+        return self._database.connection
 
     def open(self) -> None:
         """See `Target`."""
         self._known.clear()
-        with self._explained():
-            self._connection = sqlite3.connect(
-                self._path, isolation_level=None, timeout=10, check_same_thread=False
-            )
-            self._connection.execute("PRAGMA fullfsync = ON")  # on macOS, past the drive's cache
-            self._connection.execute(
-                f"CREATE TABLE IF NOT EXISTS {OFFSETS} (feed TEXT, partition INTEGER,"
-                " next INTEGER NOT NULL, PRIMARY KEY (feed, partition))"
-            )
+        with self._database.explaining():
+            self._database.open()
+            self._create_offsets()
 
-    @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
-        try:
-            yield
-        except sqlite3.OperationalError as error:
-            if "locked" in str(error) or "busy" in str(error):
-                raise SourceUnavailable(f"{self._path} is locked by another process.") from error
-            raise SourceError(f"SQLite cannot write {self._path}: {error}.") from error
-        except (sqlite3.Error, ValueError, OverflowError) as error:
-            raise SourceError(f"SQLite rejected a change in {self._path}: {error}.") from error
+    def _create_offsets(self) -> None:
+        self._connection.execute(
+            f"CREATE TABLE IF NOT EXISTS {OFFSETS} (feed TEXT, partition INTEGER,"
+            " next INTEGER NOT NULL, PRIMARY KEY (feed, partition))"
+        )
+
+    def close(self) -> None:
+        """See `Target`."""
+        self._database.close()
 
     @contextlib.contextmanager
     def transaction(self, feed: str) -> Iterator[None]:
         """See `Target`. It excludes all other writers."""
-        with self._explained():
-            self._connection.execute("BEGIN IMMEDIATE")
-            try:
+        try:
+            with self._database.explaining(), self._database.transaction():
+                self._create_offsets()  # a restore may have removed it
                 yield
-            except BaseException:
-                self._connection.rollback()
-                self._known.clear()
-                raise
-            self._connection.commit()
+        except BaseException:
+            self._known.clear()
+            raise
 
     def prepare(self, table: str, columns: Sequence[str], key: Sequence[str]) -> None:
         """See `Target`."""
@@ -111,8 +110,11 @@ class SQLiteTarget(Target):
             known = self._known[table] = self._made(table, columns, key)
         for column in columns:
             if without_case(column) not in known.columns:
-                self._connection.execute(f"ALTER TABLE {quoted(table)} ADD COLUMN {quoted(column)}")
+                self._connection.execute(f"ALTER TABLE {quoted(table)} ADD {self._column(column)}")
                 known.columns.add(without_case(column))
+
+    def _column(self, name: str) -> str:
+        return f"{quoted(name)} {self._declared.get(name, '')}".rstrip()
 
     def _made(self, table: str, columns: Sequence[str], key: Sequence[str]) -> _Known:
         """Create a table with this key. An existing one keeps its columns."""
@@ -149,7 +151,7 @@ class SQLiteTarget(Target):
         return [frozenset(map(without_case, key)) for key in (primary, *others)]
 
     def _create(self, table: str, columns: Sequence[str], key: Sequence[str]) -> None:
-        listed = [quoted(column) for column in columns]
+        listed = [*map(self._column, columns)]
         if key:
             listed.append(f"PRIMARY KEY ({', '.join(map(quoted, key))})")
         self._connection.execute(f"CREATE TABLE {quoted(table)} ({', '.join(listed)})")
@@ -190,7 +192,7 @@ class SQLiteTarget(Target):
     def reading(self) -> contextlib.AbstractContextManager[object]:
         """See `Target`. Each query is a transaction of its own."""
         self._connection.text_factory = text_of
-        return self._explained()
+        return self._database.explaining()
 
     def present(self, table: str, columns: Sequence[str]) -> list[str]:
         """See `Target`."""

@@ -29,10 +29,8 @@ class Target(Protocol):
     same_text: str = "{} = {} COLLATE BINARY"
     """A template that compares a column with a value, whatever the column takes for equal."""
 
-    _connection: Any = None
-
     def open(self) -> None:
-        """Connect, and create the table of offsets if it does not exist."""
+        """Prepare for transactions, the first of which finds a table of offsets."""
 
     def transaction(self, feed: str) -> contextlib.AbstractContextManager[None]:
         """Return a transaction, during which no other mirror writes the same feed."""
@@ -71,9 +69,6 @@ class Target(Protocol):
 
     def close(self) -> None:
         """Disconnect. `open` connects again."""
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.close()
 
     # ---- for verifications
 

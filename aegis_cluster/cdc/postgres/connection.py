@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from aegis_cluster.basics.postgres import connect as connect
-from aegis_cluster.basics.postgres import library as library
 from aegis_cluster.cdc.postgres.types import SESSION
+from aegis_cluster.databases.postgres import connect as connect
+from aegis_cluster.databases.postgres import library as library
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 Ask = Callable[..., list[Any]]
@@ -25,6 +25,11 @@ _PATIENT: Final = (
 """Reading a large table may take long, so the user's limits for sessions do not apply. A row that
 the user may not see causes an error instead of being skipped. Commits do not wait for a standby,
 since the server may count this connector as one."""
+_DIRECT: Final = "SELECT pg_backend_pid(), source FROM pg_settings WHERE name = 'lock_timeout'"
+POOLED: Final = (
+    "Capture needs a direct connection to PostgreSQL, but this address leads to a pooler such as"
+    " PgBouncer. Give the server's own host and port."
+)
 TIMED_OUT: Final = "57014"
 """PostgreSQL's code for a cancelled statement."""
 UNDEFINED: Final = "42704"
@@ -42,6 +47,11 @@ def connect_reader(dsn: str, **more: Any) -> Any:
     )
     if not more:  # a replication connection always does this, and has no such setting
         connection.autocommit = True
+        # A pooler may drop the options, and makes up the number of the server's process.
+        ((pid, source),) = ask(connection, _DIRECT)
+        if pid != connection.get_backend_pid() and source != "client":
+            connection.close()
+            raise SourceError(POOLED)
     # Servers before 17 do not have this setting.
     setting = "FROM pg_settings WHERE name = 'transaction_timeout'"
     ask(connection, f"SELECT set_config(name, '0', false) {setting}")
@@ -77,6 +87,8 @@ def explained(error: Any, slot: str) -> SourceError | SourceUnavailable:
     """Convert an error of psycopg2 to one that says what happened and what to do."""
     text = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
     code = error.pgcode or ""
+    if "unsupported startup parameter" in text:
+        return SourceError(POOLED)
     if code == "42501" or "permission denied" in text:
         return SourceError(
             f"PostgreSQL refused: {text}. The user needs REPLICATION (ALTER ROLE … REPLICATION),"

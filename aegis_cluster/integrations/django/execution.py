@@ -27,10 +27,10 @@ from django.tasks.signals import task_finished, task_started
 from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.database_errors import is_unavailable
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.subscriptions.runner import RunConfig
+from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import ConfigError, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
 from aegis_cluster.integrations.django.store import TaskRecord, TaskStore, id_for

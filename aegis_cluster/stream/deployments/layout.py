@@ -121,6 +121,7 @@ async def laid_out(
         await make_progress_topic(engine, topology)
     if layout.stateful_tasks:  # needed even for one task, since workers without it send queries
         await create_internal(engine, topology.questions_topic, _PROGRESS)
+    if layout.stateful_tasks or topology.database_sinks:
         await create_internal(engine, topology.offsets_topic, compacted(1))
     return layout
 

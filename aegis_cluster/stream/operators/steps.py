@@ -12,7 +12,8 @@ from inspect import isawaitable, iscoroutinefunction
 from itertools import compress, groupby
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from aegis_cluster.errors import AegisError, Misuse
+from aegis_cluster.databases.errors import described
+from aegis_cluster.errors import AegisError, Misuse, SourceError
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.record import Record
 from aegis_cluster.stream.runtime.columns import Columns, as_columns, from_columns, joined
@@ -211,11 +212,12 @@ class WriteRowsStep(Step):
             return
         try:
             refused = await self.context.write_rows(self.node.spec.target, rows)
-        except AegisError:  # of the cluster, so the worker decides
-            raise
         except Exception as error:
+            if isinstance(error, AegisError) and not isinstance(error, SourceError):
+                raise  # of the cluster, so the worker decides
             raise ProcessingFailed(
-                f"{self.node.name} cannot write to its database: {type(error).__name__}: {error}.",
+                f"{self.node.name} cannot write to its database: {type(error).__name__}:"
+                f" {described(error)}.",
                 step=self.node.name,
             ) from error
         self.context.count("written", len(rows) - len(refused))

@@ -21,7 +21,7 @@ from aegis_cluster.stream.operators.source_step import part_of
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.own_offsets import OwnOffsets
 from aegis_cluster.stream.runtime.task import Task
-from aegis_cluster.stream.sinks.fencing import FencedWriter, Member
+from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member
 from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.stream.stores.state_queries import Answer
 
@@ -44,6 +44,10 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self.application_id = self.layout.topology.application_id
         self.stores: dict[TopicPartition, SqliteStore] = {}
         self.offsets = OwnOffsets(Application(self.engine, self.application_id), self.layout)
+        self.database_sinks = DatabaseSinks(
+            self.application_id, self.layout.topology.database_sinks
+        )
+        self._writers: dict[TopicPartition, FencedWriter] = {}
         self.cycle = Cycle(self.layout)
         self.lock = asyncio.Lock()
         """Held while tasks process or commit. Partitions are assigned and revoked in between."""
@@ -88,9 +92,21 @@ class ActiveTasks(dict[TopicPartition, Task]):
             ordered=self.layout.ordered,
             deployment=self.layout.deployment,
         )
-        task.context.write_rows = FencedWriter(self.member, self.application_id, partition).write
+        written = self.offsets.written.get(partition, {})
+        writer = FencedWriter(self.database_sinks, self.member, partition, written)
+        self._writers[partition], task.context.write_rows = writer, writer.write
         task.context.spill = partial(self._spill, partition)
         return task
+
+    @property
+    def rows_written(self) -> dict[TopicPartition, dict[str, int]]:
+        """The number of rows that each task has written to each `DatabaseSink`."""
+        return {source: rows for source in self if (rows := self._writers[source].written)}
+
+    async def look_for_lost_rows(self, *, is_last: bool = False) -> None:
+        if self.database_sinks.names:
+            writers = [self._writers[source] for source in self]
+            await self.database_sinks.look(writers, self.engine.cluster.now(), is_last=is_last)
 
     async def _spill(self, partition: TopicPartition) -> None:
         task = self[partition]

@@ -152,6 +152,7 @@ class Committer:
                 sent[topic, number] = await transaction._send_encoded(topic, rows, partition=number)
         positions = transactional_positions(self._subscriber)
         await tasks.offsets.send(transaction, tasks, positions.in_hand(unmoved=True))
+        await tasks.offsets.send_written(transaction, tasks.rows_written)
         for lost in tasks.cycle.changed.difference(positions.in_hand(unmoved=True)):
             raise MemberFenced(f"Another member has {lost} now.", partition=str(lost))
         # This also covers partitions without new records: idle ones send results, too.

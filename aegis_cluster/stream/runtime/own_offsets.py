@@ -76,6 +76,10 @@ async def read_entries(
     return entries
 
 
+def _written_key(partition: TopicPartition) -> bytes:
+    return f"{partition} written".encode()
+
+
 def loss(
     app: str,
     partition: TopicPartition,
@@ -166,6 +170,9 @@ class OwnOffsets:
         self._group: dict[TopicPartition, GroupPosition] = {}
         self._entries: dict[TopicPartition, Entry] = {}
         self._sent: dict[TopicPartition, Entry] = {}
+        self.written: dict[TopicPartition, dict[str, int]] = {}
+        """The committed number of each task's rows, by the name of their `DatabaseSink`."""
+        self._sent_written: dict[TopicPartition, dict[str, int]] = {}
 
     def expect(self, partitions: Iterable[TopicPartition]) -> None:
         """Note newly assigned partitions, for the next `look_up`."""
@@ -182,6 +189,11 @@ class OwnOffsets:
             logs = self._app.logs(self._sources)
             coming = {partition: logs[partition] for partition in self._coming if partition in logs}
             self._entries |= await read_entries(self._app, coming)
+        if self._topology.database_sinks:
+            keys = {_written_key(partition): partition for partition in self._coming}
+            topic = TopicPartition(self._topology.offsets_topic, 0)
+            found = await last_values(self._app.engine, topic, keys)
+            self.written |= {keys[key]: msgspec.json.decode(found.get(key, b"{}")) for key in keys}
         self._coming = []
 
     async def place(self, subscriber: Subscriber, task: Task) -> None:
@@ -276,6 +288,17 @@ class OwnOffsets:
             records = Columns(now_ms(), keys, [*map(msgspec.json.encode, self._sent.values())], [])
             await transaction._send_encoded(self._topology.offsets_topic, records, partition=0)
 
+    async def send_written(
+        self, transaction: Transaction, written: Mapping[TopicPartition, dict[str, int]]
+    ) -> None:
+        """Add the numbers of these tasks' rows to a transaction."""
+        self._sent_written = {partition: dict(rows) for partition, rows in written.items()}
+        if any(rows != self.written.get(partition) for partition, rows in written.items()):
+            values = [*map(msgspec.json.encode, written.values())]
+            records = Columns(now_ms(), [*map(_written_key, written)], values, [])
+            await transaction._send_encoded(self._topology.offsets_topic, records, partition=0)
+
     def committed(self) -> None:
         """Note that the transaction of the last `send` is committed."""
         self._entries |= self._sent
+        self.written |= self._sent_written

@@ -131,10 +131,11 @@ class Worker:
         self._member.failure.check()
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
-        """Whether the processor runs, and reaches the databases of its table sinks."""
+        """Whether the processor runs, and reaches the databases of its sinks."""
         name = self._tasks.application_id
         ended = f"{name} has stopped." if self._member.is_stopping else ""
-        waits = f"{name} waits for a database." if self._table_sinks._outage else ""
+        outage = self._table_sinks.outage or self._tasks.database_sinks.outage
+        waits = f"{name} waits for a database. {outage.why}" if outage else ""
         return Health.of(self._member.failure.reason or ended or waits)
 
     async def pause(self) -> None:
@@ -245,6 +246,7 @@ class Worker:
                 if self._member.failure.error is None and self._member.broken is None:
                     await self._committer.commit(is_last=True)
                     await self._table_sinks.write(is_last=True)
+                    await self._tasks.look_for_lost_rows(is_last=True)
 
     def _other_work(self, subscriber: Subscriber) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield the coroutines that run in parallel to the processing."""
@@ -264,6 +266,7 @@ class Worker:
             async with self._tasks.lock:
                 if member.broken is not None:
                     raise member.broken
+                await self._tasks.look_for_lost_rows()
                 is_paused = not await self._table_sinks.write() or self._paused
                 is_joining = bool(self._tasks.layout.ordered) and not is_paused
                 await (asyncio.sleep(POLL_S) if is_paused else self._process(subscriber))

@@ -1,11 +1,12 @@
-"""Keeps a worker that has lost its partition from writing to a `DatabaseSink`.
+"""Keeps a worker that has lost its partition from writing to a `DatabaseSink`; notices lost rows.
 
 A task *claims* its row in a table of the database with a random token, and then has the consumer
 group confirm that the partition is still its own. So every later owner claims the row later. Each
 transaction locks the row and checks the token. An epoch would not do: it begins again when a group
 is deleted or restored.
 
-The row also counts the task's rows, so none is repeated after a commit whose reply was lost.
+Another row for each sink counts the task's rows, through all its owners. The worker commits that
+count with its offsets. It is the position of `databases.positions`.
 """
 
 from __future__ import annotations
@@ -14,16 +15,19 @@ import asyncio
 import logging
 import re
 import uuid
-from collections.abc import Awaitable
-from contextlib import closing, suppress
+import zlib
+from collections.abc import Awaitable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from aegis_cluster.basics.database_errors import is_unavailable
 from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.basics.names import made
-from aegis_cluster.errors import AegisError, TransactionAborted
-from aegis_cluster.stream.database import DatabaseSink, Transactions
+from aegis_cluster.databases import positions
+from aegis_cluster.databases.drivers import Connector
+from aegis_cluster.databases.errors import described, is_unavailable
+from aegis_cluster.errors import AegisError, ProcessingFailed, TransactionAborted
+from aegis_cluster.stream.database import Batch, DatabaseSink
 from aegis_cluster.stream.sinks.outage import Outage
 
 if TYPE_CHECKING:
@@ -34,6 +38,8 @@ FENCES: Final = "aegis_stream_fences"
 CREATE: Final = (
     f"CREATE TABLE {FENCES} (task VARCHAR(190) PRIMARY KEY, token CHAR(32), written NUMERIC(19))"
 )
+_SAMPLES: Final = 8
+"""The number of rows by which the size of a batch is estimated."""
 
 
 class Member(Protocol):
@@ -49,123 +55,284 @@ class _Unclaimed(Exception):
     """The task's row does not have its token."""
 
 
-class _Fenced(Transactions):
-    """The transactions of one batch. Their SQL has no placeholders, which differ by driver."""
+class _Behind(Exception):
+    """The database has only so many rows of the task, and so lacks some before this batch."""
 
-    def __init__(self, task: str, token: str, first: int) -> None:
-        """first: the number of the task's rows before this batch."""
-        super().__init__()
-        self._task, self._token, self._first = task, token, first
-        self._where = f"WHERE task = '{task}'"
 
-    def begin(self, connection: Any) -> None:
-        super().begin(connection)
-        cursor = connection.cursor()
+class _Fenced(Batch):
+    """The transactions of one batch."""
+
+    def __init__(self, connector: Connector, rows: tuple[str, str], token: str, first: int) -> None:
+        """rows: the keys of the task's row and of its count. first: the count before this batch."""
+        super().__init__(connector)
+        (self._task, self._count), self._token, self.first = rows, token, first
+        self.is_first = False
+        """Whether an earlier owner may have written rows beyond its last commit."""
+
+    def begin(self) -> None:
+        super().begin()
         try:
-            cursor.execute(f"UPDATE {FENCES} SET token = token {self._where}")
-            cursor.execute(
-                f"SELECT written FROM {FENCES} {self._where} AND token = '{self._token}'"
-            )
-            (row,) = cursor.fetchall()
-            (written,) = row.values() if hasattr(row, "values") else row
+            self.connector.execute(f"UPDATE {FENCES} SET token = token WHERE task = '{self._task}'")
+            rows = _rows(self.connector, [self._task, self._count])
+            token, written = rows[self._task][0], rows[self._count][1]
         except Exception as error:
             if is_unavailable(error):
                 raise
             raise _Unclaimed(error) from error
-        self.done = max(self.done, int(written) - self._first)
+        if token != self._token:
+            raise _Unclaimed
+        if written < self.first:
+            raise _Behind(written)
+        if self.is_first:
+            self.first, self.is_first = written, False
+        self.done = written - self.first
+        while self.done in self.refused:
+            self.done += 1
 
-    def commit(self, connection: Any, done: int) -> None:
-        written = self._first + done
-        connection.cursor().execute(f"UPDATE {FENCES} SET written = {written} {self._where}")
-        super().commit(connection, done)
+    def commit(self, done: int) -> None:
+        written = self.first + max(done, self.done)
+        self.connector.execute(
+            f"UPDATE {FENCES} SET written = {written} WHERE task = '{self._count}'"
+        )
+        super().commit(done)
 
-    def claim(self, sink: DatabaseSink) -> Exception | None:
+    def claim(self) -> Exception | None:
         """Put the token into the task's row. Returns the error if the database does not let it."""
-        row = f"'{self._task}', '{self._token}', {self._first + self.done}"
-        claim = f"DELETE FROM {FENCES} {self._where}", f"INSERT INTO {FENCES} VALUES ({row})"
-        with closing(sink.connect()) as connection:
-            if _failure_of(connection, *claim) is None:
-                return None
-            _failure_of(connection, CREATE)  # another worker may create it at the same time
-            return _failure_of(connection, *claim)
+        claim = (
+            f"DELETE FROM {FENCES} WHERE task = '{self._task}'",
+            f"INSERT INTO {FENCES} VALUES ('{self._task}', '{self._token}', 0)",
+        )
+        with self.connector.connected():
+            if self._failure_of(*claim) is not None:
+                self._failure_of(CREATE)  # another worker may create it at the same time
+                if error := self._failure_of(*claim):
+                    return error
+            self.connector.begin()
+            if not _rows(self.connector, [self._count]):
+                self.connector.execute(f"INSERT INTO {FENCES} VALUES ('{self._count}', NULL, 0)")
+            self.connector.commit()
+        return None
+
+    def _failure_of(self, *statements: str) -> Exception | None:
+        """Run a transaction, and return its error. Raises that of an outage."""
+        try:
+            self.connector.begin()
+            for statement in statements:
+                self.connector.execute(statement)
+            self.connector.commit()
+        except Exception as error:
+            if is_unavailable(error):
+                raise
+            with suppress(Exception):
+                self.connector.rollback()
+            return error
+        return None
 
 
-def _failure_of(connection: Any, *statements: str) -> Exception | None:
-    """Run a transaction, and return its error. Raises that of an outage."""
-    transactions = Transactions()
-    try:
-        transactions.begin(connection)
-        for statement in statements:
-            connection.cursor().execute(statement)
-        transactions.commit(connection, 0)
-    except Exception as error:
-        if is_unavailable(error):
-            raise
-        with suppress(Exception):
-            transactions.rollback(connection)
-        return error
-    return None
+def _rows(connector: Connector, keys: Iterable[str]) -> dict[str, tuple[str | None, int]]:
+    listed = ", ".join(f"'{key}'" for key in keys)
+    rows = connector.execute(f"SELECT task, token, written FROM {FENCES} WHERE task IN ({listed})")
+    return {key: (token, int(written)) for key, token, written in rows}
+
+
+class DatabaseSinks:
+    """The `DatabaseSink`s of one worker.
+
+    outage: set while one of their databases does not answer.
+    """
+
+    def __init__(self, application_id: str, sinks: Iterable[DatabaseSink]) -> None:
+        self.application_id = application_id
+        self.recent: positions.Recent[tuple[list[Any], dict[int, Exception]]] = positions.Recent()
+        self.outage: Outage | None = None
+        self.by_name: dict[str, DatabaseSink] = {}
+        """Each is named after its statement, since the names of steps change with the topology."""
+        for sink in dict.fromkeys(sinks):
+            digest = f"{zlib.crc32(str(sink.statement).encode()):08x}"
+            self.by_name[f"{digest}.{sum(n.startswith(digest) for n in self.by_name)}"] = sink
+        self.names = {sink: name for name, sink in self.by_name.items()}
+        self.connectors = {sink: Connector(sink.connect) for sink in self.names}
+        self._look_at = 0.0
+        self.has_lost = False
+        """Whether a task has found rows missing since the last `look`."""
+
+    def pause_s(self, error: Exception) -> float:
+        self.outage = self.outage or Outage(self.application_id)
+        return self.outage.pause_s(error)
+
+    async def look(self, writers: list[FencedWriter], now: float, *, is_last: bool = False) -> None:
+        """Notice lost rows also in tasks that write no more. Raises the errors of their `write`."""
+        is_urgent, self.has_lost = is_last or self.has_lost, False
+        is_due = is_urgent or now >= self._look_at
+        self._look_at = now + positions.LOOK_S if is_due else self._look_at
+        for name, sink in self.by_name.items():
+            is_polled = is_due and (is_urgent or not self.connectors[sink].is_file)
+            some = [
+                writer
+                for writer in writers
+                if writer.written.get(name) and (is_polled or name in writer.unchecked)
+            ]
+            if some and (is_due or not self.outage):
+                for writer in await self._behind(sink, some):
+                    try:
+                        await writer.write(sink, [])
+                    except AegisError:
+                        raise
+                    except Exception as error:
+                        text = f"{self.application_id} cannot use the database of a sink"
+                        raise ProcessingFailed(f"{text}: {described(error)}.") from error
+
+    async def _behind(self, sink: DatabaseSink, writers: list[FencedWriter]) -> list[FencedWriter]:
+        connector, name = self.connectors[sink], self.names[sink]
+        by_key = {writer.key_of(name): writer for writer in writers}
+
+        def read() -> dict[str, tuple[str | None, int]]:
+            with connector.connected():
+                connector.begin()
+                rows = _rows(connector, by_key)
+                connector.rollback()  # a pooler closes a connection that is left in a transaction
+                return rows
+
+        try:
+            rows = await in_thread_to_end(read)
+        except Exception as error:  # noqa: BLE001 - of any driver; `write` says what is wrong
+            if is_unavailable(error):
+                self.pause_s(error)
+                return []
+            rows = {}
+        self.outage = None
+        for writer in writers:
+            writer.unchecked.discard(name)
+        return [it for key, it in by_key.items() if rows.get(key, ("", 0))[1] < it.written[name]]
 
 
 class FencedWriter:
-    """Writes the rows of one task to its `DatabaseSink`s."""
+    """Writes the rows of one task to its `DatabaseSink`s.
 
-    def __init__(self, member: Member, application_id: str, source: TopicPartition) -> None:
-        self._member, self._application, self._source = member, application_id, source
-        self._task = made(re.sub(r"[^\w./-]", "_", f"{application_id}/{source}"), bytes_max=190)
+    written: the task's count of rows, by the name of the sink.
+    unchecked: the names whose count was not compared with the database yet.
+    """
+
+    def __init__(
+        self,
+        sinks: DatabaseSinks,
+        member: Member,
+        source: TopicPartition,
+        written: Mapping[str, int],
+    ) -> None:
+        self._sinks, self._member, self._source = sinks, member, source
+        self._task = made(
+            re.sub(r"[^\w./-]", "_", f"{sinks.application_id}/{source}"), bytes_max=190
+        )
+        self.written = {name: count for name, count in written.items() if name in sinks.by_name}
+        self.unchecked = {*self.written}
         self._token = ""
-        self._rows = 0
-        self._is_fenced: dict[int, bool] = {}
-        """The sinks with a confirmed claim, and those whose database takes none, by `id`."""
+        self._begun: set[DatabaseSink] = set()
+        self._is_fenced: dict[DatabaseSink, bool] = {}
+        """The sinks with a confirmed claim, and those whose database takes none."""
+
+    def key_of(self, name: str) -> str:
+        """Return the key of the row that counts this task's rows for a sink."""
+        return made(self._task, f"/{name}", bytes_max=190)
 
     async def write(self, sink: DatabaseSink, rows: list[Any]) -> dict[int, Exception]:
         """Do what `DatabaseSink.write` does, and wait while the database is unavailable. Raises
-        `MemberFenced`, and `TransactionAborted` if the worker is stopped meanwhile."""
-        self._token = self._token or uuid.uuid4().hex
-        batch, outage = _Fenced(self._task, self._token, self._rows), Outage(self._application)
-        self._rows += len(rows)
+        `MemberFenced`, `ProcessingFailed` if the database has lost rows for good, and
+        `TransactionAborted` if the worker is stopped meanwhile."""
+        self._token, name = self._token or uuid.uuid4().hex, self._sinks.names[sink]
+        batch = self._batch(sink, self.written.get(name, 0))
+        batch.is_first = sink not in self._begun
         while True:
             try:
-                return await self._attempt(sink, rows, batch)
+                try:
+                    refused = await self._attempt(sink, rows, batch)
+                    break
+                except _Behind as behind:
+                    with suppress(_Behind):  # once more
+                        await self._write_again(sink, range(behind.args[0], batch.first))
+                    continue
             except Exception as error:
                 if isinstance(error, AegisError) or not is_unavailable(error):
                     raise
-                pause_s = outage.pause_s(error)
+                pause_s = self._sinks.pause_s(error)
             await self._member.until_stopped(asyncio.sleep(pause_s))
             if self._member.is_stopping:
                 raise TransactionAborted("The database of a sink is unavailable.")
+        self._sinks.outage = None
+        if self._is_fenced[sink]:
+            self._begun.add(sink)
+            span = range(batch.first, batch.first + len(rows))
+            self.written[name] = span.stop
+            samples = rows[:: len(rows) // _SAMPLES + 1]
+            size = sum(len(repr(row)) + 150 for row in samples) * len(rows) // (len(samples) or 1)
+            self._sinks.recent.add((self._token, name), span, (rows, refused), size)
+        return refused
+
+    def _batch(self, sink: DatabaseSink, first: int) -> _Fenced:
+        rows = self._task, self.key_of(self._sinks.names[sink])
+        return _Fenced(self._sinks.connectors[sink], rows, self._token, first)
+
+    async def _write_again(self, sink: DatabaseSink, lost: range) -> None:
+        await self._member.confirm(self._source)  # a successor's claim may be lost, too
+        name, self._sinks.has_lost = self._sinks.names[sink], True
+        if (batches := self._sinks.recent.covering((self._token, name), lost)) is None:
+            raise self._lost(sink, lost)
+        LOG.warning(
+            "The database of %s has lost %d rows; they are written again.", self._task, len(lost)
+        )
+        for span, (rows, known) in batches:
+            refused = await self._attempt(sink, rows, self._batch(sink, span.start))
+            if refused.keys() - known.keys():
+                raise self._lost(sink, lost) from refused[min(refused.keys() - known.keys())]
+
+    def _lost(self, sink: DatabaseSink, lost: range) -> ProcessingFailed:
+        app, key = self._sinks.application_id, self.key_of(self._sinks.names[sink])
+        return ProcessingFailed(
+            f"The database of a DatabaseSink lacks the last {len(lost):,} rows of {self._task}: it"
+            " was restored or replaced, or has failed over. Stop the workers, and run"
+            f" `aegis stream reset {app}` to write all rows again. To go on without them, run"
+            f" there: UPDATE {FENCES} SET written = {lost.stop} WHERE task = '{key}'",
+            **self._source._asdict(),
+        )
 
     async def _attempt(
         self, sink: DatabaseSink, rows: list[Any], batch: _Fenced
     ) -> dict[int, Exception]:
         for _ in range(3):  # a former owner may claim the row, too, before it finds itself out
-            if id(sink) not in self._is_fenced:
+            if sink not in self._is_fenced:
                 await self._claim(sink, batch)
-            if not self._is_fenced[id(sink)]:
+            if not self._is_fenced[sink]:
                 break
             try:
                 return await in_thread_to_end(partial(sink._write, rows, batch))
             except _Unclaimed:
-                del self._is_fenced[id(sink)]
+                del self._is_fenced[sink]
         else:
             self._do_without(sink, "the table does not keep its rows")
         await self._member.confirm(self._source)
-        return await sink.write(rows)
+        return await sink.write(rows) if rows else {}
 
     async def _claim(self, sink: DatabaseSink, batch: _Fenced) -> None:
         await self._member.confirm(self._source)  # so as not to disturb the next owner
         if getattr(sink.write, "__func__", None) is not DatabaseSink.write:
             self._do_without(sink, "its write() is overridden")
-        elif error := await in_thread_to_end(partial(batch.claim, sink)):
-            self._do_without(sink, str(error).partition("\n")[0])
+        elif error := await in_thread_to_end(batch.claim):
+            if batch.first:  # it had the table before, so rows may be missing
+                raise ProcessingFailed(
+                    f"{self._task} cannot use {FENCES} any more: {described(error)}. Let its user"
+                    f" read and write this table: {CREATE}"
+                ) from error
+            self._do_without(sink, described(error))
         else:
             await self._member.confirm(self._source)
-            self._is_fenced[id(sink)] = True
+            self._is_fenced[sink] = True
 
     def _do_without(self, sink: DatabaseSink, why: str) -> None:
-        self._is_fenced[id(sink)] = False
+        self._is_fenced[sink] = False
+        self.written.pop(self._sinks.names[sink], None)
         LOG.warning(
             "%s cannot fence a DatabaseSink (%s), so a worker that freezes within a write may"
-            " overwrite newer rows. Let its user read and write this table: %s",
+            " overwrite newer rows, and a failover may lose some. Let its user read and write this"
+            " table: %s",
             *(self._task, why, CREATE),
         )

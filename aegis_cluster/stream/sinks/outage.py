@@ -7,6 +7,7 @@ from typing import Final
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
+from aegis_cluster.databases.errors import described
 
 LOG = logging.getLogger(__name__)
 BACKOFF: Final = Backoff(0.1, 2.0)
@@ -18,9 +19,11 @@ class Outage:
     def __init__(self, application_id: str) -> None:
         self._application = application_id
         self._pauses, self._warning = Pauses(BACKOFF), RepeatedWarning(LOG)
+        self.why = ""
 
     def pause_s(self, error: BaseException) -> float:
         """Report a failed attempt, and return the pause before the next one."""
-        why = str(error).strip().partition("\n")[0]
-        self._warning.warn("waits", f"{self._application} waits for the database of a sink: {why}")
+        self.why = f"{described(error)}."
+        text = f"{self._application} waits for the database of a sink: {self.why}"
+        self._warning.warn("waits", text)
         return self._pauses.next_s()

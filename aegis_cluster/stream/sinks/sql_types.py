@@ -1,4 +1,8 @@
-"""Chooses the columns of a table sink by its values, and converts the values for them."""
+"""Chooses the columns of a table sink, and converts the values for them.
+
+The rule it protects: the sink changes only a type that it has guessed itself. A comment on the
+column has that guess.
+"""
 
 from __future__ import annotations
 
@@ -12,77 +16,164 @@ from aegis_cluster.cdc.mirror.postgres import PostgresTarget
 from aegis_cluster.cdc.mirror.target import HOLE
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.values import JsonText
+from aegis_cluster.databases.catalog import RELATIONS, Catalog, Lost
+from aegis_cluster.databases.errors import Trouble, classify, described, is_drivers
 from aegis_cluster.errors import SourceError
 from aegis_cluster.stream.sinks.table_sink import as_json
 from aegis_cluster.wire.types import text_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
+    from aegis_cluster.stream.sinks.table_sink import TableSink
 
 OWN: Final = "Columns are managed by an Aegis TableSink."
 """The comment of the tables that a sink has created in PostgreSQL. It alters no others."""
+GUESSED: Final = "An Aegis TableSink has guessed the type "
+DECLARED: Final = "An Aegis TableSink has declared the type."
+_COMMENTS: Final = f"""
+SELECT coalesce(attname, ''), description FROM pg_description
+    LEFT JOIN pg_attribute ON (attrelid, attnum) = (objoid, objsubid)
+    WHERE classoid = 'pg_class'::regclass AND objoid = to_regclass({HOLE})
+"""
 _TYPES: Final[dict[type, str]] = {
     bool: "boolean", int: "bigint", float: "double precision", Decimal: "numeric", str: "text",
     bytes: "bytea", UUID: "uuid", date: "date", timedelta: "interval", datetime: "timestamp",
     time: "time",
 }  # fmt: skip
+_BRIEFLY: Final = "SET LOCAL lock_timeout = 250"
+"""Readers wait behind a waiting ALTER, so it gives up soon and tries again."""
 _NUMBERS: Final = {"bigint", "double precision", "numeric"}
 _INTEGERS: Final = ("smallint", "integer", "bigint")
 
 
 def fitted(
-    target: Target, table: str, rows: list[dict[str, Any]], key: Sequence[str]
+    target: PostgresTarget | SQLiteTarget,
+    sink: TableSink,
+    rows: list[dict[str, Any]],
+    key: Sequence[str],
 ) -> list[dict[str, Any]]:
     """Make sure that a table can store these rows, and return them in forms that it takes."""
-    names, types = [*dict.fromkeys(name for row in rows for name in row)], {}
+    names, types = [*dict.fromkeys(name for row in (*rows, sink.columns) for name in row)], {}
     if isinstance(target, PostgresTarget):
-        kinds = {name: {_type_of(row.get(name)) for row in rows} - {""} for name in names}
-        _fit_columns(target, table, kinds, key)
-        types = target.types_of(table)
-    target.prepare(table, names, key)
+        _Table(target, sink, rows).fit(names, key)
+        types = target.types_of(sink.table)
+    else:
+        target._declared = sink.columns
+    target.prepare(sink.table, names, key)
     return [{n: _converted(n, v, types.get(n, "")) for n, v in row.items()} for row in rows]
 
 
-def _fit_columns(
-    target: PostgresTarget, table: str, kinds: dict[str, set[str]], key: Sequence[str]
-) -> None:
-    name, types = target.named(table), target.types_of(table, is_fresh=True)
-    if not types:
-        columns = ", ".join(f"{quoted(column)} {_common(some)}" for column, some in kinds.items())
+class _Table:
+    """A table in PostgreSQL, and the rows that it has to store."""
+
+    def __init__(self, target: PostgresTarget, sink: TableSink, rows: list[dict[str, Any]]) -> None:
+        self._target, self._sink, self._rows = target, sink, rows
+        self._name = target.named(sink.table)
+        self._is_marked = True
+        """Whether its columns have comments. Releases up to 0.4 have written none."""
+
+    def fit(self, names: Sequence[str], key: Sequence[str]) -> None:
+        target, table = self._target, self._sink.table
+        kinds = {name: {_type_of(row.get(name)) for row in self._rows} - {""} for name in names}
+        if not (types := target.types_of(table, is_fresh=True)):
+            self._create(kinds, key)
+        else:
+            unfit = [c for c, some in kinds.items() if c not in types or some - {types[c]}]
+            comments = dict(target.ask(_COMMENTS, self._name)) if unfit else {}
+            if comments.get("") != OWN:
+                return
+            self._is_marked = any("Aegis" in text for name, text in comments.items() if name)
+            for column in unfit:
+                self._fit_column(column, types.get(column), kinds[column], comments.get(column))
+        target.types_of(table, is_fresh=True)
+
+    def _create(self, kinds: dict[str, set[str]], key: Sequence[str]) -> None:
+        types = {column: self._type_for(column, some) for column, some in kinds.items()}
+        columns = ", ".join(f"{quoted(column)} {kind}" for column, kind in types.items())
         # A primary key could not hold the group of NULL.
-        target.execute(
-            f"CREATE TABLE {name} ({columns}, UNIQUE ({', '.join(map(quoted, key))}))", ()
-        )
-        target.execute(f"ALTER TABLE {name} REPLICA IDENTITY FULL", ())
-        target.execute(f"COMMENT ON TABLE {name} IS {HOLE}", [OWN])
-    else:
-        unfit = [c for c, some in kinds.items() if c not in types or some - {types[c]}]
-        comment = f"SELECT obj_description(to_regclass({HOLE}), 'pg_class')"
-        if not unfit or target.ask(comment, name) != [(OWN,)]:
+        self._run(f"CREATE TABLE {self._name} ({columns}, UNIQUE ({', '.join(map(quoted, key))}))")
+        self._run(f"ALTER TABLE {self._name} REPLICA IDENTITY FULL")
+        self._target.execute(f"COMMENT ON TABLE {self._name} IS {HOLE}", [OWN])
+        for column, kind in types.items():
+            self._mark(column, kind)
+
+    def _fit_column(self, column: str, old: str | None, kinds: set[str], said: str | None) -> None:
+        name = quoted(column)
+        if old is None:
+            self._alter(f"ADD {name} {(new := self._type_for(column, kinds))}")
+        elif said == GUESSED + old or (not self._is_marked and old in _guessable()):
+            # A column is text as long as it has had only NULL.
+            has_value = f"SELECT 1 FROM {self._name} WHERE {name} IS NOT NULL LIMIT 1"
+            is_unset = old == "text" and not self._target.ask(has_value)
+            if (new := self._type_for(column, kinds if is_unset else kinds | {old}, old)) == old:
+                return
+            self._change_type(column, old, new)
+        else:
             return
-        for column in unfit:
-            _fit_column(target, name, quoted(column), types.get(column), kinds[column])
-    target.types_of(table, is_fresh=True)
+        self._mark(column, new)
+
+    def _type_for(self, column: str, kinds: set[str], old: str | None = None) -> str:
+        """Return a type that holds the values of all these types without rounding."""
+        if column in self._sink.columns:
+            return self._sink.columns[column] if self._is_marked or old is None else old
+        if len(kinds) == 1 or "jsonb" in kinds:
+            return "jsonb" if "jsonb" in kinds else min(kinds)
+        if kinds and kinds <= _NUMBERS:
+            return "numeric"
+        others = kinds - {"text"}
+        is_possible = len(others) == 1 and min(others).startswith(("date", "time", "interval"))
+        return min(others) if is_possible and self._holds_texts(column, min(others)) else "text"
+
+    def _holds_texts(self, column: str, kind: str) -> bool:
+        """Whether a type has values for all texts, such as `infinity`, which Python lacks."""
+        texts = [text for row in self._rows if isinstance(text := row.get(column), str)]
+        same = f"SELECT bool_and(t::{kind}::text = t) FROM unnest({HOLE}::text[]) t"
+        self._run("SAVEPOINT aegis_type")
+        try:
+            return bool(self._target.ask(same, texts)[0][0])
+        except Exception as error:
+            if classify(error) is not Trouble.ROW:
+                raise
+            self._run("ROLLBACK TO aegis_type")
+            return False
+
+    def _change_type(self, column: str, old: str, new: str) -> None:
+        """PostgreSQL alters no column that a view reads, so views are created again as they are."""
+        catalog, name = Catalog(self._target._database.execute, "pg_catalog"), quoted(column)
+        ((table,),) = self._target.ask(f"SELECT to_regclass({HOLE})::oid", self._name)
+        views = catalog.views_on([(RELATIONS, table)], column)
+        names, parts = ", ".join(catalog.named(views)), catalog.parts(views)
+        try:
+            self._run(_BRIEFLY)
+            catalog.drop(views)
+            self._alter(f"ALTER {name} TYPE {new} USING {name}::text::{new}")
+            catalog.restore(parts)
+        except Exception as error:
+            is_refused = is_drivers(error) and classify(error) is not Trouble.OUTAGE
+            if not (is_refused or isinstance(error, Lost)):
+                raise
+            raise SourceError(
+                f"Column {column!r} of {self._name} is {old}, and has to become {new}:"
+                f" {described(error)}. Alter it{f' (it is read by the {names})' if views else ''},"
+                " and declare its type with TableSink(columns=…)."
+            ) from None
+
+    def _alter(self, how: str) -> None:
+        self._run(f"{_BRIEFLY}; ALTER TABLE {self._name} {how}; SET LOCAL lock_timeout = DEFAULT")
+
+    def _mark(self, column: str, kind: str) -> None:
+        if self._is_marked:
+            comment = DECLARED if column in self._sink.columns else GUESSED + kind
+            place = f"{self._name}.{quoted(column)}"
+            self._target.execute(f"COMMENT ON COLUMN {place} IS {HOLE}", [comment])
+
+    def _run(self, sql: str) -> None:
+        self._target.execute(sql, ())
 
 
-def _fit_column(target: Target, table: str, column: str, old: str | None, kinds: set[str]) -> None:
-    if old is None:
-        target.execute(f"ALTER TABLE {table} ADD {column} {_common(kinds)}", ())
-        return
-    # A column is text as long as it has had only NULL.
-    has_value = f"SELECT 1 FROM {table} WHERE {column} IS NOT NULL LIMIT 1"
-    new = _common(kinds if old == "text" and not target.ask(has_value) else kinds | {old})
-    if new != old:
-        target.execute(
-            f"ALTER TABLE {table} ALTER {column} TYPE {new} USING {column}::text::{new}", ()
-        )
-
-
-def _common(kinds: set[str]) -> str:
-    """Return a type that holds the values of all these types without rounding."""
-    if len(kinds) == 1:
-        return min(kinds)
-    return "numeric" if kinds and kinds <= _NUMBERS else "text"
+def _guessable() -> set[str]:
+    zones = (f"{it} {how} time zone" for it in ("time", "timestamp") for how in ("with", "without"))
+    return {*_TYPES.values(), *zones}
 
 
 def _type_of(value: Any) -> str:

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
+from functools import cached_property
 from typing import Any, Final
 
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.databases.address import ALLOWED, SEARCH_PATH, Address, Place, chosen
 from aegis_cluster.errors import ConfigError, Misuse, UnsupportedPayload
 from aegis_cluster.wire.models.kinds import fields_of, is_model
 from aegis_cluster.wire.types import UNCHANGED, text_of, type_of
 from aegis_cluster.wire.values import plain_key
 
-_POSTGRES: Final = re.compile(r"postgres(ql)?://|(.* )?(host|hostaddr|dbname|service) ?=")
+_TYPE: Final = re.compile(r'(?:[\w .\[\]]|"[^"\0]+"|\(\s*\w+\s*(?:,\s*-?\w+\s*)?\))+')
 _NAME_BYTES_MAX: Final = 63
 """PostgreSQL cuts longer names."""
 
@@ -25,24 +26,41 @@ class TableSink:
     """Keeps a database's table equal to a processor's table, exactly once. Each commit of a worker
     is one transaction of the database. A missing table is created.
 
-    database: the path of a SQLite file, or a PostgreSQL URL. table: its name. The sink owns it, and
-    empties it after a reset. key: the key's column, or those of a tuple; by default the fields of
-    `group_by`, the target table's primary key, or `key`. value: the column for values without
-    fields. schema: PostgreSQL's. Raises `ConfigError`.
+    database: the path of a SQLite file, a PostgreSQL URL, or a target of a mirror or projection.
+
+    table: its name. The sink owns it, and empties it after a reset.
+
+    key: the key's column, or those of a tuple; by default the fields of `group_by`, the target
+    table's primary key, or `key`.
+
+    value: the column for values without fields.
+
+    schema: PostgreSQL's; by default the connection's `search_path` decides.
+
+    columns: SQL types for the columns that the sink creates, such as `{"total": "numeric(12, 2)"}`.
+    Other columns get their types from their values.
+
+    Raises `ConfigError`.
     """
 
-    database: str | os.PathLike[str] = field(repr=False)
+    database: Place = field(repr=False)
     table: str
     _: KW_ONLY
     key: str | Sequence[str] = ()
     value: str = "value"
-    schema: str = "public"
+    schema: str = SEARCH_PATH
+    columns: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def __post_init__(self) -> None:
-        address = self._place[0] if isinstance(self.database, str | os.PathLike) else ""
-        if address in ("", ":memory:") or ("://" in address and not self._is_postgres):
-            allowed = "the path of a SQLite file, or postgresql://…; for others, use a DatabaseSink"
-            raise ConfigError(f"The database of a TableSink is {allowed}.", key="database")
+        if (address := Address.of(self.database)) is None or address.place == ":memory:":
+            text = f"The database of a TableSink is {ALLOWED}; for others, use a DatabaseSink."
+            raise ConfigError(text, key="database")
+        if not isinstance(self.columns, Mapping):
+            raise refusal("columns", self.columns, "a dict of SQL types by column")
+        for name, kind in self.columns.items():
+            self._check_name("columns", name)
+            if not isinstance(kind, str) or not _TYPE.fullmatch(kind):
+                raise refusal("columns", kind, "an SQL type, such as 'numeric(12, 2)'")
         key = tuple(self.key) if isinstance(self.key, list | tuple) else (self.key,)
         object.__setattr__(self, "key", key)
         named = [("table", self.table), ("value", self.value), ("schema", self.schema)]
@@ -51,19 +69,16 @@ class TableSink:
         if len({*key}) < len(key):
             raise refusal("key", key, "different columns")
 
-    @property
-    def _place(self) -> tuple[str, str]:
-        """The database's address, and the schema."""
-        return os.fsdecode(self.database).removeprefix("sqlite:"), self.schema
+    @cached_property
+    def _place(self) -> Address:
+        address = Address.of(self.database)
+        assert address is not None
+        return address._replace(schema=chosen(self.schema) or address.schema)
 
     @property
     def _step_name(self) -> str:
         """The default name of its step, which stays when other steps are added."""
         return "sink." + re.sub(r"[^A-Za-z0-9._]", lambda odd: f"-{ord(odd[0]):x}", self.table)
-
-    @property
-    def _is_postgres(self) -> bool:
-        return isinstance(self.database, str) and bool(_POSTGRES.match(self.database))
 
     def _check_name(self, what: str, name: object) -> None:
         is_text = isinstance(name, str) and name.isprintable()
@@ -85,10 +100,10 @@ class TableSink:
     def _check_value(self, value: Any) -> None:
         if value is UNCHANGED:
             raise UnsupportedPayload("A value is UNCHANGED. Read its table with processor.table().")
-        if isinstance(value, str) and "\0" in value and self._is_postgres:
+        if isinstance(value, str) and "\0" in value and self._place.is_postgres:
             raise UnsupportedPayload(f"PostgreSQL cannot store the NUL in {value!r:.80}.")
         if isinstance(value, dict | list | tuple):
-            for item in value.values() if isinstance(value, dict) else value:
+            for item in (*value, *value.values()) if isinstance(value, dict) else value:
                 self._check_value(item)
 
 

@@ -7,27 +7,27 @@ to. A new history, as after a reset, begins with an empty table.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from aegis_cluster.basics.database_errors import is_unavailable
 from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.cdc.mirror.postgres import PostgresTarget
 from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
 from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS
+from aegis_cluster.databases.address import SEARCH_PATH, Address
+from aegis_cluster.databases.errors import Trouble, classify
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
-from aegis_cluster.stream.database import IDLE_LIMIT
 from aegis_cluster.stream.sinks import sql_types
 from aegis_cluster.stream.sinks.table_sink import key_columns
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.databases.positions import Recent
     from aegis_cluster.stream.operators.write_table_step import WriteTableStep
     from aegis_cluster.stream.sinks.table_sink import TableSink
 
@@ -43,37 +43,75 @@ class _Mismatch(Exception):
     """The log of a step does not go on at the history and number that the database has."""
 
 
-class TableWriter:
-    """One connection to a database."""
+class _Lost(SourceError):
+    """The database lacks pages that cannot be written again."""
 
-    def __init__(self, sink: TableSink, application_id: str, histories: Mapping[str, int]) -> None:
-        address, schema = sink._place
-        self._application, self._histories = application_id, histories
-        self._target: Target = SQLiteTarget(address)
-        if sink._is_postgres:
-            self._target = PostgresTarget(address, schema=schema, triggers=True)
+
+class TableWriter:
+    """One connection to a database. recent: the pages that the worker has written last."""
+
+    def __init__(
+        self,
+        place: Address,
+        application_id: str,
+        histories: Mapping[str, int],
+        recent: Recent[bytes],
+    ) -> None:
+        self._application, self._histories, self._recent = application_id, histories, recent
+        self._target: PostgresTarget | SQLiteTarget = SQLiteTarget(place.place)
+        if place.is_postgres:
+            schema = place.schema or SEARCH_PATH
+            self._target = PostgresTarget(place.place, schema=schema, triggers=True)
         self._rows = RowWriter(self._target)
+        self._is_open = False
         self._next = 0
         self._confirmed: dict[WriteTableStep, object] = {}
         """What the database had for a step, before the group confirmed its task."""
-        self.close = self._target.close
+        self._again: dict[WriteTableStep, list[tuple[range, bytes]]] = {}
+        """The pages that the database has lost."""
+        self._one_by_one = False
+        self._at: tuple[str, Any, dict[str, Any]] | None = None
+        """The table, key and row that is being written one by one."""
 
-    async def write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> None:
-        """Write all pages that the database lacks, in one transaction. Raises `SourceUnavailable`,
-        `ProcessingFailed`, and the errors of `confirm`."""
+    def close(self) -> None:
+        self._is_open = False
+        self._target.close()
+
+    async def write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> bool:
+        """Write all pages that the database lacks, in one transaction. Returns whether it had lost
+        some. Raises `SourceUnavailable`, `ProcessingFailed`, and the errors of `confirm`."""
         try:
             await self._write(steps, confirm)
-        except (SourceError, SourceUnavailable, Misuse) as error:
-            if is_unavailable(error.__cause__ or error):
-                raise SourceUnavailable(str(error)) from error
+        except (SourceError, Misuse) as error:
             names = ", ".join(sorted({step.node.name for step in steps}))
-            text = f"{names} cannot write to {self._target.name}. {error}"
+            where = await in_thread_to_end(partial(self._after_failure, error))
+            text = f"{names} cannot write to {self._target.name}. {error}{where}"
             raise ProcessingFailed(text, step=steps[0].node.name) from error
         for step in steps:
             step.written = step.end
+        again, self._again = self._again, {}
+        return bool(again)
+
+    def _after_failure(self, error: Exception) -> str:
+        """Return a sentence about the rejected row, if there is one."""
+        with suppress(SourceError, SourceUnavailable), closing(self):
+            if isinstance(error, _Lost) and error.details:
+                with ExitStack() as transaction:  # so that a reset may empty the table
+                    self._begin(transaction, in_any_order=False)
+                    self._target.move_offset(
+                        error.details["key"], HISTORY, error.details["history"]
+                    )
+            elif self._at is not None:
+                (table, key, row), column = self._at, None
+                if isinstance(self._target, PostgresTarget):
+                    column = self._target.unfit_column(table, row)
+                place = f"the column {column} of " if column else ""
+                return f" See {place}the row with the key {key!r:.80} for table {table}."
+        return ""
 
     async def _write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> None:
-        in_any_order, self._confirmed = False, {}
+        in_any_order, self._confirmed, self._again = False, {}, {}
+        self._one_by_one, self._at = False, None
         while True:
             try:
                 return await self._transact(steps, in_any_order)
@@ -81,10 +119,33 @@ class TableWriter:
                 step, found = mismatch.args
                 await confirm(step.context.source)
                 self._confirmed[step] = found
+                self._find_lost(step, *found)
             except SourceError as error:
-                if in_any_order or not is_conflict(error):
+                if not in_any_order and is_conflict(error):
+                    in_any_order = True
+                elif classify(error) is Trouble.ROW and not self._one_by_one:
+                    self._one_by_one = True
+                else:
                     raise
-                in_any_order = True
+
+    def _find_lost(self, step: WriteTableStep, history: int | None, number: int) -> None:
+        is_same = history == self._histories.get(step.node.name, 0)
+        lost = range(number if is_same else 0, max(step.first, step.written))
+        if pages := self._recent.covering(_writer_of(step), lost):
+            self._again[step] = pages
+            LOG.warning("Table %s has lost commits, which are written again.", step.sink.table)
+
+    def _first_of(self, step: WriteTableStep) -> int:
+        """Return the number of the first page that can be written."""
+        again = self._again.get(step)
+        return again[0][0].start if again else max(step.first, step.written)
+
+    def _pages(self, step: WriteTableStep) -> Iterator[tuple[int, bytes]]:
+        yield from ((span.start, page) for span, page in self._again.get(step, ()))
+        for number in range(max(step.first, step.written), step.end):
+            page = step.page(number)
+            self._recent.add(_writer_of(step), range(number, number + 1), page, len(page))
+            yield number, page
 
     async def _transact(self, steps: Sequence[WriteTableStep], in_any_order: bool) -> None:
         """Run the transaction in a thread. Only the event loop may read the tasks' state."""
@@ -94,8 +155,8 @@ class TableWriter:
                 size = 0
                 for step in steps:
                     calls.append(partial(self._check, step))
-                    for number in range(max(step.first, step.written), step.end):
-                        calls.append(partial(self._apply, step, number, page := step.page(number)))
+                    for number, page in self._pages(step):
+                        calls.append(partial(self._apply, step, number, page))
                         if (size := size + len(page)) >= MIB:
                             await in_thread_to_end(partial(_call_all, calls, transaction))
                             calls, size = [], 0
@@ -105,11 +166,10 @@ class TableWriter:
             raise
 
     def _begin(self, transaction: ExitStack, in_any_order: bool) -> None:
-        if self._target._connection is None:
+        if not self._is_open:
             self._target.open()
+            self._is_open = True
         transaction.enter_context(self._target.transaction(f"sink:{self._application}"))
-        if isinstance(self._target, PostgresTarget):
-            self._target.execute(IDLE_LIMIT, ())
         if in_any_order:
             transaction.enter_context(self._rows.in_any_order())
 
@@ -134,7 +194,7 @@ class TableWriter:
         before = offsets.pop(HISTORY, None)
         self._next = offsets.get(step.context.source.partition, 0)
         is_dropped = offsets and self._target.key_of(step.sink.table) is None
-        is_in_log = max(step.first, step.written) <= self._next <= step.end
+        is_in_log = self._first_of(step) <= self._next <= step.end
         if before != history or is_dropped or not is_in_log:
             if self._confirmed.get(step) != (before, self._next):
                 raise _Mismatch(step, (before, self._next))
@@ -142,21 +202,30 @@ class TableWriter:
 
     def _begin_history(self, step: WriteTableStep, before: int | None, history: int) -> None:
         target, table, self._next = self._target, step.sink.table, 0
-        if max(step.first, step.written) or before == history:
-            raise SourceError(
+        has_rows = target.key_of(table) is not None and bool(
+            target.ask(f"SELECT 1 FROM {target.named(table)} LIMIT 1")
+        )
+        is_foreign = before is None and has_rows
+        if self._first_of(step) or before == history or (is_foreign and step in self._again):
+            raise _Lost(
                 f"Table {table} is not where the application has left it: it was dropped, or the"
-                " database or the cluster was replaced or restored. Stop the workers, empty the"
-                f" table, and run `aegis stream reset {self._application}` to compute it again."
+                " database or the cluster was replaced or restored. Stop the workers, and run"
+                f" `aegis stream reset {self._application}`, which empties the table and computes"
+                " it again.",
+                **({"key": self._key(step.sink), "history": history} if before is None else {}),
             )
+        if is_foreign:
+            raise SourceError(
+                f"Table {table} has rows that {self._application} has not written, and that would"
+                f" stay. Name another table, or run: DELETE FROM {target.named(table)}"
+            )
+        if step.sink.key and {*step.sink.key} <= step.sink.columns.keys():
+            sql_types.fitted(target, step.sink, [], step.sink.key)
         if before is not None:
             LOG.info("%s empties table %s, to compute it again.", self._application, table)
             target.empty([table])
             delete = f"DELETE FROM {target.named(OFFSETS)} WHERE feed = {HOLE}"
             target.execute(delete, [self._key(step.sink)])
-        elif target.key_of(table) is not None and target.ask(
-            f"SELECT 1 FROM {target.named(table)} LIMIT 1"
-        ):
-            LOG.warning("Table %s keeps the rows that it had before %s.", table, self._application)
         target.move_offset(self._key(step.sink), HISTORY, history)
 
     def _apply(self, step: WriteTableStep, number: int, data: bytes) -> None:
@@ -169,15 +238,26 @@ class TableWriter:
             known = {name: row[name] for name in names if row and row.get(name) is not None}
             columns = key_columns(names, key, known)
             rows.append(columns | (row or {}) | columns)
-        rows = sql_types.fitted(target, table, rows, names)
+        rows = sql_types.fitted(target, step.sink, rows, names)
         # Deletes come first, since they may free the values of a unique column.
-        for row, (_, value) in zip(rows, page, strict=True):
-            if value is None:
-                self._rows.delete(table, row, is_exact=True)
-        for row, (_, value) in zip(rows, page, strict=True):
-            if value is not None:
-                self._rows.upsert(table, row, {name: row[name] for name in names})
+        for is_delete in (True, False):
+            for row, (key, value) in zip(rows, page, strict=True):
+                if (value is None) is not is_delete:
+                    continue
+                if self._one_by_one:
+                    self._at = table, key, row
+                if is_delete:
+                    self._rows.delete(table, row, is_exact=True)
+                else:
+                    self._rows.upsert(table, row, {name: row[name] for name in names})
+                if self._one_by_one:
+                    target.ask("SELECT 1")  # which sends the row
+        self._at = None
         target.move_offset(self._key(step.sink), step.context.source.partition, number + 1)
+
+
+def _writer_of(step: WriteTableStep) -> tuple[str, TopicPartition]:
+    return step.node.name, step.context.source
 
 
 def _call_all(calls: list[Callable[[], None]], transaction: ExitStack) -> None:

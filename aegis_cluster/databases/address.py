@@ -1,0 +1,57 @@
+"""Reads the ways in which a program names a target database."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final, NamedTuple, TypeAlias
+
+_POSTGRES: Final = re.compile(r"postgres(ql)?://|(.* )?(host|hostaddr|dbname|service) ?=")
+ALLOWED: Final = "the path of a SQLite file, a postgresql:// URL, a SQLiteTarget or PostgresTarget"
+
+
+class _Unchosen(str):
+    __slots__ = ()
+
+
+SEARCH_PATH: Final[str] = _Unchosen("public")
+"""The default of `schema=`. It is `public`, unless the connection has another `search_path`."""
+
+
+def chosen(schema: str) -> str | None:
+    """Return the schema that a program has named; None if it follows the search path."""
+    return None if isinstance(schema, _Unchosen) else schema
+
+
+class Address(NamedTuple):
+    """A database. place: a path, or what libpq takes. schema: None follows the search path."""
+
+    place: str
+    is_postgres: bool
+    schema: str | None = None
+
+    @classmethod
+    def of(cls, given: object) -> Address | None:
+        """Return the address of a URL, a path or a target; None for anything else."""
+        if isinstance(given, Addressed):
+            return given._address
+        if not isinstance(given, str | os.PathLike):
+            return None
+        if isinstance(given, str) and _POSTGRES.match(given):
+            return cls(given, True)
+        path = os.fsdecode(given).removeprefix("sqlite:")
+        return None if not path or "://" in path else cls(path, False)
+
+
+class Addressed:
+    """The targets of mirrors and of projections, which every writer takes for their address."""
+
+    _address: Address
+
+
+Place: TypeAlias = str | os.PathLike[str] | Addressed
+
+
+def quoted(name: str) -> str:
+    """Quote a name as an SQL identifier."""
+    return '"' + name.replace('"', '""') + '"'

@@ -1,0 +1,83 @@
+"""Connections and transactions with any driver of PEP 249, for SQL that a program has written."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, nullcontext
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from aegis_cluster.databases import postgres, watch
+from aegis_cluster.databases.address import Address, Place
+from aegis_cluster.databases.values import converted, for_psycopg2, for_sqlite
+
+
+class Connector:
+    """Opens one connection at a time, by a program's function or for an address. Its transactions
+    are real ones, also in autocommit mode."""
+
+    def __init__(self, given: Callable[[], Any] | Place) -> None:
+        self._connect: Any = given
+        self._settings = dict(postgres.IDLE_LIMIT)
+        if (address := Address.of(given)) is not None and address.is_postgres:
+            database = postgres.Postgres(address, "aegis sink", {})
+            self._connect, self._settings = database.connect, database.settings
+        elif address is not None:
+            self._connect = partial(sqlite3.connect, address.place)
+        self._watch = watch.Watch(self._connect)
+        self._is_postgres = self._by_sql = False
+        self.is_file = False
+        """Whether the last connection was to SQLite."""
+        self.connection: Any = None
+
+    @contextmanager
+    def connected(self) -> Iterator[None]:
+        """A program's function may have no timeout. Other drivers' connections may be bound to the
+        thread that has opened them."""
+        patient = partial(watch.within, watch.QUIET_S, self._connect)
+        with closing(patient() if self._is_postgres else self._connect()) as self.connection:
+            self._drivers = {
+                it.__module__.partition(".")[0] for it in type(self.connection).__mro__
+            }
+            version = getattr(getattr(self.connection, "info", None), "server_version", 0)
+            self._is_postgres = bool(self._drivers & {"psycopg", "psycopg2"}) and version >= 100_000
+            self.is_file, self._watch.since = "sqlite3" in self._drivers, monotonic()
+            with self._watch.over(self.connection) if self._is_postgres else nullcontext():
+                yield
+
+    def adapted(self, rows: list[Any]) -> list[Any]:
+        """Return rows with the forms of their values that the driver can write."""
+        if not self._drivers & {"sqlite3", "psycopg2"}:
+            return rows
+        return [converted(row, for_sqlite if self.is_file else for_psycopg2) for row in rows]
+
+    def execute(self, sql: str) -> list[tuple[Any, ...]]:
+        """Run a statement without placeholders, which differ by driver, and return its rows."""
+        cursor = self.connection.cursor()
+        cursor.execute(sql)
+        rows = cursor.fetchall() if cursor.description else []
+        return [tuple(row.values() if hasattr(row, "values") else row) for row in rows]
+
+    def begin(self) -> None:
+        connection = self.connection
+        mode = getattr(connection, "get_autocommit", lambda: getattr(connection, "autocommit", 0))
+        self._by_sql = not connection.in_transaction if self.is_file else mode() is True
+        self._watch.since, self._watch.pid = monotonic(), 0
+        if self._by_sql:
+            self.execute("BEGIN")
+        if self._is_postgres:
+            self._watch.began(self.execute(postgres.beginning(self._settings))[0][0], connection)
+
+    def commit(self) -> None:
+        if self._by_sql:
+            self.execute("COMMIT")
+        else:
+            self.connection.commit()
+
+    def rollback(self) -> None:
+        if self._by_sql and getattr(self.connection, "in_transaction", True):
+            self.execute("ROLLBACK")
+        else:
+            self.connection.rollback()

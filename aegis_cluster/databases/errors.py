@@ -1,0 +1,101 @@
+"""Says what an error of a database means, for any driver of PEP 249."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+from aegis_cluster.errors import SourceError, SourceUnavailable
+
+
+class Trouble(Enum):
+    """What a writer does about an error."""
+
+    OUTAGE = auto()
+    """It waits: the database restarts, fails over, or is locked."""
+    CONFIGURATION = auto()
+    """It stops, since no other row would fare better."""
+    ROW = auto()
+    """The database rejects one row, which may be skipped."""
+
+
+_POSTGRES_OUTAGES: Final = ("08", "25006", "25P03", "25P04", "40", "53", "55006", "55P03", "57")
+"""The starts of SQLSTATEs: lost connection, standby, idle or open for too long, deadlock, no
+resources, lock, shutdown."""
+_POSTGRES_ROWS: Final = ("21", "22", "23", "42804", "44", "54000", "P0")
+"""Those for a row: twice in a statement, bad value, constraint, wrong type, a view's check, too
+large, refused by a function."""
+_MYSQL_OUTAGES: Final = {1040, 1053, 1205, 1213, 1290, 1927, 2002, 2003, 2006, 2013, 2055, 4031}
+_REFUSED: Final = (
+    "authentication failed", "does not exist", "pg_hba.conf", "no password", "permission denied",
+    "not permitted", "invalid", "no such database", "no such user", "unsupported startup parameter",
+    "statement pooling", "certificate verify failed", "does not match host", "does not support SSL",
+)  # fmt: skip
+"""A refused login has no code, and PgBouncer has one code for all errors. So the words decide."""
+_LOST: Final = ("server closed the connection", "SSL SYSCALL error", "during recovery")
+"""The words for a connection that ends within a statement, and for a standby, in any class."""
+
+
+def sqlstate_of(error: BaseException) -> str:
+    """Return PostgreSQL's error code; empty if the error is not from the server."""
+    return getattr(error, "pgcode", None) or getattr(error, "sqlstate", None) or ""
+
+
+def is_drivers(error: BaseException) -> bool:
+    """Whether an error has one of the classes that PEP 249 gives to every driver."""
+    return bool(_classes_of(error) & {"DatabaseError", "InterfaceError"})
+
+
+def classify(error: BaseException) -> Trouble:
+    """Return what an error means. One that is no driver's comes from converting a row's values."""
+    if isinstance(error, SourceError):
+        return classify(error.__cause__) if error.__cause__ else Trouble.CONFIGURATION
+    if is_unavailable(error):
+        return Trouble.OUTAGE
+    if code := sqlstate_of(error):
+        is_row = code.startswith(_POSTGRES_ROWS)
+    else:
+        is_value = any(
+            words in str(error) for words in ("binding parameter", "can't adapt", "cannot adapt")
+        )
+        is_data = bool(_classes_of(error) & {"DataError", "IntegrityError"})
+        is_row = is_data or is_value or not is_drivers(error)
+    return Trouble.ROW if is_row else Trouble.CONFIGURATION
+
+
+def is_unavailable(error: BaseException) -> bool:
+    """Whether waiting may end an error."""
+    classes, code, text = _classes_of(error), sqlstate_of(error), str(error)
+    if type(error).__module__ == "sqlite3":
+        return "OperationalError" in classes and " is locked" in text
+    if "Error" in classes and error.args and type(error.args[0]) is int and error.args[0]:
+        return error.args[0] in _MYSQL_OUTAGES
+    is_lost = "DatabaseError" in classes and any(words in text for words in _LOST)
+    if code and code != "08P01":
+        return code.startswith(_POSTGRES_OUTAGES) or (code == "0A000" and is_lost)
+    if code or classes & {"OperationalError", "InterfaceError", "ConnectionError", "TimeoutError"}:
+        return not any(words in text for words in _REFUSED)
+    return is_lost or isinstance(error, SourceUnavailable)
+
+
+def described(error: BaseException) -> str:
+    """Return an error as one line without a full stop, with PostgreSQL's detail and hint."""
+    said = getattr(error, "diag", None)
+    parts = [getattr(said, f"message_{part}", None) for part in ("primary", "detail", "hint")]
+    if not parts[0]:
+        parts = [str(error).strip().partition("\n")[0] or repr(error)]
+    return ". ".join(" ".join(part.split()).rstrip(".") for part in parts if part)
+
+
+def explained(error: BaseException, database: str) -> SourceError | SourceUnavailable:
+    """Return the error to raise for a driver's. database: its name, without a password."""
+    match classify(error):
+        case Trouble.OUTAGE:
+            return SourceUnavailable(f"{database} is not available: {described(error)}.")
+        case Trouble.ROW:
+            return SourceError(f"{database} rejected a change: {described(error)}.")
+    return SourceError(f"{database} cannot be used: {described(error)}.")
+
+
+def _classes_of(error: BaseException) -> set[str]:
+    return {kind.__name__ for kind in type(error).__mro__}

@@ -1,0 +1,3 @@
+from tests.event.conftest import place, store_run
+
+__all__ = ["place", "store_run"]
