@@ -62,6 +62,7 @@ nav:
       - docs/guides/tables.md
       - docs/guides/events.md
       - docs/guides/cdc.md
+      - docs/guides/databases.md
       - docs/guides/sql.md
       - docs/guides/testing.md
   - Operations:
