@@ -40,6 +40,7 @@ PACKAGES = {
     " cdc.postgres_stream=stream cdc.postgres_types=types",
     "cdc.sqlite": "cdc.sqlite_schema=schema",
     "cli": "cli.start=positions",
+    "databases": "basics.postgres basics.database_errors=errors",
     "cli.acl": "cli.acl.trail=audit_log",
     "cli.backup": "cli.backup_commands=commands cli.backup_progress=progress"
     " cli.restore_command=restore",

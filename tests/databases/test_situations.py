@@ -163,10 +163,11 @@ def test_another_client_of_the_pool_sees_no_change(play, db, user):
 
 @once_in_ci
 @on("direct", "pooled")
-def test_it_waits_through_a_restart(play, db, impatient):
+def test_it_waits_through_a_restart(play, db, hurry):
     async def situation(writer):
         async with writer.running(db.url):
             await has(writer, db, 2)
+            hurry()
             await asyncio.to_thread(db.server.kill)
             try:
                 await writer.send([2, 3])
@@ -279,20 +280,26 @@ def test_it_waits_while_its_address_leads_to_a_standby(play, db):
 
 
 @pytest.fixture
-def impatient(monkeypatch):
-    monkeypatch.setattr(watch, "QUIET_S", 1.0)
-    monkeypatch.setattr(watch, "ANSWER_S", 1.0)
-    monkeypatch.setitem(postgres.PATIENCE, "connect_timeout", 2)
+def hurry(monkeypatch):
+    """Returns a function that shortens the timeouts. A writer fails if they end its start."""
+
+    def shorten():
+        monkeypatch.setattr(watch, "QUIET_S", 1.0)
+        monkeypatch.setattr(watch, "ANSWER_S", 1.0)
+        monkeypatch.setitem(postgres.PATIENCE, "connect_timeout", 2)
+
     for settings in postgres.IDLE_LIMIT, postgres_target.SETTINGS:
-        monkeypatch.setitem(settings, "idle_in_transaction_session_timeout", "2s")
+        monkeypatch.setitem(settings, "idle_in_transaction_session_timeout", "10s")
+    return shorten
 
 
 @once_in_ci
 @on("direct", "pooled")
-def test_it_notices_a_network_that_drops_everything(play, db, kind, impatient):
+def test_it_notices_a_network_that_drops_everything(play, db, kind, hurry):
     async def situation(writer):
         async with writer.running(db.url):
             await has(writer, db, 2)
+            hurry()
             db.endpoint.fall_silent()
             await writer.send([2, 3])
             await writer.until(writer.is_waiting)
@@ -306,21 +313,25 @@ def test_it_notices_a_network_that_drops_everything(play, db, kind, impatient):
 
 @pytest.mark.sampled
 @on_servers
-def test_a_slow_statement_is_not_taken_for_a_dead_connection(play, db, impatient):
+def test_a_slow_statement_is_not_taken_for_a_dead_connection(play, db, hurry):
     """Through the pool, whose only connection is busy, the server cannot be asked."""
     db.run(
         "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS"
-        " 'BEGIN PERFORM pg_sleep(3) WHERE NEW.n = 0; RETURN NEW; END'",
+        " 'BEGIN PERFORM pg_sleep(5) WHERE NEW.n = 2; RETURN NEW; END'",
         "CREATE TRIGGER slow BEFORE INSERT ON items FOR EACH ROW EXECUTE FUNCTION slow()",
     )
 
     async def situation(writer):
         async with writer.running(db.url):
             await has(writer, db, 2)
+            hurry()
+            await writer.send([2])
+            await has(writer, db, 3)
 
     play(situation)
 
 
+@once_in_ci
 @on_servers
 def test_a_wrong_database_password_or_table_stops_it(play, db, kind):
     async def situation(writer):
