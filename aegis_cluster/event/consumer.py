@@ -55,7 +55,7 @@ class LeasedEvent(Event):
         """Create it from an event and the message that was delivered for it."""
         leased = cls.__new__(cls)
         for name in Event.__slots__:
-            setattr(leased, name, getattr(event, name))
+            setattr(leased, name, getattr(event, name, ()))
         leased._message = message
         return leased
 

@@ -38,9 +38,9 @@ from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import Continuity, check, has_lost_records
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, SEARCH_PATH, Address
 from aegis_cluster.databases.errors import Trouble, classify
-from aegis_cluster.databases.positions import LOOK_S
 from aegis_cluster.errors import (
     AegisError,
     Misuse,
@@ -141,6 +141,7 @@ class Mirror(FeedFollower):
     async def close(self) -> None:
         """Stop the mirror. Applied changes stay."""
         await super().close()
+        self._stored = {}
         thread, self._thread = self._thread, None
         if thread is not None:
             await asyncio.get_running_loop().run_in_executor(thread, self._target.close)
@@ -307,7 +308,7 @@ class Mirror(FeedFollower):
         if has_written or now >= self._look_at:
             if not has_written:
                 await self._do(self._look)
-            self._look_at = now + LOOK_S
+            self._look_at = now + positions.LOOK_S
 
     async def _apply_or_read_on(
         self, held: list[ReceivedMessage], count: int, feed: SourceOrder

@@ -147,11 +147,14 @@ class DatabaseSinks:
         self.outage: Outage | None = None
         self.by_name: dict[str, DatabaseSink] = {}
         """Each is named after its statement, since the names of steps change with the topology."""
-        for sink in dict.fromkeys(sinks):
-            digest = f"{zlib.crc32(str(sink.statement).encode()):08x}"
+        for sink in {id(sink): sink for sink in sinks}.values():
+            statement = str(getattr(sink, "statement", ""))  # a subclass may write without one
+            digest = f"{zlib.crc32(statement.encode()):08x}"
             self.by_name[f"{digest}.{sum(n.startswith(digest) for n in self.by_name)}"] = sink
-        self.names = {sink: name for name, sink in self.by_name.items()}
-        self.connectors = {sink: Connector(sink.connect) for sink in self.names}
+        self.names = {id(sink): name for name, sink in self.by_name.items()}
+        self.connectors = {
+            id(sink): Connector(getattr(sink, "connect", "")) for sink in self.by_name.values()
+        }
         self._look_at = 0.0
         self.has_lost = False
         """Whether a task has found rows missing since the last `look`."""
@@ -166,7 +169,7 @@ class DatabaseSinks:
         is_due = is_urgent or now >= self._look_at
         self._look_at = now + positions.LOOK_S if is_due else self._look_at
         for name, sink in self.by_name.items():
-            is_polled = is_due and (is_urgent or not self.connectors[sink].is_file)
+            is_polled = is_due and (is_urgent or not self.connectors[id(sink)].is_file)
             some = [
                 writer
                 for writer in writers
@@ -183,7 +186,7 @@ class DatabaseSinks:
                         raise ProcessingFailed(f"{text}: {described(error)}.") from error
 
     async def _behind(self, sink: DatabaseSink, writers: list[FencedWriter]) -> list[FencedWriter]:
-        connector, name = self.connectors[sink], self.names[sink]
+        connector, name = self.connectors[id(sink)], self.names[id(sink)]
         by_key = {writer.key_of(name): writer for writer in writers}
 
         def read() -> dict[str, tuple[str | None, int]]:
@@ -227,9 +230,9 @@ class FencedWriter:
         self.written = {name: count for name, count in written.items() if name in sinks.by_name}
         self.unchecked = {*self.written}
         self._token = ""
-        self._begun: set[DatabaseSink] = set()
-        self._is_fenced: dict[DatabaseSink, bool] = {}
-        """The sinks with a confirmed claim, and those whose database takes none."""
+        self._begun: set[int] = set()
+        self._is_fenced: dict[int, bool] = {}
+        """The sinks with a confirmed claim, and those whose database takes none, by `id`."""
 
     def key_of(self, name: str) -> str:
         """Return the key of the row that counts this task's rows for a sink."""
@@ -239,9 +242,9 @@ class FencedWriter:
         """Do what `DatabaseSink.write` does, and wait while the database is unavailable. Raises
         `MemberFenced`, `ProcessingFailed` if the database has lost rows for good, and
         `TransactionAborted` if the worker is stopped meanwhile."""
-        self._token, name = self._token or uuid.uuid4().hex, self._sinks.names[sink]
+        self._token, name = self._token or uuid.uuid4().hex, self._sinks.names[id(sink)]
         batch = self._batch(sink, self.written.get(name, 0))
-        batch.is_first = sink not in self._begun
+        batch.is_first = id(sink) not in self._begun
         while True:
             try:
                 try:
@@ -259,8 +262,8 @@ class FencedWriter:
             if self._member.is_stopping:
                 raise TransactionAborted("The database of a sink is unavailable.")
         self._sinks.outage = None
-        if self._is_fenced[sink]:
-            self._begun.add(sink)
+        if self._is_fenced[id(sink)]:
+            self._begun.add(id(sink))
             span = range(batch.first, batch.first + len(rows))
             self.written[name] = span.stop
             samples = rows[:: len(rows) // _SAMPLES + 1]
@@ -269,12 +272,12 @@ class FencedWriter:
         return refused
 
     def _batch(self, sink: DatabaseSink, first: int) -> _Fenced:
-        rows = self._task, self.key_of(self._sinks.names[sink])
-        return _Fenced(self._sinks.connectors[sink], rows, self._token, first)
+        rows = self._task, self.key_of(self._sinks.names[id(sink)])
+        return _Fenced(self._sinks.connectors[id(sink)], rows, self._token, first)
 
     async def _write_again(self, sink: DatabaseSink, lost: range) -> None:
         await self._member.confirm(self._source)  # a successor's claim may be lost, too
-        name, self._sinks.has_lost = self._sinks.names[sink], True
+        name, self._sinks.has_lost = self._sinks.names[id(sink)], True
         if (batches := self._sinks.recent.covering((self._token, name), lost)) is None:
             raise self._lost(sink, lost)
         LOG.warning(
@@ -286,7 +289,7 @@ class FencedWriter:
                 raise self._lost(sink, lost) from refused[min(refused.keys() - known.keys())]
 
     def _lost(self, sink: DatabaseSink, lost: range) -> ProcessingFailed:
-        app, key = self._sinks.application_id, self.key_of(self._sinks.names[sink])
+        app, key = self._sinks.application_id, self.key_of(self._sinks.names[id(sink)])
         return ProcessingFailed(
             f"The database of a DatabaseSink lacks the last {len(lost):,} rows of {self._task}: it"
             " was restored or replaced, or has failed over. Stop the workers, and run"
@@ -299,14 +302,14 @@ class FencedWriter:
         self, sink: DatabaseSink, rows: list[Any], batch: _Fenced
     ) -> dict[int, Exception]:
         for _ in range(3):  # a former owner may claim the row, too, before it finds itself out
-            if sink not in self._is_fenced:
+            if id(sink) not in self._is_fenced:
                 await self._claim(sink, batch)
-            if not self._is_fenced[sink]:
+            if not self._is_fenced[id(sink)]:
                 break
             try:
                 return await in_thread_to_end(partial(sink._write, rows, batch))
             except _Unclaimed:
-                del self._is_fenced[sink]
+                del self._is_fenced[id(sink)]
         else:
             self._do_without(sink, "the table does not keep its rows")
         await self._member.confirm(self._source)
@@ -325,11 +328,11 @@ class FencedWriter:
             self._do_without(sink, described(error))
         else:
             await self._member.confirm(self._source)
-            self._is_fenced[sink] = True
+            self._is_fenced[id(sink)] = True
 
     def _do_without(self, sink: DatabaseSink, why: str) -> None:
-        self._is_fenced[sink] = False
-        self.written.pop(self._sinks.names[sink], None)
+        self._is_fenced[id(sink)] = False
+        self.written.pop(self._sinks.names[id(sink)], None)
         LOG.warning(
             "%s cannot fence a DatabaseSink (%s), so a worker that freezes within a write may"
             " overwrite newer rows, and a failover may lose some. Let its user read and write this"
