@@ -600,6 +600,10 @@ class NodeConfig:
     """How long a connection may be silent; None: 1.2 s, or twice the election timeout."""
     memory_bytes: int | None = setting(size(128 * limits.MIB, 1 << 50), default=None, key="memory")
     """What all its processes may use together; None: what its control group allows."""
+    leader_return_ms: int | None = setting(
+        duration(1_000, 3_600_000), default=None, key="leader_return"
+    )
+    """How long a replica that is back must keep up before it leads again; None: 5 s."""
     log_format: str = setting(one_of("text", "json"), default="text")
     secret: str | None = setting(HIDDEN, default=None)
     """The cluster's secret, from which all its keys follow; see `security.secret`."""

@@ -151,6 +151,8 @@ READ_AHEAD_BYTES_MAX: Final = 128 * MIB
 """The limit of one connection. A client sends several requests of 4 MiB for each producer."""
 READ_AHEAD_BYTES_TOTAL_MAX: Final = 256 * MIB
 """The limit of one listener. Above it, the connection with the most bytes is closed."""
+READ_AHEAD_SHARE_MIN: Final = 1 / 10
+"""A node with little memory keeps this part of it, which holds two of the largest batches."""
 READ_AHEAD_LOOK_MS: Final = 20
 
 # A shard

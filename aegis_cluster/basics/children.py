@@ -37,11 +37,17 @@ for each batch, which took a tenth of a shard's CPU time.
 """
 
 
+_SHARE_FOR_LARGE_BUFFERS: Final = 1 / 8
+"""Below this, the holes between batches in the heap would cost more memory than there is."""
+_GLIBC_THRESHOLD: Final = 128 * limits.KIB
+
+
 def keep_less_memory(share: float) -> None:
     """Let the servers that start from now on keep less of what they have freed; see `sizing`."""
     if share < 1:
         for name, size in LARGE_BUFFERS.items():
-            os.environ.setdefault(name, str(max(int(int(size) * share), 2 * limits.MIB)))
+            kept = int(int(size) * share) if share >= _SHARE_FOR_LARGE_BUFFERS else _GLIBC_THRESHOLD
+            os.environ.setdefault(name, str(kept))
         os.environ.setdefault("MALLOC_ARENA_MAX", "1")
 
 

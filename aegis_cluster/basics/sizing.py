@@ -11,7 +11,7 @@ from typing import Final
 
 from aegis_cluster.limits import MIB, SHARDS_PER_NODE_MAX
 
-# Measured at rest; see "Hardware requirements" in the manual.
+# Measured at rest, and rounded up; see "Hardware requirements" in the manual.
 NODE_BYTES: Final = 50 * MIB
 """The supervisor and the cluster view."""
 SHARD_BYTES: Final = 40 * MIB

@@ -91,6 +91,7 @@ class ShardContext:
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None
     """Answers requests about leases and the view on a node without a supervisor."""
     timeouts: Timeouts = field(default_factory=Timeouts)
+    leader_return_ms: int | None = None
     memory_share: float = 1.0
     """The factor for its caches and buffers; see `sizing`."""
 

@@ -217,6 +217,7 @@ class Shard:
             offered=self._offered,
             want_state=lambda partition, leader: self.snapshot_copies.want_state(partition, leader),
             in_memory=context.in_memory,
+            memory_share=context.memory_share,
             election_ticks=context.timeouts.election_ms // RAFT_TICK_MS,
         )
         env.parts.register(tick=self._tick)

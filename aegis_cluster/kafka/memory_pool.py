@@ -21,8 +21,6 @@ PROGRESS_S: Final = 1.0
 PROGRESS_BYTES_MIN: Final = 64 * limits.KIB
 """A request that gets fewer bytes in this time no longer holds up others."""
 _SHARES: Final = 4
-_SHARE_MIN: Final = 1 / 12
-"""The smallest pool still holds a request and a response with the largest message."""
 
 
 class Reader(Protocol):
@@ -38,7 +36,7 @@ class MemoryPool:
     def __init__(self, gateway: Gateway) -> None:
         self.held = 0
         self.unsent = 0
-        share = max(gateway.settings.memory_share, _SHARE_MIN)
+        share = max(gateway.settings.memory_share, limits.READ_AHEAD_SHARE_MIN)
         self.total = int(limits.READ_AHEAD_BYTES_TOTAL_MAX * share)
         self._has_room = asyncio.Event()
         self._reading: dict[Reader, int] = {}

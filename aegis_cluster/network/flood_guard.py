@@ -25,6 +25,7 @@ from aegis_cluster.limits import (
     READ_AHEAD_BYTES_MAX,
     READ_AHEAD_BYTES_TOTAL_MAX,
     READ_AHEAD_LOOK_MS,
+    READ_AHEAD_SHARE_MIN,
 )
 from aegis_cluster.network.closing import end_connections
 from aegis_cluster.network.tcp_info import Connection
@@ -109,6 +110,8 @@ class ReadAhead:
         """Descriptors of connections that were silent before they were removed."""
         self.serves: Callable[[], bool] = lambda: True
         """Whether a new connection may stay."""
+        self.memory_share = 1.0
+        """See `sizing`."""
         self.surplus: dict[int, float] = {}
         """The descriptors of those that may not, with the time at which they are closed."""
         self._now_s = now_s
@@ -246,7 +249,8 @@ class ReadAhead:
             else:
                 self._forget(descriptor)
         flooding = [c for c in self._connections.values() if c.ahead > READ_AHEAD_BYTES_MAX]
-        if not flooding and total > READ_AHEAD_BYTES_TOTAL_MAX:
+        total_max = READ_AHEAD_BYTES_TOTAL_MAX * max(self.memory_share, READ_AHEAD_SHARE_MIN)
+        if not flooding and total > total_max:
             flooding = [max(self._connections.values(), key=lambda c: c.ahead)]
         return [said for connection in flooding if (said := self._shut(connection)) is not None]
 

@@ -24,6 +24,8 @@ NEW_DEATHS_NAME: Final = "node.deaths.new"
 KEPT: Final = 20
 RECENT_MS: Final = 24 * 3_600_000
 _SIGKILL: Final = -9
+_ASKED: Final = (0, -1, -2, -15)
+"""A terminal or a service manager sends SIGHUP, SIGINT or SIGTERM to all processes at once."""
 _SAME_MOMENT_MS: Final = 5_000
 """A process that is killed this soon after the kernel has counted a kill was its victim."""
 
@@ -56,6 +58,8 @@ class Deaths:
 
     def died(self, process: str, code: int) -> None:
         """Note the exit of a process. A negative code is a signal's number."""
+        if code in _ASKED:
+            return
         self.look()
         if code == _SIGKILL and _now_ms() - self._last_kill_ms < _SAME_MOMENT_MS:
             self._add(Death(process, _now_ms(), "was killed for lack of memory", for_memory=True))

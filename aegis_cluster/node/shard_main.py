@@ -81,6 +81,9 @@ GC_THRESHOLD: Final = 50_000
 millions of objects that stay.
 """
 
+GC_THRESHOLD_SHORT: Final = 100
+"""The same with little memory: a few objects in a cycle may hold a request of megabytes."""
+
 log = logging.getLogger(__name__)
 
 
@@ -128,6 +131,7 @@ def open_shard(
         client_keys=sockets.client_keys,
         timeouts=Timeouts.of(config.election_timeout_ms, config.link_timeout_ms),
         memory_share=config.memory_share,
+        leader_return_ms=config.leader_return_ms,
     )
     stack.callback(sockets.close)
     limits = StoreLimits(
@@ -196,7 +200,9 @@ def run(
     sockets: Sockets = (
         PlainSockets(endpoints, insecure=config.insecure)
         if is_plain(endpoints[Listener.DATA], keys)
-        else ZeroMQSockets(endpoints, keys=keys, insecure=config.insecure)
+        else ZeroMQSockets(
+            endpoints, keys=keys, insecure=config.insecure, memory_share=config.memory_share
+        )
     )
     stack = ExitStack()  # after an error, the process ends at once and closes nothing
     loop, _ = open_shard(stack, config, identity, shard, boot_id, sockets, supervisor=supervisor)
@@ -209,7 +215,8 @@ def run(
     loop.shard.turn(monotonic_ms())
     gc.collect()
     gc.freeze()
-    gc.set_threshold(GC_THRESHOLD, *gc.get_threshold()[1:])
+    is_short = config.memory_share < 1
+    gc.set_threshold(GC_THRESHOLD_SHORT if is_short else GC_THRESHOLD, *gc.get_threshold()[1:])
     log.info(
         "Shard %s of %s serves at %s, %s.", shard, config.name, control_endpoint(host, port, shard),
         f"with the public key {keys.own.public}" if keys else "without keys",

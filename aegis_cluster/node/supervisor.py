@@ -140,7 +140,7 @@ class Supervisor:
     def _exited(self, shard: ShardId, code: int, now_ms: int) -> None:
         if self._board is not None:
             self._board.ended(shard)
-        has_died = self._core.phase is Phase.RUNNING and code not in (0, EXIT_LEFT, EXIT_REMOVED)
+        has_died = self._core.phase is Phase.RUNNING and code not in (EXIT_LEFT, EXIT_REMOVED)
         if has_died and self._deaths is not None:
             self._deaths.died(f"shard {shard}", code)
         self._core.exited(shard, code, now_ms)

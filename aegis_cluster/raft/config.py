@@ -83,6 +83,14 @@ class RaftConfig:
             "an append must fit the pipeline",
         )
 
+    def with_memory_share(self, share: float) -> RaftConfig:
+        """The settings of a node with less memory. A follower holds what is in flight to it, of all
+        its logs, and probably has as little."""
+        if share == 1:
+            return self
+        in_flight = max(int(self.in_flight_bytes_max * share), limits.MIB)
+        return replace(self, in_flight_bytes_max=in_flight, append_bytes_max=in_flight // 4)
+
     def with_election_timeout(self, ticks: int) -> RaftConfig:
         """Return these settings with another `election_ticks_min`, and what follows from it."""
         if ticks == self.election_ticks_min:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
+from aegis_cluster.broker.context import ShardContext
 from aegis_cluster.broker.maintenance.leadership import STEADY_MS
 from aegis_cluster.limits import RAFT_TICK_MS
 from tests.broker.harness import Cluster
@@ -17,7 +20,8 @@ def leaders(cluster: Cluster, log_ids: Sequence[int]) -> list[int]:
     return [0 if host is None else host.key.node for host in found]
 
 
-def test_a_restarted_node_leads_its_preferred_partitions_again() -> None:
+@pytest.mark.parametrize("return_ms", [None, 4 * STEADY_MS])
+def test_a_restarted_node_leads_its_preferred_partitions_again(return_ms, monkeypatch) -> None:
     cluster = Cluster(3)
     info = cluster.topic("orders", partitions=6)
     log_ids = [placed.log_id for placed in info.partitions]
@@ -25,10 +29,13 @@ def test_a_restarted_node_leads_its_preferred_partitions_again() -> None:
     cluster.until(lambda: leaders(cluster, log_ids) == preferred, "every preferred replica leads")
     away = cluster.host(2)
     cluster.kill(away)
+    monkeypatch.setattr(
+        ShardContext, "leader_return_ms", property(lambda _: return_ms, lambda *_: None)
+    )
     cluster.until(lambda: all(leaders(cluster, log_ids)), "others lead what it led")
     assert 2 not in leaders(cluster, log_ids)
     away.start()
-    steady = STEADY_MS // RAFT_TICK_MS
+    steady = (return_ms or STEADY_MS) // RAFT_TICK_MS
     cluster.tick(steady // 2)
     assert 2 not in leaders(cluster, log_ids)
     cluster.until(lambda: leaders(cluster, log_ids) == preferred, "it leads again", 4 * steady)

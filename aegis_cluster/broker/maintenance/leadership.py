@@ -143,7 +143,8 @@ class Leadership:
         is_fit = self._may_lead if is_moving else self._leads_well
         if preferred != me and preferred in voters and is_fit(preferred, partition):
             since_ms = self._steady_since_ms.setdefault(log_id, now_ms)
-            if must_go or is_moving or now_ms - since_ms >= STEADY_MS:
+            steady_ms = self._env.context.leader_return_ms or STEADY_MS
+            if must_go or is_moving or now_ms - since_ms >= steady_ms:
                 return preferred
         else:
             self._steady_since_ms.pop(log_id, None)

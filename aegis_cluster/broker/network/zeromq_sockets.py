@@ -74,6 +74,7 @@ class ZeroMQSockets(Sockets):
         keys: NodeKeys | None = None,
         insecure: bool = False,
         context: zmq.Context[zmq.Socket[bytes]] | None = None,
+        memory_share: float = 1.0,
     ) -> None:
         """Bind the listeners.
 
@@ -106,6 +107,8 @@ class ZeroMQSockets(Sockets):
         except ConfigError:
             self.close()
             raise
+        for connections in self._watched.values():
+            connections.read_ahead.memory_share = memory_share
 
     def _bind(self, listener: Listener, endpoint: str) -> zmq.Socket[bytes]:
         self._check_address(listener, endpoint)

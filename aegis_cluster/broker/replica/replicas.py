@@ -79,6 +79,7 @@ class ReplicaManager:
     offered: Callable[[Partition, Member, InstallSnapshot], bool]
     want_state: Callable[[Partition, Member], None]
     in_memory: bool = False
+    memory_share: float = 1.0
     election_ticks: int = RAFT_ELECTION_TICKS_MIN
 
     def __post_init__(self) -> None:
@@ -188,7 +189,9 @@ class ReplicaManager:
                 may_lose_tail=self.in_memory and is_users,
                 thrift_entries=RAFT_THRIFT_ENTRIES,
                 thrift_heartbeats=is_users,
-            ).with_election_timeout(self.election_ticks),
+            )
+            .with_election_timeout(self.election_ticks)
+            .with_memory_share(self.memory_share),
             self.me,
             term=recovered.hard_state.term,
             vote=recovered.hard_state.vote,
