@@ -12,11 +12,15 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.testing import mariadb_server, mysql_server, postgres_server
+from chaos import control_groups
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 COMPOSE = Path(sys.prefix, "compose", "bin", "docker-compose")
+HELM = Path(sys.prefix, "helm", "bin", "helm")
+PROMTOOL = Path(sys.prefix, "prometheus", "usr", "bin", "promtool")
+NODE_IMAGE = Path(sys.prefix, "node-image", "stamp")
 MINIO = Path(sys.prefix, "minio", "bin", "minio")
 AXE = Path(sys.prefix, "axe", "node_modules", "axe-core", "axe.min.js")
 CHROMIUM = shutil.which(os.environ.get("AEGIS_CHROMIUM") or "chromium")
@@ -52,6 +56,9 @@ needs_nftables = needs("system", "nftables", lambda: NFT)
 needs_gcc = needs("system", "GCC", lambda: shutil.which("gcc"))
 needs_conda_python = needs("system", "conda's Python", CONDA_PYTHON.exists)
 needs_compose = needs("system", "Docker Compose", COMPOSE.exists)
+needs_helm = needs("system", "Helm and promtool", lambda: HELM.exists() and PROMTOOL.exists())
+needs_kubernetes = needs("release", "Kubernetes", NODE_IMAGE.exists)
+needs_control_groups = needs("release", "root and cgroups of version 1", control_groups.can_be_made)
 needs_browser = needs(
     "clients",
     "Chromium, Playwright, axe and nginx",

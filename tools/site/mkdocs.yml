@@ -67,6 +67,7 @@ nav:
       - docs/guides/testing.md
   - Operations:
       - docs/operations/deployment.md
+      - docs/operations/kubernetes.md
       - docs/operations/security.md
       - docs/operations/monitoring.md
       - docs/operations/troubleshooting.md

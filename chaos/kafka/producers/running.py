@@ -34,11 +34,11 @@ class Told(NamedTuple):
 
 
 def program(client: str) -> list[str]:
-    """The command of one of `CLIENTS`, without its arguments."""
+    """The command of one of `CLIENTS` or of "native", without its arguments."""
     if client == "java":
         source = Path(__file__).with_name("NumberedProducer.java")
         return [*_JAVA, "-cp", f"{kafka.libraries()}/*", str(source)]
-    return [sys.executable, str(Path(__file__).with_name("librdkafka.py"))]
+    return [sys.executable, str(Path(__file__).with_name(f"{client}.py"))]
 
 
 class NumberedProducer:

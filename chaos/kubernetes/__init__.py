@@ -1,0 +1,1 @@
+"""A real Kubernetes on this machine, and the Helm chart under writes and faults on it."""

@@ -1,0 +1,52 @@
+{{- $name := include "aegis.name" . }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "aegis.metadata" (list . "") | nindent 2 }}
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "aegis.metadata" (list . "-shrink") | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "aegis.metadata" (list . "-shrink") | nindent 2 }}
+rules:
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    resourceNames: [{{ range $n := untilStep 1 64 1 }}data-{{ $name }}-{{ $n }}, {{ end }}]
+    verbs: [delete]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "aegis.metadata" (list . "-shrink") | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-shrink}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}-shrink, namespace: {{ quote .Release.Namespace }}}
+{{- if .Values.spread.readZoneFromNode }}
+{{- $role := printf "%s:%s:zone" .Release.Namespace $name | quote }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $role }}
+  labels:
+    {{- include "aegis.labels" . | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $role }}
+  labels:
+    {{- include "aegis.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }}}
+{{- end }}
