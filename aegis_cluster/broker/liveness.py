@@ -116,6 +116,12 @@ class Liveness:
     def is_lossy_here(self) -> bool:
         return self._loss.is_lossy(self._env.now_ms)
 
+    @property
+    def is_lossy_alone(self) -> bool:
+        """Whether only this node is lossy, so that the others are better off without it."""
+        here = self._env.here.node
+        return self.is_lossy_here and all(key.node == here for key in self._lossy_shards)
+
     def is_lossy(self, key: PeerKey) -> bool:
         """Whether another shard has last said so of its node."""
         return key in self._lossy_shards

@@ -370,7 +370,7 @@ class Shard:
             self.links.flush()
 
     def _tick(self) -> None:
-        self.manager.campaigns.is_lossy = self.liveness.is_lossy_here
+        self.manager.campaigns.is_lossy = self.liveness.is_lossy_alone
         self.manager.tick(self.liveness.needs_patience)
         self.links.expire(self.env.now_ms)
         self.violations.tick()

@@ -29,7 +29,7 @@ class Campaigns:
 
     def __init__(self, node: NodeId) -> None:
         self.is_lossy = False
-        """Whether this node's network loses packets."""
+        """Whether this node's network loses packets, and no other's does."""
         self._ticks = 0
         self._wanted: dict[LogId, Partition] = {}
         """Replicas that are waiting to start a campaign."""
