@@ -34,11 +34,11 @@ from aegis_cluster.broker.feeds.requests import FeedRequests
 from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.groups.requests import GroupRequests
 from aegis_cluster.broker.groups.table import GroupFold
-from aegis_cluster.broker.liveness import Liveness
 from aegis_cluster.broker.maintenance.backups import Backups
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.disks import Disks
 from aegis_cluster.broker.maintenance.leadership import Leadership
+from aegis_cluster.broker.maintenance.liveness import Liveness
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.maintenance.scrub import Scrub
 from aegis_cluster.broker.maintenance.settling import Settling

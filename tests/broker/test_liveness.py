@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.broker.liveness import Liveness
+from aegis_cluster.broker.maintenance.liveness import Liveness
 from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.testing import simulated
 from tests.broker.harness import Client, Cluster, batch

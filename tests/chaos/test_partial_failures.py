@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.broker.environment import Environment
-from aegis_cluster.broker.liveness import Liveness
+from aegis_cluster.broker.maintenance.liveness import Liveness
 from aegis_cluster.broker.network import links
 from aegis_cluster.client.connection.watchdog import Watchdog
 from aegis_cluster.client.publish import sender

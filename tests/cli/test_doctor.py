@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import json
+import os
 import re
 import shlex
 import socket
@@ -111,16 +112,18 @@ def test_status_and_metrics_warn_and_give_the_reason():
     assert 'aegis_replica_out_of_sync{topic="t",partition="0",node="2",reason="no_link"} 1' in text
 
 
-def test_the_unit_of_the_manual_fits_the_program(tmp_path):
+def test_the_unit_of_the_manual_fits_the_program(tmp_path, monkeypatch):
     page = (Path(__file__).parents[2] / "docs/operations/deployment.md").read_text(encoding="utf-8")
     unit = configparser.ConfigParser()
     unit.read_string(re.search(r"```ini\n(.*?)```", page, re.DOTALL)[1])
     service = unit["Service"]
-    _, *words, _ = shlex.split(service["ExecStart"])
-    wrong = tmp_path / "node.toml"
-    wrong.write_text("[node]\nshards = 0\n")
-    assert words == ["node", node_commands.run.name, "--config"]
-    assert app.run([*words, str(wrong)]) == int(service["RestartPreventExitStatus"])
+    _, *words = shlex.split(service["ExecStart"])
+    assert words[:2] == ["node", node_commands.run.name]
+    options = {name for option in node_commands.run.params for name in option.opts}
+    assert set(words[2::2]) <= options
+    monkeypatch.setattr(os, "environ", os.environ | dict([service["Environment"].split("=")]))
+    words[3::2] = [str(tmp_path / "data"), str(tmp_path / "no secret")]
+    assert app.run(words) == int(service["RestartPreventExitStatus"])
     assert int(service["TimeoutStopSec"]) > int(re.search(r"wait (\d+) s before you kill", page)[1])
     assert int(service["LimitNOFILE"]) >= FILES_ADVISED
     assert service["KillMode"] == "mixed"

@@ -17,7 +17,7 @@ from aegis_cluster.wire.messages.records import AskNodeState, NodeState
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.liveness import Liveness
+    from aegis_cluster.broker.maintenance.liveness import Liveness
     from aegis_cluster.broker.network.exchange import Exchange
 
 CALLS_EVERY_MS: Final = 1_000

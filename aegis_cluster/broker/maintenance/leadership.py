@@ -27,8 +27,8 @@ from aegis_cluster.wire.messages.records import StepDown
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.liveness import Liveness
     from aegis_cluster.broker.maintenance.disks import Disks
+    from aegis_cluster.broker.maintenance.liveness import Liveness
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId, Member

@@ -32,6 +32,8 @@ FIRST_HOST: Final = "127.0.0.1"
 RESEND_US: Final = 200 * MS
 """The time after which TCP sends lost data again; later data waits for it."""
 LOSSY_SHARE: Final = 0.25
+SENT_AT_US: Final = (0, 200 * MS, 600 * MS, 1_400 * MS)
+"""When TCP sends a packet, after none, one, two and three losses."""
 RECONNECT_US: Final = 50 * MS
 RECONNECT_US_MAX: Final = 500 * MS
 SILENT_US: Final = LINK_TIMEOUT_MS_DEFAULT * MS
@@ -341,10 +343,11 @@ class Network:
 
     def _send_until_it_passes(self, connection: Connection, way: int) -> None:
         """Delay a message as TCP does, which doubles its wait after each loss."""
-        delay_us = 0
-        while self._rng.random() < LOSSY_SHARE and delay_us < SILENT_US:
-            delay_us = 2 * delay_us + RESEND_US
-        connection.arrivals[way] = max(connection.arrivals[way], self._scheduler.now_us + delay_us)
+        losses = 0
+        while self._rng.random() < LOSSY_SHARE and losses < len(SENT_AT_US) - 1:
+            losses += 1
+        sent_us = self._scheduler.now_us + SENT_AT_US[losses]
+        connection.arrivals[way] = max(connection.arrivals[way], sent_us)
 
     def _maybe_repeat(self, repeats: Repeats, connection: Connection, parts: list[bytes]) -> None:
         """Keep a copy of a client's request, to deliver it again 1 s to 60 s later."""
