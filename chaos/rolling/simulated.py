@@ -80,8 +80,9 @@ class RolledProcess(SimulatedProcess):
         )
         context = node.context(self.number, self.boot)
         kind = module(release, "broker.context").ShardContext
+        shared = {one.name for one in fields(kind)} & {one.name for one in fields(context)}
         self.shard = module(release, "broker.shard").Shard(
-            context=kind(**{one.name: getattr(context, one.name) for one in fields(kind)}),
+            context=kind(**{name: getattr(context, name) for name in shared}),
             store=self._store,
             transport=self,
             rng=self._rng,
