@@ -67,7 +67,7 @@ def run(config_file: Path | None, **settings: str | None) -> None:
 
     \b
     Examples:
-      aegis node run --peers 10.0.0.1,10.0.0.2,10.0.0.3 --data data --secret-file secret
+      aegis node run --peers db1,db2,db3 --data data --secret-file secret
       aegis node run --config nodes/node-1.toml
     """
     from aegis_cluster.node.run import run_node
