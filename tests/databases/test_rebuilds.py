@@ -134,7 +134,9 @@ async def judge(store, server, attached, how, *, cascade="", user="app", is_old=
     except Misuse as error:
         refusal = error
     is_referred = how == "in place" and "foreign key" in attached
-    may_refuse = how != "same" and (IN_THE_WAY & {*attached} or is_referred)
+    # Release 0.4 has not noted what `create` made, so nobody knows who has changed a type.
+    is_unclear = is_old and "type" in attached
+    may_refuse = how != "same" and (IN_THE_WAY & {*attached} or is_referred or is_unclear)
     assert may_refuse or refusal is None, (refusal, context)
     assert second.applied == (0 if refusal else 3), context
     if second.applied and how == "new column":
