@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -22,13 +23,18 @@ Answers: TypeAlias = Mapping[str, Standing | AegisError]
 
 
 async def ask_all(
-    client: ClusterClient, endpoints: Iterable[str], *, is_roll_call: bool = False
+    client: ClusterClient,
+    endpoints: Iterable[str],
+    *,
+    is_roll_call: bool = False,
+    deadline: float = math.inf,
 ) -> Answers:
     """Ask each node once, all at the same time."""
+    until = min(deadline, client.deadline(ANSWER_S))
 
     async def ask(endpoint: str) -> Standing | AegisError:
         try:
-            return await client.ask(endpoint, AskStanding(is_roll_call), client.deadline(ANSWER_S))
+            return await client.ask(endpoint, AskStanding(is_roll_call), until)
         except UnsupportedVersion as error:
             hello = client.link(endpoint).hello
             # A node of an older release runs only with a cluster.

@@ -58,7 +58,7 @@ async def initialize(
     """
     endpoints, founders, told, is_new = list(bootstrap), None, "", False
     while True:
-        answers = await ask_all(client, endpoints, is_roll_call=True)
+        answers = await ask_all(client, endpoints, is_roll_call=True, deadline=deadline)
         if members := members_in(answers):
             standing = next(iter(members.values()))
             return await _serving(client, standing, deadline, is_new=is_new)
@@ -77,8 +77,10 @@ async def initialize(
             request = Found([node_to_fields(founder) for founder in founders])
             standing = await client.ask(first, request, client.deadline(ANSWER_S))
         except (NotReady, OutcomeUnknown, Unavailable) as error:
-            if client.now() >= deadline:
-                raise RequestTimeout(f"No cluster is founded yet. {error}") from error
+            if client.now() + PAUSE_S >= deadline:
+                # An attempt that the deadline has cut short says less than the one before it.
+                why = told if told and client.now() >= deadline else error
+                raise RequestTimeout(f"No cluster is founded yet. {why}") from error
             if str(error) != told:
                 tell(told := str(error))
             await asyncio.sleep(PAUSE_S)

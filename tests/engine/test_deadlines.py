@@ -197,6 +197,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "backup create": ["backups"],
     "backup restore": ["backups", "--topic", "t"],
     "find": ["t"],
+    "keys issue": ["app"],
     "sql": ["FROM t"],
     "group delete": ["g"],
     "group describe": ["g"],
