@@ -257,7 +257,7 @@ class _Run:
                     await asyncio.sleep(0.01)
             victim = self.rng.choice(self.survivors)
             if self.rng.random() < 0.8:
-                _crash_soon(victim, self.rng.randint(1, 16))
+                _crash_soon(victim, self.rng.randint(1, 32))
             await asyncio.sleep(self.rng.choice([0, 0.01, 0.1, 0.6, 1.5]))
             operator.kill()
             await asyncio.sleep(1.5)
