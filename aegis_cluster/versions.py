@@ -466,7 +466,7 @@ DISK_MARKS: Final = Addition(
 )
 SINK_COUNTS: Final = Addition(
     "the offsets topic of a processor, `aegis_stream_fences`",
-    "the number of each task's rows in a `DatabaseSink`",
+    "the number of each task's rows in a `DatabaseSink`, and the name of its database",
     5,
     True,
 )

@@ -599,6 +599,16 @@ def tune_connection(handle: socket.socket, stall_ms: int) -> None:
             handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, stall_ms)
 
 
+def probe_connection(handle: socket.socket, stall_ms: int) -> None:
+    """Like `tune_connection`, but let it break as soon while it only waits for an answer."""
+    tune_connection(handle, stall_ms)
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
+    step_s = max(1, stall_ms // 5_000)
+    for name, value in (idle, 2 * step_s), ("TCP_KEEPINTVL", step_s), ("TCP_KEEPCNT", 3):
+        with suppress(OSError, AttributeError):
+            handle.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
 def limit_unsent(handle: socket.socket, size: int) -> None:
     """Let about so many bytes wait in a TCP connection. Where the system can tell them apart, those
     in flight do not count: a distant reader needs many."""

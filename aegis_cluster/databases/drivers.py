@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.databases import postgres, watch
 from aegis_cluster.databases.address import Address, Place
+from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.databases.values import converted, for_psycopg2, for_sqlite
+
+_POSTGRES_NAME: Final = "SELECT system_identifier, current_database() FROM pg_control_system()"
+_NAMES: Final = {
+    "psycopg": _POSTGRES_NAME, "psycopg2": _POSTGRES_NAME, "pg8000": _POSTGRES_NAME,
+    "sqlite3": "SELECT file FROM pragma_database_list WHERE name = 'main'",
+    **dict.fromkeys(("pymysql", "MySQLdb", "mysql", "mariadb"), "SELECT DATABASE()"),
+}  # fmt: skip
+"""The query for a database's identity, by driver."""
 
 
 class Connector:
@@ -44,8 +54,25 @@ class Connector:
             version = getattr(getattr(self.connection, "info", None), "server_version", 0)
             self._is_postgres = bool(self._drivers & {"psycopg", "psycopg2"}) and version >= 100_000
             self.is_file, self._watch.since = "sqlite3" in self._drivers, monotonic()
+            if "pymysql" in self._drivers and (handle := getattr(self.connection, "_sock", None)):
+                system.probe_connection(handle, postgres.PATIENCE["tcp_user_timeout"])
             with self._watch.over(self.connection) if self._is_postgres else nullcontext():
                 yield
+
+    def identity(self) -> str:
+        """Return what a database has in common with its standbys and restored copies, and with no
+        other; empty if that cannot be asked."""
+        for driver in self._drivers & _NAMES.keys():
+            try:
+                self.begin()
+                return "/".join(map(str, self.execute(_NAMES[driver])[0]))
+            except Exception as error:
+                if is_unavailable(error):
+                    raise
+            finally:
+                with suppress(Exception):
+                    self.rollback()
+        return ""
 
     def adapted(self, rows: list[Any]) -> list[Any]:
         """Return rows with the forms of their values that the driver can write."""

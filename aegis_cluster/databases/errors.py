@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Final
+from functools import cache
+from typing import Final, TypeVar
 
-from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
+
+Own = TypeVar("Own", bound=AegisError)
 
 
 class Trouble(Enum):
@@ -22,10 +25,22 @@ class Trouble(Enum):
 _POSTGRES_OUTAGES: Final = ("08", "25006", "25P03", "25P04", "40", "53", "55006", "55P03", "57")
 """The starts of SQLSTATEs: lost connection, standby, idle or open for too long, deadlock, no
 resources, lock, shutdown."""
-_POSTGRES_ROWS: Final = ("21", "22", "23", "42804", "44", "54000", "P0")
-"""Those for a row: twice in a statement, bad value, constraint, wrong type, a view's check, too
-large, refused by a function."""
-_MYSQL_OUTAGES: Final = {1040, 1053, 1205, 1213, 1290, 1927, 2002, 2003, 2006, 2013, 2055, 4031}
+_POSTGRES_SETUP: Final = (
+    "0A", "0B", "0F", "0L", "0P", "20", "24", "25", "26", "28", "2B", "2D", "34", "3B", "3D", "3F",
+    "42", "54", "55", "58", "72", "F0", "HV", "XX",
+)  # fmt: skip
+"""Those for a statement, a session or the server. All others are for a row, since a trigger may
+reject one with a code of its own."""
+_POSTGRES_ROWS: Final = ("42804", "54000")
+"""The exceptions among those: a value of the wrong type, or one that is too large."""
+_MYSQL_ROWS: Final = {1264, 1265, 1292, 1366, 1367, 1644, 1690, 3140, 3819, 4025}
+"""Bad values, SIGNAL and CHECK, which drivers do not all give the class of a row's error."""
+_VALUES: Final = (
+    "binding parameter", "can't adapt", "cannot adapt", "malformed JSON", "integer overflow",
+)  # fmt: skip
+_MYSQL_OUTAGES: Final = {
+    1040, 1053, 1205, 1213, 1290, 1792, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031,
+}  # fmt: skip
 _REFUSED: Final = (
     "authentication failed", "does not exist", "pg_hba.conf", "no password", "permission denied",
     "not permitted", "invalid", "no such database", "no such user", "unsupported startup parameter",
@@ -34,6 +49,7 @@ _REFUSED: Final = (
 """A refused login has no code, and PgBouncer has one code for all errors. So the words decide."""
 _LOST: Final = ("server closed the connection", "SSL SYSCALL error", "during recovery")
 """The words for a connection that ends within a statement, and for a standby, in any class."""
+_CODES: Final = ("pgcode", "pgerror", "diag", "sqlite_errorcode", "sqlite_errorname")
 
 
 def sqlstate_of(error: BaseException) -> str:
@@ -52,14 +68,13 @@ def classify(error: BaseException) -> Trouble:
         return classify(error.__cause__) if error.__cause__ else Trouble.CONFIGURATION
     if is_unavailable(error):
         return Trouble.OUTAGE
-    if code := sqlstate_of(error):
-        is_row = code.startswith(_POSTGRES_ROWS)
+    if number := _mysql_number(error):
+        is_row = number in _MYSQL_ROWS or _is_about_data(error)
+    elif code := sqlstate_of(error):
+        is_row = code in _POSTGRES_ROWS or not code.startswith(_POSTGRES_SETUP)
     else:
-        is_value = any(
-            words in str(error) for words in ("binding parameter", "can't adapt", "cannot adapt")
-        )
-        is_data = bool(_classes_of(error) & {"DataError", "IntegrityError"})
-        is_row = is_data or is_value or not is_drivers(error)
+        is_value = any(words in str(error) for words in _VALUES)
+        is_row = is_value or _is_about_data(error) or not is_drivers(error)
     return Trouble.ROW if is_row else Trouble.CONFIGURATION
 
 
@@ -68,8 +83,8 @@ def is_unavailable(error: BaseException) -> bool:
     classes, code, text = _classes_of(error), sqlstate_of(error), str(error)
     if type(error).__module__ == "sqlite3":
         return "OperationalError" in classes and " is locked" in text
-    if "Error" in classes and error.args and type(error.args[0]) is int and error.args[0]:
-        return error.args[0] in _MYSQL_OUTAGES
+    if number := _mysql_number(error):
+        return number in _MYSQL_OUTAGES
     is_lost = "DatabaseError" in classes and any(words in text for words in _LOST)
     if code and code != "08P01":
         return code.startswith(_POSTGRES_OUTAGES) or (code == "0A000" and is_lost)
@@ -95,6 +110,36 @@ def explained(error: BaseException, database: str) -> SourceError | SourceUnavai
         case Trouble.ROW:
             return SourceError(f"{database} rejected a change: {described(error)}.")
     return SourceError(f"{database} cannot be used: {described(error)}.")
+
+
+def also_as(cause: BaseException | None, error: Own) -> Own:
+    """Return an error that also has the class and the codes of the driver's error behind it.
+    Programs catch that class where earlier releases have let it through."""
+    if cause is None or not is_drivers(cause):
+        return error
+    kinds: tuple[type, type] = type(error), type(cause)
+    both: Own = _joined(*kinds)(error.message, **error.details)
+    for name in _CODES:
+        setattr(both, name, getattr(cause, name, None))
+    return both
+
+
+@cache
+def _joined(own: type[AegisError], drivers: type) -> type:
+    members = dict.fromkeys(_CODES) | {
+        "__module__": own.__module__,
+        "__reduce__": lambda error: own(error.message, **error.details).__reduce__(),
+    }
+    return type(own.__name__, (own, drivers), members)
+
+
+def _mysql_number(error: BaseException) -> int:
+    number = error.args[0] if "Error" in _classes_of(error) and error.args else 0
+    return number if type(number) is int else 0
+
+
+def _is_about_data(error: BaseException) -> bool:
+    return bool(_classes_of(error) & {"DataError", "IntegrityError"})
 
 
 def _classes_of(error: BaseException) -> set[str]:

@@ -24,6 +24,12 @@ PATIENCE: Final = {
 s; the operating system's own limit is 15 minutes."""
 IDLE_LIMIT = {"idle_in_transaction_session_timeout": "30s"}
 """Lets the server end the transaction of a frozen or cut off writer, and so free its locks."""
+_BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
+_LEFT_READ_ONLY: Final = (
+    "SELECT FROM pg_settings WHERE name = 'default_transaction_read_only' AND source = 'session'"
+    " AND NOT pg_is_in_recovery()"
+)
+"""Whether another client has left that setting in a pool, as projections of release 0.4 do."""
 _SEARCH_PATH: Final = re.compile(r"(?:-c\s*|--)search[_-]path=((?:\\.|\S)*)")
 
 
@@ -140,12 +146,17 @@ class Postgres:
             self.connection, self._plain = self.connect(), library().extensions.cursor
             self._opened.callback(self.connection.close)
             self._opened.enter_context(self._watch.over(self.connection))
+        if self._start(_BEGIN) and writes:
+            if not self.execute(_LEFT_READ_ONLY).rowcount:
+                raise SourceUnavailable(f"PostgreSQL {self.name} is a standby, or read-only.")
+            self._start(f"ROLLBACK; {_BEGIN} READ WRITE")
+
+    def _start(self, begin: str) -> bool:
+        """Run the statements that begin a transaction. Returns whether it is read-only."""
         self._watch.pid = 0
-        begin = f"BEGIN ISOLATION LEVEL READ COMMITTED; {beginning(self.settings)}"
-        pid, is_read_only, *_ = self.execute(begin).fetchone()
+        pid, is_read_only, *_ = self.execute(f"{begin}; {beginning(self.settings)}").fetchone()
         self._watch.began(pid, self)
-        if writes and is_read_only:
-            raise SourceUnavailable(f"PostgreSQL {self.name} is a standby, or read-only.")
+        return bool(is_read_only)
 
     @contextmanager
     def transaction(self, *, writes: bool = True) -> Iterator[None]:

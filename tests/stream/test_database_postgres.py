@@ -32,7 +32,8 @@ def server() -> Iterator[Any]:
             connection.cursor().execute(
                 "CREATE TABLE kept (id int, v text CHECK (v <> 'bad'));"
                 "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
-                " IF NEW.v = 'no' THEN RAISE EXCEPTION 'not this one'; END IF; RETURN NEW; END $$;"
+                " IF NEW.v = 'no' THEN RAISE EXCEPTION 'not this one'; END IF;"
+                " IF NEW.v = 'own' THEN RAISE SQLSTATE 'U0001'; END IF; RETURN NEW; END $$;"
                 "CREATE TRIGGER no BEFORE INSERT ON kept FOR EACH ROW EXECUTE FUNCTION no()"
             )
         yield server
@@ -45,7 +46,17 @@ def write(server: Any, statement: str, rows: list[Any]) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    "bad", [(2, {"a": 1}), (2, "a\0"), (2, "bad"), (2, "no"), (1 << 40, "2"), ("x", "2"), ([1], "")]
+    "bad",
+    [
+        (2, {"a": 1}),
+        (2, "a\0"),
+        (2, "bad"),
+        (2, "no"),
+        (2, "own"),
+        (1 << 40, "2"),
+        ("x", "2"),
+        ([1], ""),
+    ],
 )
 def test_a_row_that_postgres_refuses_is_reported_alone(server: Any, bad: Any) -> None:
     assert write(server, INSERT, [(1, "1"), bad, (3, "3")]) == [1]

@@ -17,6 +17,7 @@ from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import Count, DatabaseSink, StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.runtime import membership
 from aegis_cluster.testing import TopologyTestDriver
+from tests.databases.writers import KEYS
 from tests.stream.deploying import opened_shop
 
 LOCKED = sqlite3.OperationalError("database is locked")
@@ -124,6 +125,41 @@ def test_a_database_sink_waits_and_repeats_no_row_after_a_lost_reply(shop, db):
 
 
 @simulated
+def test_a_database_sink_goes_on_in_another_database_but_not_in_an_emptied_one(shop, db):
+    files = [db, *(File(db.path.with_name(name)) for name in ("second.db", "third.db"))]
+    for file in files:
+        file("CREATE TABLE t (n PRIMARY KEY)")
+    today = files[0]
+    sink = DatabaseSink(
+        lambda: sqlite3.connect(today.path), "INSERT INTO t VALUES (?)", lambda _, n: [n]
+    )
+    shop.run(shop.engine.create_topic("numbers", partitions=2))
+    app = shop.app().source("numbers").sink(sink)
+
+    def send(*numbers):
+        for n in numbers:
+            shop.run(shop.engine.publish("numbers", n, key=KEYS[n % 2]))
+
+    send(0, 1)
+    running = shop.start(app)
+    shop.until("it has written", lambda: len(db.rows()) == 2)
+    today = files[1]  # while it runs
+    send(2, 3)
+    shop.run(running.finish())
+    today = files[2]
+    send(4, 5)
+    shop.run(shop.start(app).finish())
+    assert [file.rows() for file in files] == [[(n,), (n + 1,)] for n in (0, 2, 4)]
+    today("DELETE FROM t", "DROP TABLE aegis_stream_fences")
+    send(6, 7)
+    with pytest.raises(ProcessingFailed, match="lacks the last 6 rows") as caught:
+        shop.run(shop.start(app).finish())
+    today(*str(caught.value).partition("run there: ")[2].split(";"))
+    shop.run(shop.start(app).finish())
+    assert today.rows() == [(6,), (7,)]
+
+
+@simulated
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(8))
 def test_a_table_gets_each_commit_whole_and_once_through_kills_and_outages(
@@ -217,6 +253,14 @@ def driver_for(sink, **settings):
     pairs = StreamProcessor(None, "app", **settings).source("in").flat_map(list)
     keyed = pairs.key_by(lambda pair: tuple(pair[0]) if type(pair[0]) is list else pair[0])
     return TopologyTestDriver(keyed.map(lambda pair: pair[1]).sink(sink))
+
+
+def test_a_table_with_other_rows_is_refused_unless_they_are_to_stay(db):
+    db("CREATE TABLE t (key PRIMARY KEY, value)", "INSERT INTO t VALUES (1, 'old'), (2, 'old')")
+    with pytest.raises(ProcessingFailed, match="keep_rows=True"):
+        driver_for(TableSink(db.path, "t")).pipe("in", [[1, "new"]])
+    driver_for(TableSink(db.path, "t", keep_rows=True)).pipe("in", [[1, "new"]])
+    assert db.rows() == [(1, "new"), (2, "old")]
 
 
 def test_rows_are_replaced_and_deleted_by_any_key(db):

@@ -21,7 +21,7 @@ from aegis_cluster.stream.operators.source_step import part_of
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.own_offsets import OwnOffsets
 from aegis_cluster.stream.runtime.task import Task
-from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member
+from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member, Written
 from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.stream.stores.state_queries import Answer
 
@@ -99,7 +99,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         return task
 
     @property
-    def rows_written(self) -> dict[TopicPartition, dict[str, int]]:
+    def rows_written(self) -> dict[TopicPartition, dict[str, Written]]:
         """The number of rows that each task has written to each `DatabaseSink`."""
         return {source: rows for source in self if (rows := self._writers[source].written)}
 

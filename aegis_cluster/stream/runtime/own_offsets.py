@@ -25,6 +25,7 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.deployment import captured_feeds
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
+from aegis_cluster.stream.sinks.fencing import Written
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.transaction import Transaction
@@ -170,9 +171,9 @@ class OwnOffsets:
         self._group: dict[TopicPartition, GroupPosition] = {}
         self._entries: dict[TopicPartition, Entry] = {}
         self._sent: dict[TopicPartition, Entry] = {}
-        self.written: dict[TopicPartition, dict[str, int]] = {}
+        self.written: dict[TopicPartition, dict[str, Written]] = {}
         """The committed number of each task's rows, by the name of their `DatabaseSink`."""
-        self._sent_written: dict[TopicPartition, dict[str, int]] = {}
+        self._sent_written: dict[TopicPartition, dict[str, Written]] = {}
 
     def expect(self, partitions: Iterable[TopicPartition]) -> None:
         """Note newly assigned partitions, for the next `look_up`."""
@@ -193,7 +194,9 @@ class OwnOffsets:
             keys = {_written_key(partition): partition for partition in self._coming}
             topic = TopicPartition(self._topology.offsets_topic, 0)
             found = await last_values(self._app.engine, topic, keys)
-            self.written |= {keys[key]: msgspec.json.decode(found.get(key, b"{}")) for key in keys}
+            for key, partition in keys.items():
+                value = found.get(key, b"{}")
+                self.written[partition] = msgspec.json.decode(value, type=dict[str, Written])
         self._coming = []
 
     async def place(self, subscriber: Subscriber, task: Task) -> None:
@@ -289,7 +292,7 @@ class OwnOffsets:
             await transaction._send_encoded(self._topology.offsets_topic, records, partition=0)
 
     async def send_written(
-        self, transaction: Transaction, written: Mapping[TopicPartition, dict[str, int]]
+        self, transaction: Transaction, written: Mapping[TopicPartition, dict[str, Written]]
     ) -> None:
         """Add the numbers of these tasks' rows to a transaction."""
         self._sent_written = {partition: dict(rows) for partition, rows in written.items()}

@@ -6,7 +6,8 @@ transaction locks the row and checks the token. An epoch would not do: it begins
 is deleted or restored.
 
 Another row for each sink counts the task's rows, through all its owners. The worker commits that
-count with its offsets. It is the position of `databases.positions`.
+count with its offsets. It is the position of `databases.positions`. A database without that row has
+lost it if it is the same database as before, and is otherwise a new target.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import zlib
 from collections.abc import Awaitable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.basics.names import made
@@ -51,6 +52,13 @@ class Member(Protocol):
     async def until_stopped(self, work: Awaitable[None]) -> None: ...
 
 
+class Written(NamedTuple):
+    """A task's count of rows for one sink. database: the `Connector.identity` of the last."""
+
+    rows: int = 0
+    database: str = ""
+
+
 class _Unclaimed(Exception):
     """The task's row does not have its token."""
 
@@ -62,10 +70,15 @@ class _Behind(Exception):
 class _Fenced(Batch):
     """The transactions of one batch."""
 
-    def __init__(self, connector: Connector, rows: tuple[str, str], token: str, first: int) -> None:
-        """rows: the keys of the task's row and of its count. first: the count before this batch."""
+    def __init__(
+        self, connector: Connector, rows: tuple[str, str], token: str, before: Written
+    ) -> None:
+        """rows: the keys of the task's row and of its count. before: the count before the batch."""
         super().__init__(connector)
-        (self._task, self._count), self._token, self.first = rows, token, first
+        (self._task, self._count), self._token = rows, token
+        self.first, self.database = before
+        self.has_moved = False
+        """Whether the last claim has found another database than the one before."""
         self.is_first = False
         """Whether an earlier owner may have written rows beyond its last commit."""
 
@@ -103,15 +116,27 @@ class _Fenced(Batch):
             f"INSERT INTO {FENCES} VALUES ('{self._task}', '{self._token}', 0)",
         )
         with self.connector.connected():
+            database = self.connector.identity()
+            self.has_moved = bool(self.database and database) and self.database != database
             if self._failure_of(*claim) is not None:
                 self._failure_of(CREATE)  # another worker may create it at the same time
                 if error := self._failure_of(*claim):
                     return error
             self.connector.begin()
             if not _rows(self.connector, [self._count]):
-                self.connector.execute(f"INSERT INTO {FENCES} VALUES ('{self._count}', NULL, 0)")
+                self._begin_count()
             self.connector.commit()
+        self.database = database
         return None
+
+    def _begin_count(self) -> None:
+        count = self.first if self.has_moved else 0
+        self.connector.execute(f"INSERT INTO {FENCES} VALUES ('{self._count}', NULL, {count})")
+        if count:
+            LOG.warning(
+                "%s writes to another database, which does not get its %d earlier rows. `aegis"
+                " stream reset` writes all rows again.", self._task, count,
+            )  # fmt: skip
 
     def _failure_of(self, *statements: str) -> Exception | None:
         """Run a transaction, and return its error. Raises that of an outage."""
@@ -173,17 +198,38 @@ class DatabaseSinks:
             some = [
                 writer
                 for writer in writers
-                if writer.written.get(name) and (is_polled or name in writer.unchecked)
+                if writer.count(name) and (is_polled or name in writer.unchecked)
             ]
             if some and (is_due or not self.outage):
-                for writer in await self._behind(sink, some):
-                    try:
-                        await writer.write(sink, [])
-                    except AegisError:
-                        raise
-                    except Exception as error:
-                        text = f"{self.application_id} cannot use the database of a sink"
-                        raise ProcessingFailed(f"{text}: {described(error)}.") from error
+                await self._mend(sink, await self._behind(sink, some))
+
+    async def _mend(self, sink: DatabaseSink, writers: list[FencedWriter]) -> None:
+        """One error names the losses of all tasks, so that one restart is enough."""
+        losses: list[AegisError] = []
+        for writer in writers:
+            try:
+                await writer.write(sink, [])
+            except AegisError as error:
+                if "sql" not in error.details:
+                    raise
+                losses.append(error)
+            except Exception as error:
+                text = f"{self.application_id} cannot use the database of a sink"
+                raise ProcessingFailed(f"{text}: {described(error)}.") from error
+        if losses:
+            rows, sql = ([it.details[name] for it in losses] for name in ("rows", "sql"))
+            raise self.lost(sum(rows), "; ".join(sql)) from losses[0].__cause__
+
+    def lost(self, rows: int, sql: str) -> ProcessingFailed:
+        """Return the error for rows that cannot be written again. sql: gives them up."""
+        app = self.application_id
+        return ProcessingFailed(
+            f"The database of a DatabaseSink lacks the last {rows:,} rows of {app}: it was restored"
+            f" or emptied, or has failed over. Stop the workers, and run `aegis stream reset {app}`"
+            f" to write all rows again. To go on without them, run there: {sql}",
+            rows=rows,
+            sql=sql,
+        )
 
     async def _behind(self, sink: DatabaseSink, writers: list[FencedWriter]) -> list[FencedWriter]:
         connector, name = self.connectors[id(sink)], self.names[id(sink)]
@@ -206,7 +252,7 @@ class DatabaseSinks:
         self.outage = None
         for writer in writers:
             writer.unchecked.discard(name)
-        return [it for key, it in by_key.items() if rows.get(key, ("", 0))[1] < it.written[name]]
+        return [it for key, it in by_key.items() if rows.get(key, ("", 0))[1] < it.count(name)]
 
 
 class FencedWriter:
@@ -221,7 +267,7 @@ class FencedWriter:
         sinks: DatabaseSinks,
         member: Member,
         source: TopicPartition,
-        written: Mapping[str, int],
+        written: Mapping[str, Written],
     ) -> None:
         self._sinks, self._member, self._source = sinks, member, source
         self._task = made(
@@ -234,6 +280,9 @@ class FencedWriter:
         self._is_fenced: dict[int, bool] = {}
         """The sinks with a confirmed claim, and those whose database takes none, by `id`."""
 
+    def count(self, name: str) -> int:
+        return self.written.get(name, Written()).rows
+
     def key_of(self, name: str) -> str:
         """Return the key of the row that counts this task's rows for a sink."""
         return made(self._task, f"/{name}", bytes_max=190)
@@ -243,7 +292,7 @@ class FencedWriter:
         `MemberFenced`, `ProcessingFailed` if the database has lost rows for good, and
         `TransactionAborted` if the worker is stopped meanwhile."""
         self._token, name = self._token or uuid.uuid4().hex, self._sinks.names[id(sink)]
-        batch = self._batch(sink, self.written.get(name, 0))
+        batch = self._batch(sink, self.written.get(name, Written()))
         batch.is_first = id(sink) not in self._begun
         while True:
             try:
@@ -252,7 +301,7 @@ class FencedWriter:
                     break
                 except _Behind as behind:
                     with suppress(_Behind):  # once more
-                        await self._write_again(sink, range(behind.args[0], batch.first))
+                        await self._write_again(sink, range(behind.args[0], batch.first), batch)
                     continue
             except Exception as error:
                 if isinstance(error, AegisError) or not is_unavailable(error):
@@ -265,17 +314,17 @@ class FencedWriter:
         if self._is_fenced[id(sink)]:
             self._begun.add(id(sink))
             span = range(batch.first, batch.first + len(rows))
-            self.written[name] = span.stop
+            self.written[name] = Written(span.stop, batch.database)
             samples = rows[:: len(rows) // _SAMPLES + 1]
             size = sum(len(repr(row)) + 150 for row in samples) * len(rows) // (len(samples) or 1)
             self._sinks.recent.add((self._token, name), span, (rows, refused), size)
         return refused
 
-    def _batch(self, sink: DatabaseSink, first: int) -> _Fenced:
+    def _batch(self, sink: DatabaseSink, before: Written) -> _Fenced:
         rows = self._task, self.key_of(self._sinks.names[id(sink)])
-        return _Fenced(self._sinks.connectors[id(sink)], rows, self._token, first)
+        return _Fenced(self._sinks.connectors[id(sink)], rows, self._token, before)
 
-    async def _write_again(self, sink: DatabaseSink, lost: range) -> None:
+    async def _write_again(self, sink: DatabaseSink, lost: range, then: _Fenced) -> None:
         await self._member.confirm(self._source)  # a successor's claim may be lost, too
         name, self._sinks.has_lost = self._sinks.names[id(sink)], True
         if (batches := self._sinks.recent.covering((self._token, name), lost)) is None:
@@ -284,19 +333,15 @@ class FencedWriter:
             "The database of %s has lost %d rows; they are written again.", self._task, len(lost)
         )
         for span, (rows, known) in batches:
-            refused = await self._attempt(sink, rows, self._batch(sink, span.start))
+            batch = self._batch(sink, Written(span.start, then.database))
+            refused = await self._attempt(sink, rows, batch)
             if refused.keys() - known.keys():
                 raise self._lost(sink, lost) from refused[min(refused.keys() - known.keys())]
 
     def _lost(self, sink: DatabaseSink, lost: range) -> ProcessingFailed:
-        app, key = self._sinks.application_id, self.key_of(self._sinks.names[id(sink)])
-        return ProcessingFailed(
-            f"The database of a DatabaseSink lacks the last {len(lost):,} rows of {self._task}: it"
-            " was restored or replaced, or has failed over. Stop the workers, and run"
-            f" `aegis stream reset {app}` to write all rows again. To go on without them, run"
-            f" there: UPDATE {FENCES} SET written = {lost.stop} WHERE task = '{key}'",
-            **self._source._asdict(),
-        )
+        key = self.key_of(self._sinks.names[id(sink)])
+        sql = f"UPDATE {FENCES} SET written = {lost.stop} WHERE task = '{key}'"
+        return self._sinks.lost(len(lost), sql)
 
     async def _attempt(
         self, sink: DatabaseSink, rows: list[Any], batch: _Fenced
@@ -320,7 +365,9 @@ class FencedWriter:
         if getattr(sink.write, "__func__", None) is not DatabaseSink.write:
             self._do_without(sink, "its write() is overridden")
         elif error := await in_thread_to_end(batch.claim):
-            if batch.first:  # it had the table before, so rows may be missing
+            if (
+                batch.first and not batch.has_moved
+            ):  # it had the table before, so rows may be missing
                 raise ProcessingFailed(
                     f"{self._task} cannot use {FENCES} any more: {described(error)}. Let its user"
                     f" read and write this table: {CREATE}"

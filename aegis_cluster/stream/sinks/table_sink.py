@@ -40,6 +40,9 @@ class TableSink:
     columns: SQL types for the columns that the sink creates, such as `{"total": "numeric(12, 2)"}`.
     Other columns get their types from their values.
 
+    keep_rows: begin in a table that has other rows, instead of refusing it. They stay until their
+    keys come, or until a reset.
+
     Raises `ConfigError`.
     """
 
@@ -50,6 +53,7 @@ class TableSink:
     value: str = "value"
     schema: str = SEARCH_PATH
     columns: Mapping[str, str] = field(default_factory=dict, hash=False)
+    keep_rows: bool = False
 
     def __post_init__(self) -> None:
         if (address := Address.of(self.database)) is None or address.place == ":memory:":

@@ -214,10 +214,11 @@ class TableWriter:
                 " it again.",
                 **({"key": self._key(step.sink), "history": history} if before is None else {}),
             )
-        if is_foreign:
+        if is_foreign and not step.sink.keep_rows:
             raise SourceError(
                 f"Table {table} has rows that {self._application} has not written, and that would"
-                f" stay. Name another table, or run: DELETE FROM {target.named(table)}"
+                " stay. Name another table, keep them with keep_rows=True, or run: DELETE FROM"
+                f" {target.named(table)}"
             )
         if step.sink.key and {*step.sink.key} <= step.sink.columns.keys():
             sql_types.fitted(target, step.sink, [], step.sink.key)
