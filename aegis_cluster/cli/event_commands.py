@@ -271,7 +271,7 @@ async def _require_plain_store(runner: ProjectionRunner, name: str, topic: str) 
             f"An earlier release has built {name}. If its application has upcasters or"
             " subject_keys, give --store."
         )
-    elif stored.options or stored.topic != topic:
+    elif stored.options or (topic == TOPIC and stored.topic != topic):
         how = f"with {stored.options}" if stored.options else f"from the topic {stored.topic}"
         raise Misuse(
             f"The tables of projection {name!r} were built {how}, and are unchanged. Name the"

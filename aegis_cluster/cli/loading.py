@@ -13,6 +13,7 @@ import click
 
 from aegis_cluster.basics.user_traceback import line_of
 from aegis_cluster.cli.app import DEBUG_VARIABLE, CommandFailed
+from aegis_cluster.databases.errors import is_drivers
 from aegis_cluster.errors import AegisError
 
 
@@ -39,7 +40,9 @@ def users_code(name: str) -> Iterator[None]:
     """Run a user's code. Its own errors become `CommandFailed`; an `AegisError` stays."""
     try:
         yield
-    except (AegisError, click.ClickException):
+    except (AegisError, click.ClickException) as error:
+        if is_drivers(error):  # its SQL has failed, which is no wrong usage of the command
+            raise CommandFailed(str(error)) from error
         raise
     except Exception as error:
         cause: Exception = error

@@ -45,7 +45,14 @@ from aegis_cluster.client.started import Started
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, Address, Place
 from aegis_cluster.databases.catalog import Lost
-from aegis_cluster.databases.errors import Trouble, classify, described, is_drivers, is_unavailable
+from aegis_cluster.databases.errors import (
+    Trouble,
+    also_as,
+    classify,
+    described,
+    is_drivers,
+    is_unavailable,
+)
 from aegis_cluster.errors import (
     ConfigError,
     Misuse,
@@ -229,12 +236,16 @@ class ProjectionRunner:
         *,
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
+        strict_upcasters: bool = False,
     ) -> None:
         """target: the path of a SQLite file, a `postgresql://` address, or a `Target`.
 
         on_error: what to do with an event at which `apply` fails. `"stop"` raises its error;
         `"skip"` undoes its writes and logs it; `"dead_letter"` also sends it to the topic
         `dead_letter`, by default `<name>.dead`.
+
+        strict_upcasters: raise `Misuse`, instead of a warning, if the upcasters of events in the
+        tables have changed without a new `revision`.
 
         Raises `ConfigError`, and `Misuse` for a projection without a name or with async methods.
         """
@@ -255,7 +266,7 @@ class ProjectionRunner:
         self._own = self._target if isinstance(self._target, OwnTarget) else None
         self._postgres = self._own if isinstance(self._own, PostgresTarget) else None
         self._decoding = Decoding.of(store) if self._own else Decoding("", {})
-        self._on_error = on_error
+        self._on_error, self._is_strict = on_error, strict_upcasters
         self._dead_topic = dead_letter or re.sub(r"[^A-Za-z0-9._-]", "-", projection.name) + ".dead"
         self._failed: dict[tuple[str, int], Failed] = {}
         """The events to skip in the next transaction, by stream and version."""
@@ -320,7 +331,7 @@ class ProjectionRunner:
                     raise
                 notes = " ".join(getattr(error, "__notes__", ()))
                 where = notes or f"Projection {self._projection.name!r} cannot use its database."
-                raise ConfigError(f"{where} {described(error)}.") from error
+                raise also_as(error, ConfigError(f"{where} {described(error)}.")) from error
             else:
                 self._outage = ""
                 return result
@@ -332,8 +343,12 @@ class ProjectionRunner:
         return Position.of({n: at for n, at in self._checkpoint.offsets.items() if at})
 
     def query(self, sql: str, parameters: Any = ()) -> list[tuple[Any, ...]]:
-        """Committed rows of the target's tables, through a separate connection."""
-        return self._target.query(sql, parameters)
+        """Committed rows of the target's tables, through a separate connection. Raises
+        `SourceUnavailable` during an outage."""
+        try:
+            return self._target.query(sql, parameters)
+        except SourceUnavailable as error:
+            raise also_as(error.__cause__, error) from error.__cause__
 
     async def live(self, sql: str, parameters: Any = ()) -> AsyncIterator[list[tuple[Any, ...]]]:
         """Return the rows of a query now, and again whenever a commit of any runner changes them.
@@ -663,17 +678,19 @@ class ProjectionRunner:
         return have == begin.offsets
 
     def _note_decoding(self, events: list[Event]) -> None:
-        """Raises `Misuse` if the tables' events were decoded in another way than these."""
+        """Raises `Misuse` if this store cannot decode these events as the tables need them."""
         if self._own is None:
             return
         name, revision, own = self._projection.name, self._projection.revision, self._decoding
         text, coming = self._own.note("decoding", name, revision), types_in(events, own)
         stored = own if text is None else Decoding.read(text)
-        if difference := stored.difference(own, coming):
-            raise Misuse(
-                f"The tables of projection {name!r} were built {difference}. Use the application's"
-                f" store. If that has changed, increase `revision`, or {_REBUILD}."
-            )
+        lack = stored.lack(own, coming)
+        if difference := lack or stored.difference(own, coming):
+            built = f"The tables of projection {name!r} were built {difference}."
+            advice = f"increase `revision`, or {_REBUILD}."
+            if lack or self._is_strict:
+                raise Misuse(f"{built} Use the application's store. If that has changed, {advice}")
+            self._warning.warn("decoding", f"{built} If that changes their rows, {advice}")
         if (joined := stored.joined(own, coming)) != stored or text is None:
             self._own.write_note("decoding", name, revision, str(joined))
 

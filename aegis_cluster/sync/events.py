@@ -158,10 +158,12 @@ class ProjectionRunner(Job[event.ProjectionRunner]):
         *,
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
+        strict_upcasters: bool = False,
     ) -> None:
         """See `aegis_cluster.event.ProjectionRunner`."""
         arguments.instance(store, EventStore, "store", "give an EventStore of aegis_cluster.sync")
         options: dict[str, Any] = {"on_error": on_error, "dead_letter": dead_letter}
+        options["strict_upcasters"] = strict_upcasters
         runner = event.ProjectionRunner(store._inner, projection, target, **options)
         super().__init__(store._portal, runner)
         self._again = lambda: ProjectionRunner(store, projection, target, **options)

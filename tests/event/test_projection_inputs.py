@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pickle
 import sqlite3
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.errors import ConfigError, Misuse
+from aegis_cluster.errors import ConfigError, Misuse, OffsetOutOfRange
 from aegis_cluster.event import (
     Event,
     EventStore,
@@ -24,6 +25,7 @@ from aegis_cluster.event import (
 )
 from aegis_cluster.event.projections import dead_letters
 from aegis_cluster.testing.postgres_server import postgres
+from tests.databases.servers import sql
 from tests.needs import needs_postgres
 
 
@@ -112,6 +114,7 @@ def test_a_dead_letter_survives_a_crash_and_has_no_personal_data(store_run, tmp_
         await total(store, path, on_error="dead_letter")
         (dead,) = await letters(store)
         assert (dead.payload, "ann" in str(dead.headers)) == (None, False)
+        await store.append("a", Event("Paid", {"n": 1}, subject="ann"))
         with pytest.raises(Misuse, match="with subject_keys, which this store lacks"):
             await total(plain, path)
 
@@ -119,38 +122,82 @@ def test_a_dead_letter_survives_a_crash_and_has_no_personal_data(store_run, tmp_
     keys.close()
 
 
-def test_a_missing_table_skips_no_event(store_run, tmp_path):
+@pytest.mark.timeout(300)
+def test_a_missing_table_skips_no_event_and_is_still_the_drivers_error(store_run, target):
+    is_file = isinstance(target, Path)
+
     async def work(store):
-        await total(store, tmp_path / "views.db")
-        sqlite3.connect(tmp_path / "views.db").execute("DROP TABLE paid").connection.close()
+        await total(store, target)
+        if is_file:
+            sqlite3.connect(target).execute("DROP TABLE paid").connection.close()
+        else:
+            sql(target, "DROP TABLE paid")
         await store.append("a", Event("Paid", {"n": 1}))
-        with pytest.raises(ConfigError, match="no such table: paid"):
-            await total(store, tmp_path / "views.db", on_error="skip")
+        with pytest.raises(ConfigError, match=r'table: paid|"paid" does not exist') as caught:
+            await total(store, target, on_error="skip")
+        return caught.value
 
-    store_run(work)
+    error = store_run(work)
+    assert isinstance(error, type(error.__cause__))
+    assert error.sqlite_errorname == "SQLITE_ERROR" if is_file else error.pgcode == "42P01"
+    assert type(pickle.loads(pickle.dumps(error))) is ConfigError
 
 
-def test_one_table_never_mixes_two_ways_to_read_its_events(store_run, tmp_path):
+def test_tables_get_no_event_without_the_upcaster_that_they_began_with(store_run, tmp_path):
     path = tmp_path / "views.db"
 
     async def work(plain):
         store = like(plain, upcasters={"Paid": in_cents})
         await store.append("a", [Event("Paid", {"n": 1}), Event("Tip", {"n": 2})])
         assert await total(store, path) == (102, 4)
-        for upcasters, why in [
-            ({}, "with the upcaster of 'Paid', which this store lacks"),
-            ({"Paid": in_dimes}, "another version of the upcaster of 'Paid'"),
-            ({"Paid": in_cents, "Tip": in_cents}, "without the upcaster of 'Tip'"),
-        ]:
-            with pytest.raises(Misuse, match=why):
-                await total(like(plain, upcasters=upcasters), path)
-        newer = like(plain, upcasters={"Paid": in_cents, "Refund": in_dimes})
-        assert await total(newer, path) == await total(store, path) == (102, 4)
-        await store.append("a", Event("Refund", {"n": -1}))
-        with pytest.raises(Misuse, match="'Refund', which this store lacks"):
-            await total(store, path)
-        assert await total(newer, path) == (92, 6)
-        assert await total(plain, path, 2) == (2, 6)
+        await store.append("a", Event("Tip", {"n": 3}))
+        assert await total(plain, path) == (105, 6)
+        await store.append("a", Event("Paid", {"n": 4}))
+        with pytest.raises(Misuse, match="with the upcaster of 'Paid', which this store lacks"):
+            await total(plain, path)
+        assert await total(store, path) == (505, 8)
+        assert await total(plain, path, 2) == (10, 8)
+
+    store_run(work)
+
+
+@pytest.mark.parametrize(
+    ("upcasters", "why"),
+    [
+        ({"Paid": in_dimes}, "another version of the upcaster of 'Paid'"),
+        ({"Paid": in_cents, "Tip": in_cents}, "without the upcaster of 'Tip'"),
+    ],
+)
+def test_other_upcasters_are_reported_and_can_be_taken_back(
+    store_run, tmp_path, caplog, upcasters, why
+):
+    path = tmp_path / "views.db"
+
+    async def work(plain):
+        old, new = like(plain, upcasters={"Paid": in_cents}), like(plain, upcasters=upcasters)
+        await old.append("a", [Event("Paid", {"n": 1}), Event("Tip", {"n": 2})])
+        await total(old, path)
+        await total(like(plain, upcasters={"Paid": in_cents, "Refund": in_dimes}), path)
+        assert "were built" not in caplog.text
+        with pytest.raises(Misuse, match=why):
+            await total(new, path, strict_upcasters=True)
+        assert await total(new, path) == (102, 4)
+        assert why in caplog.text
+        await old.append("a", Event("Tip", {"n": 3}))
+        assert await total(old, path) == (105, 6)
+
+    store_run(work)
+
+
+def test_a_store_of_another_topic_adds_nothing(store_run, tmp_path):
+    async def work(store):
+        other = EventStore(store.engine, "other")
+        for each, count in (store, 1), (other, 3):
+            for _ in range(count):
+                await each.append("a", Event("Paid", {"n": 1}))
+        await total(store, tmp_path / "views.db")
+        with pytest.raises(OffsetOutOfRange):
+            await total(other, tmp_path / "views.db")
 
     store_run(work)
 
@@ -222,3 +269,6 @@ def test_the_command_uses_the_applications_store_or_refuses(tmp_path):
     assert "1 event applied, 1 skipped" in done.stdout, done.stderr
     with closing(sqlite3.connect(tmp_path / "views.db")) as db:
         assert db.execute(TOTAL).fetchall() == [(100, 2)]
+        db.executescript("DROP TABLE paid; CREATE VIEW paid AS SELECT 1")
+    done = project("--store", "views:make_store")
+    assert (done.returncode, "DROP VIEW" in done.stderr) == (1, True), done.stderr

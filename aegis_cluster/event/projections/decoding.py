@@ -1,7 +1,8 @@
 """Records how the events in a projection's tables were decoded.
 
-The rule it protects: one table never mixes events that were decoded in different ways. Only types
-that the projection has met count, so an upcaster for other events stops no projection.
+The rule it protects: tables that have always had an upcaster, or keys, get no event without them.
+Other differences are only reported: applications add and edit upcasters all the time, mostly
+without another result, and their old and new versions run side by side.
 """
 
 from __future__ import annotations
@@ -26,18 +27,21 @@ _PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 class Decoding(msgspec.Struct, frozen=True):
-    """upcasters: the fingerprint of each, by type. python: the release that has computed those.
-    met: the types of all applied events, before and after each upcaster."""
+    """upcasters: the fingerprint of each, by type. needed: those that the tables began with.
+    python: the release that has computed the fingerprints. met: the types of all applied events,
+    before and after each upcaster."""
 
     topic: str
     upcasters: dict[str, str]
+    needed: frozenset[str] = frozenset()
     python: str = _PYTHON
     met: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, store: EventLog) -> Decoding:
         upcasters = {kind: fingerprint(_own_code(it)) for kind, it in store._upcasters.items()}
-        return cls(store.topic, upcasters | ({} if store._keys is None else {_KEYS: ""}))
+        upcasters |= {} if store._keys is None else {_KEYS: ""}
+        return cls(store.topic, upcasters, frozenset(upcasters))
 
     @classmethod
     def read(cls, text: str) -> Decoding:
@@ -51,8 +55,14 @@ class Decoding(msgspec.Struct, frozen=True):
         """What a store needs beside its topic, for people."""
         return ", ".join(map(_option, sorted(self.upcasters)))
 
-    def difference(self, own: Decoding, coming: frozenset[str] = frozenset()) -> str:
+    def lack(self, own: Decoding, coming: frozenset[str]) -> str:
         """Why a store may not add events of these types to the tables; empty if it may."""
+        for kind in sorted(coming & self.needed - own.upcasters.keys()):
+            return f"with {_option(kind)}, which this store lacks"
+        return ""
+
+    def difference(self, own: Decoding, coming: frozenset[str]) -> str:
+        """How a store reads these or earlier events in another way; empty if it does not."""
         if own.topic != self.topic:
             return f"from the topic {self.topic}, but this store reads {own.topic}"
         for kind in sorted((self.met | coming) & self.upcasters.keys() - own.upcasters.keys()):
@@ -64,10 +74,10 @@ class Decoding(msgspec.Struct, frozen=True):
                 return f"with another version of {_option(kind)}"
         return ""
 
-    def joined(self, own: Decoding, coming: frozenset[str] = frozenset()) -> Decoding:
-        """Return the record after a store without a `difference` has added events."""
-        others = {k: v for k, v in self.upcasters.items() if k not in own.upcasters}
-        return Decoding(self.topic, others | own.upcasters, own.python, self.met | coming)
+    def joined(self, own: Decoding, coming: frozenset[str]) -> Decoding:
+        """Return the record after a store without a `lack` has added events."""
+        upcasters, needed = self.upcasters | own.upcasters, self.needed | (own.needed & {_KEYS})
+        return Decoding(own.topic, upcasters, needed, own.python, self.met | coming)
 
 
 def types_in(events: Iterable[Event], own: Decoding) -> frozenset[str]:
