@@ -455,6 +455,12 @@ FOUNDING: Final = Addition(
     5,
     True,
 )
+REBUILDS: Final = Addition(
+    "a processor's topology, state and repartition topics; a feed's control topic",
+    "rebuilds of live tables, which release 0.4 refuses to continue; notes of snapshots",
+    5,
+    True,
+)
 ISSUED_KEYS: Final = Addition(
     "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
 )

@@ -5,7 +5,8 @@ them. The *status* and the *tables* of a feed have its name in their keys, so co
 newest ones. Each *command* has its own key. The command `snapshot` waits until a connector runs,
 which carries it out and deletes it. The command `stop` stops all connectors that are running or
 waiting when it is sent. Its sender deletes it at once: these connectors still read it, and
-compaction removes it.
+compaction removes it. The command `rows` asks for a snapshot only if the feed lacks one; see
+`snapshot_notes`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
 
 from aegis_cluster.acl.feed_topics import control_topic_of
 from aegis_cluster.basics import system
@@ -36,6 +39,7 @@ from aegis_cluster.cdc.control_topic import (
     topic_of,
 )
 from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.snapshot_notes import Wish
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.errors import AegisError, Forbidden, SourceError
@@ -55,6 +59,7 @@ WAITING_S: Final = 30.0
 SILENT_S: Final = CONNECTOR_SILENT_S
 SNAPSHOT: Final = "snapshot"
 STOP: Final = "stop"
+ROWS: Final = "rows"
 
 
 async def statuses(engine: StreamingEngine) -> dict[str, dict[str, Any]]:
@@ -99,6 +104,18 @@ async def command(engine: StreamingEngine, feed: str, what: str, table: str = ""
     return name
 
 
+async def wish(engine: StreamingEngine, feed: str, wishes: Sequence[Wish]) -> None:
+    """Send wishes to the connector of a feed. One that is repeated replaces itself."""
+    messages = [
+        Message(
+            key=f"{COMMAND}/{feed}/{uuid.uuid5(uuid.NAMESPACE_OID, str(it[:2])).hex[:12]}",
+            payload={"feed": feed, "command": ROWS, "wish": [*it]},
+        )
+        for it in wishes
+    ]
+    await engine.publish_many(await make_topic(engine, feed), messages)
+
+
 @dataclass
 class Control:
     """Publishes a connector's status and carries out its commands."""
@@ -113,6 +130,7 @@ class Control:
     """The results of the latest commands, by id."""
     _waiting: dict[str, str] = field(default_factory=dict)
     """The tables of requested snapshots, by the command's key."""
+    _wishes: dict[str, Wish] = field(default_factory=dict)
     _topic: str = ""
     _begun: int = 0
     """The end of the topic when this connector came to it. It ignores older `stop`s."""
@@ -175,6 +193,10 @@ class Control:
             return
         if not isinstance(message.payload, dict):
             self._waiting.pop(str(message.key), None)  # another connector has carried it out
+            self._wishes.pop(str(message.key), None)
+        elif message.payload.get("command") == ROWS:
+            with contextlib.suppress(msgspec.ValidationError):
+                self._wishes[str(message.key)] = msgspec.convert(message.payload.get("wish"), Wish)
         elif message.payload.get("command") == SNAPSHOT:
             self._waiting[str(message.key)] = str(message.payload.get("table"))
         elif message.payload.get("command") == STOP and is_new:
@@ -193,13 +215,17 @@ class Control:
         for key, table in list(self._waiting.items()):
             name = key.rpartition("/")[2]
             try:
-                await self._source.snapshot(table)
+                await self._connector.snapshots.take(table)
                 self._done[name] = "begun"
             except SourceError as error:
                 self._done[name] = str(error)
             self._done = dict(list(self._done.items())[-10:])
             self._waiting.pop(key, None)
             await self._engine.publish(self._topic, Message(key=key, payload=None))
+        for key in list(self._wishes):
+            if (wish := self._wishes.pop(key, None)) is not None:
+                self._connector.snapshots.wish(wish)
+                await self._engine.publish(self._topic, Message(key=key, payload=None))
 
     async def _publish_status(self) -> None:
         state = self._connector.state

@@ -31,6 +31,7 @@ from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.envelope import rows_of
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.record_size import fitted
+from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
 from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
 from aegis_cluster.cdc.source_order import BATCH_ENDS, batch_ends
 from aegis_cluster.cdc.verify.checkpoints import Checkpoints, feed_ends
@@ -130,6 +131,7 @@ class Connector:
         self._tracker = tracker or Tracker(info.name, {})
         source.on_tables = self._tracker.settings.look
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
+        self.snapshots = NotedSnapshots(engine, source, info, self.checkpoints)
         # Up to four batches are in memory: being read, waiting, merged, and being sent.
         self._rows_max = max(1, buffer_size // 4)
 
@@ -169,7 +171,9 @@ class Connector:
     async def run(self) -> None:
         """Copy changes until cancelled. Raises errors that a retry would not solve, such as
         `SourceError` and `TopicNotFound`."""
-        async with meanwhile(self._tend(), on_failure=self.helpers.report):
+        wishes = self.snapshots.grant_wishes(lambda: self.state.role == "running")
+        helpers = self._tend(), wishes, self.snapshots.end_notes()
+        async with meanwhile(*helpers, on_failure=self.helpers.report):
             await self._run()
 
     async def _run(self) -> None:

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.feed_follower import FeedFollower
     from aegis_cluster.cdc.mirror.mirror import Target
     from aegis_cluster.cdc.progress import SnapshotProgress
+    from aegis_cluster.cdc.snapshot_notes import Wish
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.report import VerifyProgress, VerifyReport
     from aegis_cluster.databases.address import Place
@@ -204,12 +205,18 @@ class CDCEngine:
             while self._connector is not None and self._connector.state.role != "stopped":
                 if self._connector.state.role == "running":
                     with contextlib.suppress(SourceUnavailable):
-                        await self._source.snapshot(table)
+                        await self._connector.snapshots.take(table)
                         return
                 elif not self._engine.is_exclusive:
                     break
                 await pauses.wait()  # the connector is restarting
         await command(self._engine, self.feed, SNAPSHOT, table)
+
+    def _wish(self, wishes: Sequence[Wish]) -> None:
+        """Ask this process's connector for the snapshots that a live table needs."""
+        assert self._connector is not None
+        for wish in wishes:
+            self._connector.snapshots.wish(wish)
 
     async def verify(
         self,

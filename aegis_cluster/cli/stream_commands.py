@@ -153,7 +153,7 @@ def describe(make: Any, mermaid: bool) -> None:
 @json_option
 @on_cluster(with_json=False)
 async def plan(engine: StreamingEngine, make: Any, as_json: bool) -> None:
-    """Show which state a start of this processor would keep, fill and drop.
+    """Show which state a start of this processor would keep, fill and drop, and check its sinks.
 
     Nothing is changed, and the previous version may be running. The exit code is 0 if the processor
     would start, and 3 if it would be rejected.
@@ -171,6 +171,8 @@ async def plan(engine: StreamingEngine, make: Any, as_json: bool) -> None:
         show(("step", "state", "detail"), [(s.name, s.action, s.detail) for s in planned.steps])
         verdict = "be rejected" if planned.refusals else "start"
         say(f"{planned.application_id} would {verdict}.", *planned.refusals)
+        for warning in planned.warnings:
+            say(f"Warning: {warning}")
     if planned.refusals:
         raise click.exceptions.Exit(REFUSED)
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from aegis_cluster.basics.names import made
 from aegis_cluster.limits import STREAM_REPARTITIONS_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
-from aegis_cluster.stream.tables.specs import TableSpec
+from aegis_cluster.stream.tables.specs import Route, TableSpec, is_live
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.database import DatabaseSink
@@ -249,6 +249,12 @@ class Node:
         return isinstance(self.spec, (*STATEFUL, TableSpec, Process, WriteTable))
 
     @property
+    def is_known_by_place(self) -> bool:
+        """Whether its state could be taken for that of another step. A rebuild follows any change
+        of a live table."""
+        return not self.is_named and not is_live(self.spec)
+
+    @property
     def aggregator(self) -> Aggregator | None:
         """The operator's incremental aggregate, if it has one."""
         aggregate = getattr(self.spec, "aggregate", None)
@@ -336,6 +342,20 @@ class Topology:
                     if not isinstance(writer, WindowAggregate) or port.output == 1:
                         numbers.add(port.node)
         return numbers
+
+    @cached_property
+    def before_tables(self) -> set[int]:
+        """The steps of live tables, and all nodes that feed them."""
+        numbers: set[int] = set()
+        for node in reversed(self.nodes):
+            if node.number in numbers or is_live(node.spec):
+                numbers |= {node.number, *(port.node for port in node.inputs)}
+        return numbers
+
+    def carries_rows(self, node: Node) -> bool:
+        """Whether a node is a repartition between two steps of live tables."""
+        is_repartition = isinstance(node.spec, Repartition)
+        return is_repartition and isinstance(self.nodes[node.inputs[-1].node].spec, Route)
 
     def feeds_state(self, topic: str) -> bool:
         """Whether the records of a topic reach a step with state, in any task."""

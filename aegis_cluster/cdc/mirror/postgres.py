@@ -55,6 +55,11 @@ SELECT ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = 
     WHERE indrelid = c.oid AND indisprimary AND attnum = number AND place <= indnkeyatts
     ORDER BY place) FROM pg_class c WHERE oid = to_regclass({HOLE})
 """
+_UNIQUE: Final = f"""
+SELECT ARRAY(SELECT attname::text FROM pg_attribute, unnest(indkey) WITH ORDINALITY part (number, n)
+        WHERE attrelid = indrelid AND attnum = number AND n <= indnkeyatts)
+    FROM pg_index WHERE indrelid = to_regclass({HOLE}) AND indisunique ORDER BY NOT indisprimary
+"""
 _WRITABLE: Final = f"""
 SELECT attname FROM pg_attribute
     WHERE attrelid = to_regclass({HOLE}) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
@@ -143,6 +148,8 @@ class PostgresTarget(Addressed, Target):
                 self._schema = schema
             if not self._triggers:
                 self._without_triggers()
+
+    open_to_read = open
 
     def _without_triggers(self) -> None:
         try:
@@ -321,6 +328,10 @@ class PostgresTarget(Addressed, Target):
         """See `Target`."""
         rows = self.ask(_KEY, self.named(table))
         return rows[0][0] if rows else None
+
+    def unique_keys(self, table: str) -> list[frozenset[str]]:
+        """Return the columns of each unique index, the primary key's first."""
+        return [frozenset(names) for (names,) in self.ask(_UNIQUE, self.named(table))]
 
     def row(self, table: str, where: str, values: Sequence[Any]) -> dict[str, Any]:
         """See `Target`."""

@@ -70,6 +70,11 @@ class SQLiteTarget(Addressed, Target):
             self._database.open()
             self._create_offsets()
 
+    def open_to_read(self) -> None:
+        """Open a file that exists, and create nothing in it."""
+        with self._database.explaining():
+            self._database.open()
+
     def _create_offsets(self) -> None:
         self._connection.execute(
             f"CREATE TABLE IF NOT EXISTS {OFFSETS} (feed TEXT, partition INTEGER,"
@@ -122,7 +127,7 @@ class SQLiteTarget(Addressed, Target):
         there = self._columns(table)
         if not there:
             self._create(table, columns, key)
-        elif names not in self._keys(table):
+        elif names not in self.unique_keys(table):
             self._remake(table, columns, key)
         return _Known({without_case(column.name) for column in self._columns(table)}, names)
 
@@ -142,7 +147,7 @@ class SQLiteTarget(Addressed, Target):
         rows = self._connection.execute(f"PRAGMA table_info({quoted(table)})")
         return [_Column(name, kind, in_key) for _, name, kind, _, _, in_key in rows]
 
-    def _keys(self, table: str) -> list[frozenset[str]]:
+    def unique_keys(self, table: str) -> list[frozenset[str]]:
         """Return the primary key, which may be empty, and other unique constraints."""
         primary = [column.name for column in self._columns(table) if column.position_in_key]
         others = [

@@ -20,13 +20,12 @@ import msgspec
 
 from aegis_cluster.cdc.consistency import Consistency
 from aegis_cluster.cdc.envelope import EncodedChange
-from aegis_cluster.cdc.source import SourceBatch
+from aegis_cluster.cdc.source import Room, SourceBatch
 from aegis_cluster.errors import SourceUnavailable
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.column_filter import Tracker
     from aegis_cluster.cdc.envelope import Change
-    from aegis_cluster.cdc.source import Room
     from aegis_cluster.engine import StreamingEngine
 
 WARNINGS_MAX: Final = 100
@@ -112,14 +111,22 @@ class Checkpoints:
     async def _read(self) -> SourceBatch:
         self.is_sending = True
         for request in [request for request in self._requests if request.room is None]:
-            if request.end is None:
-                request.end = await self._source.log_end()
-            request.room = await self._source.room_after(request.end, len(request.rows))
+            request.room = await self._room_for(request)
             if request.room is not None:
                 return SourceBatch(more=self._more, checkpoint=request)
         batch: SourceBatch = await self._source.read()
         self._more = batch.more
         return batch
+
+    async def _room_for(self, request: _Request) -> Room | None:
+        if not hasattr(self._source, "log_end"):  # a source of the application's own
+            has_read, request.end = request.end, True
+            is_idle = has_read and not self._more and not self._source.progress()
+            return Room((0, 0)) if is_idle else None
+        if request.end is None:
+            request.end = await self._source.log_end()
+        room: Room | None = await self._source.room_after(request.end, len(request.rows))
+        return room
 
     def passing(self, batch: SourceBatch) -> SourceBatch:
         """Note a batch that is about to be sent, with its masks applied. Returns the batch to
@@ -156,7 +163,7 @@ class Checkpoints:
             offsets = await feed_ends(self._engine, self._feed)
             room: Room = request.room
             copies = [source.full_name for source in self.tracker.settings.copies.originals]
-            warnings = [*self._source.warnings.copy().values()][:WARNINGS_MAX]
+            warnings = [*getattr(self._source, "warnings", {}).copy().values()][:WARNINGS_MAX]
             if not request.answer.done():
                 request.answer.set_result(
                     Checkpoint(offsets, room.given, room.passes, copies, warnings)

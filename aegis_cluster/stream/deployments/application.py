@@ -20,7 +20,7 @@ from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import GroupNotFound, TopicNotFound, TopologyChanged
 from aegis_cluster.ids import GROUPS_TOPIC, TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
-from aegis_cluster.stream.deployments.deployment import Deployment
+from aegis_cluster.stream.deployments.deployment import Deployment, superseded
 from aegis_cluster.stream.deployments.layout import create_internal
 from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.stores.changelog import record_key
@@ -79,10 +79,7 @@ class Application:
         if now.unfinished:
             raise TopologyChanged(self.unfinished(now))
         if (now.generation, now.places) != (deployment.generation, deployment.places):
-            raise TopologyChanged(
-                f"Since this worker has started, {self.id} was reset, deleted, or deployed with"
-                " other steps. Start the worker again, with the current version."
-            )
+            raise superseded(self.id)
 
     def unfinished(self, deployment: Deployment) -> str:
         return (

@@ -25,9 +25,10 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.deployment import Deployment, captured_feeds, sink_names
+from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
 from aegis_cluster.stream.deployments.layout import check_topics, laid_out, sources_of
 from aegis_cluster.stream.deployments.plan import Comparison, Facts, Plan
+from aegis_cluster.stream.deployments.sink_checks import checked_sinks
 from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
@@ -51,7 +52,7 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
     plan = Plan(app.id, (), ())
     try:
         survey = _Survey(app, topology, settings, await app.deployment())
-        comparison = await survey.compare()
+        comparison = await survey.compare(is_preview=True)
         plan = comparison.plan
         await check_topics(engine, comparison.topology)
         refusals = await losses(app, comparison.topology, comparison.deployment)
@@ -105,12 +106,14 @@ async def _deploy(
         if await app.deployment() != stored:
             return None
         text, reset = " ".join(refusals), f"`aegis stream reset {app.id}`"
-        if stored.is_deployed or not captured_feeds(topology):  # else a reset changes nothing
+        if comparison.is_about_state:
             text += " A reset" if reset in text else f" Or begin without any state: {reset}"
             text += (
                 ", like another application_id, processes what the sources still have once more."
             )
         raise TopologyChanged(f"The topology of {app.id} does not fit its state. {text}")
+    for warning in comparison.plan.warnings:
+        LOG.warning("%s: %s", app.id, warning)
     if not stored.number:
         await check_topics(app.engine, comparison.topology)
         await app.make_topology_topic()  # before the changelogs: see `adoption`
@@ -134,33 +137,51 @@ class _Survey:
     ) -> None:
         self._app, self._engine = app, app.engine
         self._topology, self._settings, self._stored = topology, settings, stored
+        self._given = topology
         self._positions: dict[TopicPartition, GroupPosition] = {}
 
-    async def compare(self) -> Comparison:
-        """Compare the topologies. Raises `TopologyChanged` for what no change of the steps would
-        mend."""
+    async def compare(self, *, is_preview: bool = False) -> Comparison:
+        """Compare the topologies, and check the table sinks. Raises `TopologyChanged` for what no
+        change of the steps would mend.
+
+        A start looks at the databases only if it would replace a deployment. Otherwise it has
+        nothing to lose, and its workers find the same faults.
+        """
+        comparison, stored = await self._compare(), self._stored
+        is_change = stored.is_deployed and comparison.deployment != stored
+        if is_preview or is_change:
+            report = await checked_sinks(comparison.topology, stored)
+            if report.blank:
+                comparison = await self._compare(frozenset(report.blank))
+            comparison.judge_sinks(report)
+        return comparison
+
+    async def _compare(self, blank: frozenset[str] = frozenset()) -> Comparison:
         self._require_turn()
         stored, cluster, deadline = self._stored, self._engine.cluster, self._engine.deadline(None)
         has_feeds = any(
             n.spec.reader and n.spec.reader.is_feed for n in self._topology.nodes if not n.inputs
         )
         may_add = has_feeds and await cluster.may_write(versions.SNAPSHOT_STEPS, deadline)
-        if any(isinstance(node.spec, TableSpec) for node in self._topology.nodes):
+        if any(isinstance(node.spec, TableSpec) for node in self._given.nodes):
             self._topology = distributed(
-                self._topology, await sources_of(self._engine, self._topology)
+                self._given, await sources_of(self._engine, self._topology)
             )
         if stored.is_deployed:
             comparison = Comparison(
-                self._topology, self._settings, stored, Facts(is_finalized=may_add)
+                self._topology, self._settings, stored, Facts(is_finalized=may_add, blank=blank)
             )
             await self._require_topics(comparison)
-            if comparison.deployment.steps == stored.steps:
+            new = comparison.deployment
+            if (new.steps, new.generation) == (stored.steps, stored.generation):
                 return comparison
         await self._engine.list_topics()
         self._positions = await self._app.positions()
         has_workers = bool(await self._app.workers())
         read = {partition.topic for partition, at in self._positions.items() if at.offset}
-        if not stored.is_deployed:
+        if not stored.is_deployed and stored.reset:  # its steps are the outputs that were left
+            read = set()
+        elif not stored.is_deployed:
             sinks = await self._used_sinks()
             stored = await adopted(self._app, self._topology, stored, self._positions, sinks)
             if stored.steps:
@@ -173,14 +194,20 @@ class _Survey:
             sinks = stored.sinks if read and not stored.steps else await self._used_sinks()
             stored = structs.replace(stored, steps=(), sinks=sinks)
         read &= {*self._topology.source_topics}
+        sunk = await self._sunk() if any(step.is_output for step in stored.steps) else {}
         facts = Facts(
             frozenset(read),
-            await self._expired(read | captured_feeds(self._topology)),
+            await self._expired(read),
             await self._busy(stored, has_workers=has_workers),
             await self._is_filling(stored),
             has_workers,
             now_ms(),
             may_add,
+            blank,
+            frozenset(
+                t for t, kept in sunk.items() if any(kept) and not any(k.start for k in kept)
+            ),
+            frozenset(topic for topic, kept in sunk.items() if not any(kept)),
         )
         return Comparison(self._topology, self._settings, stored, facts)
 
@@ -217,6 +244,11 @@ class _Survey:
         partitions = self._app.logs(sorted(topics))
         found = await offsets_of(self._engine.cluster, partitions, self._engine.deadline(None))
         return {p: range(ends.log_start, ends.high_watermark) for p, ends in found.items()}
+
+    async def _sunk(self) -> dict[str, list[range]]:
+        """Return the offsets that the partitions of each sink topic have."""
+        found = await self._offsets(self._topology.sink_topics)
+        return {p.topic: [found[q] for q in found if q.topic == p.topic] for p in found}
 
     async def _has_written(self) -> bool:
         """Whether the stored deployment may have state."""

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from aegis_cluster.stream.tables.specs import CapturedTable, GroupBy, TableSpec
+from aegis_cluster.errors import TopologyChanged
+from aegis_cluster.stream.deployments.functions import digest_of
+from aegis_cluster.stream.tables.specs import DERIVED, CapturedTable, GroupBy, TableSpec, is_derived
 from aegis_cluster.stream.topology import (
     Call,
     Merge,
@@ -20,6 +22,7 @@ from aegis_cluster.stream.topology import (
     Source,
     TableLookup,
     WriteRows,
+    WriteTable,
 )
 
 if TYPE_CHECKING:
@@ -34,6 +37,7 @@ class StoredStep(Struct, frozen=True):
     topic: the one whose tasks run it. behind: the steps with state and the sinks that it feeds.
     inputs: the `origins` of each input; empty if they are not known. fields: what its keys
     and aggregates read, in words, unless a function does that. is_automatic: see `TableSpec`.
+    digest: of a live table's functions, or of the address of a table sink; empty if not known.
     """
 
     name: str
@@ -43,6 +47,15 @@ class StoredStep(Struct, frozen=True):
     inputs: tuple[tuple[str, ...], ...] = ()
     fields: dict[str, str] = field(default_factory=dict)
     is_automatic: bool = False
+    digest: str = ""
+
+    @property
+    def is_live(self) -> bool:
+        return is_live_shape(self.shape)
+
+    @property
+    def is_output(self) -> bool:
+        return self.shape.startswith("TableOutput")
 
     @property
     def is_table_sink(self) -> bool:
@@ -53,11 +66,13 @@ class Fill(Struct, frozen=True):
     """New steps that get the records which the application had read before them.
 
     topics: the sources that are read again. sinks: those that get the results of these records.
+    outputs: those of live tables, which send all their rows instead.
     """
 
     steps: tuple[str, ...] = ()
     topics: tuple[str, ...] = ()
     sinks: tuple[str, ...] = ()
+    outputs: tuple[str, ...] = ()
 
 
 class Deployment(Struct, frozen=True):
@@ -68,7 +83,9 @@ class Deployment(Struct, frozen=True):
     stored its topology since the beginning, or since a reset. tables: the sources that only feed
     the tables of joins. sinks, repartitions: also those of earlier versions. dropped: the
     generation that has dropped each step. floors: by log, an offset before which nothing is left to
-    process. histories: for each table sink, the generation in which its state began.
+    process. histories: for each table sink, the generation in which its state began. rebuilt: the
+    generation in which the live tables were last computed again. reset: that of the last reset
+    which has left the state of outputs. resent: the generation in which each output sends all rows.
     """
 
     number: int
@@ -85,6 +102,9 @@ class Deployment(Struct, frozen=True):
     dropped: dict[str, int] = field(default_factory=dict)
     floors: dict[int, int] = field(default_factory=dict)
     histories: dict[str, int] = field(default_factory=dict)
+    rebuilt: int = 0
+    reset: int = 0
+    resent: dict[str, int] = field(default_factory=dict)
 
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""
@@ -94,6 +114,17 @@ class Deployment(Struct, frozen=True):
     def places(self) -> set[tuple[str, str, str]]:
         """The name, shape and topic of each step. Workers that differ in them cannot share work."""
         return {(step.name, step.shape, step.topic) for step in self.steps}
+
+
+def superseded(application_id: str) -> TopologyChanged:
+    return TopologyChanged(
+        f"Since this worker has started, {application_id} was reset, deleted, or deployed with"
+        " other steps. Start the worker again, with the current version."
+    )
+
+
+def is_live_shape(shape: str) -> bool:
+    return shape.partition(" ")[0] in {kind.__name__ for kind in (*DERIVED, CapturedTable)}
 
 
 def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
@@ -108,10 +139,17 @@ def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
             tuple(tuple(sorted(_at(topology, origins, port))) for port in node.inputs),
             _fields(topology, node),
             isinstance(node.spec, TableSpec) and node.spec.is_automatic,
+            _digest(node),
         )
         for topic in topology.task_topics
         for node in topology.stateful(topic)
     )
+
+
+def _digest(node: Node) -> str:
+    if isinstance(node.spec, WriteTable):
+        return node.spec.target._place_digest
+    return digest_of(node.spec) if is_derived(node.spec) else ""
 
 
 def sink_name(node: Node) -> str:
@@ -149,6 +187,13 @@ def topic_of(origin: str) -> str:
 
 def captured_feeds(topology: Topology) -> set[str]:
     return {node.spec.feed for node in topology.nodes if isinstance(node.spec, CapturedTable)}
+
+
+def table_feeds(topology: Topology) -> set[str]:
+    """Return the feeds that are read for captured tables only."""
+    sources = (node.spec for node in topology.nodes if isinstance(node.spec, Source))
+    others = {t for s in sources if not (s.reader and s.reader.is_table) for t in s.topics}
+    return captured_feeds(topology) - others
 
 
 def table_sources(topology: Topology) -> tuple[str, ...]:

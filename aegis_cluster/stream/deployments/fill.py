@@ -51,7 +51,7 @@ class FillTask(Task):
         kept = [node for node in topology.nodes if node.is_stateful and node.name not in fill.steps]
         self._closed = {n.number: self.state.closed_until(n.number, self._paused[1]) for n in kept}
         self.state.numbers = {**self.state.numbers, **{n.number: COPIES[n.number] for n in kept}}
-        self.context.consistency.filling = fill.steps
+        self.context.consistency.filling, self.rebuild.is_suspended = fill.steps, True
         self._build()
         sinks = [node for node in topology.nodes if sink_name(node) not in ("", *fill.sinks)]
         repeating = self.context.repeating = {node.number for node in kept + sinks}
@@ -64,7 +64,7 @@ class FillTask(Task):
     async def fill(self, stored: list[RecordColumns], left: range, cycle: Cycle) -> None:
         """Process the next records. left: the offsets after them."""
         for columns in stored:
-            for batch in _decodable(Block(self.source, columns)):
+            for batch in decodable(Block(self.source, columns)):
                 await self.process(batch, columns.appended_ms or 0, columns.appended_ms)
                 cycle.add(self, batch)
                 cycle.records += len(batch)
@@ -115,7 +115,7 @@ class FillTask(Task):
         return {n: step for n, step in steps.items() if n in running or not step.node.inputs}
 
 
-def _decodable(block: Block) -> Iterator[MessageBatch]:
+def decodable(block: Block) -> Iterator[MessageBatch]:
     """Leave out the records that cannot be decoded, which the task has skipped before."""
     while not block.is_empty:
         try:

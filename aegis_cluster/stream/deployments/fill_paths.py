@@ -26,13 +26,16 @@ class Edge(NamedTuple):
     side: int
 
 
-def paths_to(topology: Topology, step: Node, topics: Collection[str]) -> set[Edge]:
-    """Return the edges on which the records of these topics come to the state of a step."""
+def paths_to(
+    topology: Topology, step: Node, topics: Collection[str], outputs: Collection[str] = ()
+) -> set[Edge]:
+    """Return the edges on which the records of these topics come to the state of a step. outputs:
+    those of live tables that send all their rows by themselves."""
     sides = [1] if isinstance(step.spec, TableLookup) else range(len(step.inputs))
     edges = {Edge(step.number, side) for side in sides}
     for node in reversed(topology.nodes):
         for side, port in enumerate(node.inputs):
-            if (node.number, side) in edges:
+            if (node.number, side) in edges and node.name not in outputs:
                 edges.update(_inputs_for(topology, port))
     roots = {root.number for topic in topics for root in topology.roots(topic)}
     carrying: set[Edge] = set()
@@ -79,7 +82,7 @@ def paths_of(topology: Topology, fill: Fill) -> set[Edge]:
     edges: set[Edge] = set()
     for step in topology.nodes:
         if step.name in fill.steps:
-            edges |= paths_to(topology, step, fill.topics)
+            edges |= paths_to(topology, step, fill.topics, fill.outputs)
             edges |= paths_to_sinks(topology, step, fill.sinks)
     return edges
 

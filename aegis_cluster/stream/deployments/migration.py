@@ -1,7 +1,8 @@
 """Brings the state of a task up to date with its deployment, before the task's steps are made.
 
 The state of dropped steps is deleted, and due times move with a changed `grace` or `ttl`. These
-changes are part of the task's next commit, so after a crash they are made again.
+changes are part of the task's next commit, so after a crash they are made again. A rebuild of live
+tables only begins here, and deletes their state a page at a time.
 
 The rule it protects: a window whose result was sent stays closed, however long its grace becomes.
 """
@@ -12,6 +13,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.stream.deployments.deployment import is_live_shape
 from aegis_cluster.stream.stores.state import (
     CLOSED,
     NO_TIME,
@@ -23,7 +25,9 @@ from aegis_cluster.stream.stores.state import (
     time_bytes,
     time_of,
 )
-from aegis_cluster.stream.topology import StreamJoin
+from aegis_cluster.stream.tables.rebuild import GUARD, Progress
+from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, is_derived, is_live
+from aegis_cluster.stream.topology import Port, StreamJoin
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
@@ -53,25 +57,83 @@ def can_become(old: str, new: str) -> bool:
 def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deployment) -> None:
     """Change the state of a topic's task, unless it is of the deployment's generation."""
     generation = unpack(state.get(GENERATION) or pack(0))
-    if generation == deployment.generation or not topology.stateful(topic):
+    has_tables = any(root.number in topology.before_tables for root in topology.roots(topic))
+    if generation == deployment.generation or not (topology.stateful(topic) or has_tables):
         return
     delete_steps(state, COPIES)
-    if (saved := state.get(SAVED)) is not None:
-        position, watermark, writers, labels, *more = unpack(saved)
-        for number, label in list(labels.items()):
-            if deployment.dropped.get(name_in(label), 0) > generation:
-                delete_steps(state, range(int(number), int(number) + 1))
-                del labels[number]
-        if labels:
-            watermark = _retime(state, topology.steps(topic), labels, watermark)
-            state.put(SAVED, pack([position, watermark, writers, labels, *more]))
-        else:  # the task may have gone on without state since
-            state.delete(SAVED)
+    progress, saved = Progress.of(state), state.get(SAVED)
+    position, watermark, writers, labels, *more = unpack(saved or pack([0, NO_TIME, {}, {}]))
+    labels = {number: label for number, label in labels.items() if number not in GUARD}
+    if is_reset := deployment.reset > generation:  # it has left the state of outputs
+        delete_steps(state, range(COPIES.stop, 0x10000))
+        position, watermark, writers, more = 0, NO_TIME, {}, []
+        progress = Progress(progress.epoch, stale=progress.stale)
+    is_rebuilt = has_tables and deployment.rebuilt > progress.epoch
+    steps = {node.name: node for node in topology.stateful(topic)}
+    for number, label in list(labels.items()):
+        node = steps.get(name_in(label))
+        is_gone = deployment.dropped.get(name_in(label), 0) > generation
+        is_gone |= is_reset and not (node and isinstance(node.spec, TableOutput))
+        is_gone |= deployment.rebuilt > generation and _is_rebuilt(topology, label, node)
+        if is_gone and is_rebuilt:
+            progress.stale.append(int(number))
+        elif is_gone:
+            delete_steps(state, range(int(number), int(number) + 1))
+        if is_gone:
+            del labels[number]
+    if is_rebuilt:
+        kept = {*map(name_in, labels.values())}
+        progress = _begun(progress, topology, topic, deployment, kept)
+        progress.is_repeat = position > 0
+    elif not has_tables:
+        for stale in progress.stale:
+            delete_steps(state, range(stale, stale + 1))
+        progress = Progress(progress.epoch)
+    progress.save(state)
+    if labels:
+        watermark = _retime(state, topology.steps(topic), labels, watermark)
+        state.put(SAVED, pack([position, watermark, writers, labels, *more]))
+    elif saved is not None:  # the task may have gone on without state since
+        state.delete(SAVED)
     state.put(GENERATION, pack(deployment.generation))
 
 
+def _is_rebuilt(topology: Topology, label: str, node: Node | None) -> bool:
+    """Whether a rebuild gives up a step's state. An output keeps what it has sent to a stream."""
+    if node is None or not is_live(node.spec):
+        return is_live_shape(label.partition(": ")[2])
+    if isinstance(node.spec, TableOutput):
+        return any(is_derived(later.spec) for later in topology.fed_by(Port(node.number)))
+    return is_derived(node.spec)
+
+
+def _begun(
+    before: Progress, topology: Topology, topic: str, deployment: Deployment, kept: set[str]
+) -> Progress:
+    """Return the beginning of a task's rebuild. kept: the steps that have state."""
+    sides: dict[str, int] = {}
+    for node in filter(lambda node: is_derived(node.spec), topology.stateful(topic)):
+        for side, port in enumerate(node.inputs):
+            base = topology.nodes[port.node]
+            if base.is_stateful and not is_derived(base.spec):
+                sides[base.name] = max(side, sides.get(base.name, 0))
+    captured = [n.name for n in topology.stateful(topic) if isinstance(n.spec, CapturedTable)]
+    loading = before.load.steps if before.load else []
+    filled = {*kept, *deployment.fill.steps}
+    progress = Progress(
+        deployment.rebuilt,
+        is_active=True,
+        stale=before.stale,
+        # A row that finds its partner at once is joined only once.
+        bases=sorted(filled & sides.keys(), key=lambda name: (-sides[name], name)),
+        resent=[name for name, since in deployment.resent.items() if since > before.epoch],
+    )
+    progress.reload([name for name in captured if name not in kept or name in loading])
+    return progress
+
+
 def delete_steps(state: TaskState, numbers: range) -> None:
-    for key, _ in state.scan(prefix_of(numbers.start, b""), prefix_of(numbers.stop, b"")):
+    for key, _ in state.scan(prefix_of(numbers.start, b""), after(prefix_of(numbers[-1], b""))):
         state.delete(key)
 
 

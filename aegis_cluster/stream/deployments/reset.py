@@ -2,6 +2,9 @@
 
 The rule it protects: from the first change to the last, the stored deployment says that the work is
 unfinished, and no worker starts. So a call that was interrupted can simply be repeated.
+
+Outputs of live tables have to remember which rows their sinks have, to delete those that are gone.
+So a reset leaves their changelogs, and each task deletes the rest of its state there.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
 if TYPE_CHECKING:
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.stream.deployments.deployment import StoredStep
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +59,12 @@ async def reset_application(
     dry_run: bool = False,
 ) -> Reset:
     """Delete the state of a stopped application, and let it read its sources from `to` on. Sources
-    that only feed the tables of joins are read from their start. Sinks keep their results.
+    that only feed the tables of joins are read from their start. Sinks keep their results; those
+    of live tables get the difference once the tables are rebuilt.
 
     keep_state: only skip the records before `to`, by default those that are deleted already. No
-    offset moves back then. dry_run: change nothing. Raises `GroupNotFound`, `GroupNotEmpty`,
+    offset moves back then, and captured tables that would miss changes are read again.
+    dry_run: change nothing. Raises `GroupNotFound`, `GroupNotEmpty`,
     `OffsetOutOfRange`. After any other error, call it again.
     """
     start, app = Offset.of(to), await _Stopped.of(engine, application_id)
@@ -72,18 +78,29 @@ async def reset_application(
     if not dry_run:
         await app.begin("reset")
         ends: dict[TopicPartition, int] = {}
+        outputs = app.outputs()
+        spared = {app.names.changelog_topic(step.topic) for step in outputs}
         for topic in app.state_topics:
-            ends |= await app.discard(topic)
+            ends |= {} if topic in spared else await app.discard(topic)
         await app.commit(positions | ends)
-        stored = app.stored
+        stored, names = app.stored, {step.name for step in outputs}
+        generation = stored.next_generation(now_ms())
+        others = (step.name for step in stored.steps if step.name not in names)
         await app.note(
             Deployment(
                 stored.number,
-                generation=stored.next_generation(now_ms()),
+                generation=generation,
                 revision=stored.revision,
                 sources=tuple(app.sources),
                 tables=stored.tables,
                 floors=app.by_log(positions | ends),
+                steps=outputs,
+                sinks=tuple(sorted({sink for step in outputs for sink in step.behind})),
+                repartitions=tuple(
+                    t for t in stored.repartitions if any(s.topic == t for s in outputs)
+                ),
+                dropped=stored.dropped | dict.fromkeys(others, generation) if outputs else {},
+                reset=generation if outputs else 0,
             )
         )
     return Reset(dict(sorted(positions.items())), tuple(app.state_topics))
@@ -166,6 +183,20 @@ class _Stopped(Application):
         self.sources = [t for t in read if t in known and t not in self.repartitions]
         topics = *changelogs.values(), *self.repartitions, self.names.offsets_topic
         self.state_topics = [topic for topic in topics if self.is_internal(topic)]
+
+    def outputs(self) -> tuple[StoredStep, ...]:
+        """Return the outputs that feed only topics and functions, and whose keys stay in their
+        partitions. A table sink replaces all its rows instead."""
+        counts = {topic: len(self.logs([topic])) for topic in self.sources}
+        most = max(counts.values(), default=0)
+        return tuple(
+            step
+            for step in self.stored.steps
+            if step.is_output and step.behind and {*step.behind} <= {*self.stored.sinks}
+            if len(self.logs([self.names.changelog_topic(step.topic)]))
+            == counts.get(step.topic, most)
+            > 0
+        )
 
     async def _require_no_workers(self) -> None:
         if workers := await self.workers():

@@ -14,6 +14,7 @@ from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.stores.state import CLOSED, NO_TIME
 from aegis_cluster.stream.tables.consistency import Consistency
+from aegis_cluster.stream.tables.rebuild import Rebuild
 from aegis_cluster.wire.values import pack
 
 if TYPE_CHECKING:
@@ -38,11 +39,13 @@ class Sent(NamedTuple):
 
 
 class Marked(NamedTuple):
-    """A new watermark for a repartition topic. `NO_TIME`: only the stamp is new."""
+    """A new watermark for a repartition topic. `NO_TIME`: only the stamp is new. ready: the epoch
+    of a rebuild for which the task is ready, in the place of a watermark."""
 
     node: Node
     mark: int
     stamp: int
+    ready: int | None = None
 
 
 class Dead(NamedTuple):
@@ -105,10 +108,12 @@ class Context:
     write_rows: Callable[[DatabaseSink, list[Any]], Awaitable[dict[int, Exception]]] = _unfenced
     spill: Callable[[], Awaitable[None]] = _keep_in_memory
     """Moves results and changes of state out of memory, if there are many. It commits nothing."""
+    rebuild: Rebuild = field(init=False)
     consistency: Consistency = field(init=False)
 
     def __post_init__(self) -> None:
-        self.consistency = Consistency(self.topology, self.source.topic, self.state)
+        self.rebuild = Rebuild(self.topology, self.state)
+        self.consistency = Consistency(self.topology, self.source.topic, self.state, self.rebuild)
 
     @property
     def watermark(self) -> int:

@@ -23,6 +23,7 @@ from aegis_cluster.stream.stores.state import (
     key_bytes,
     key_order,
     names_of,
+    page_of,
     split_key,
     time_of,
 )
@@ -124,6 +125,10 @@ class TableStep(Step):
     def between(self, low: Any, high: Any) -> dict[Any, Any]:
         """Return the values for keys from `low` to `high`, in order."""
         return _between(self._latest, low, high)
+
+    async def rows_from(self, low: bytes, count: int) -> list[tuple[bytes, Any]]:
+        page = page_of(self.context.state, self._latest.prefix, low, count)
+        return [(name, self._latest.get(name)) for name, _ in page]
 
     def query(self, key: Any) -> Any:
         """Return the latest value of a key."""
@@ -318,6 +323,19 @@ class TableJoinStep(_PairingStep):
         self._sides[side].put(name, value)
         if self._has_row(now) or self._has_row(before):
             self._send(batch, index, result)
+
+    async def rows_from(self, low: bytes, count: int) -> list[tuple[bytes, Any]]:
+        pages = (page_of(self.context.state, side.prefix, low, count) for side in self._sides)
+        rows = []
+        for name in sorted({name for page in pages for name, _ in page})[:count]:
+            pair, row = [side.get(name) for side in self._sides], None
+            try:
+                row = await self._paired(*pair) if self._has_row(pair) else None
+            except Exception as error:  # noqa: BLE001 - joining functions are the user's
+                failed = split_key(name)[0], pair[0]
+                self.context.failed(self.node, self.context.origin, error, row=failed)
+            rows.append((name, row))
+        return rows
 
     def _has_row(self, values: list[Any]) -> bool:
         left, right = (value is not None for value in values)

@@ -77,6 +77,11 @@ class Step:
         """Return the state for a key, or None."""
         return None
 
+    async def rows_from(self, low: bytes, count: int) -> list[tuple[bytes, Any]]:
+        """Return the next encoded keys of a table, each with its row or None. All changes have to
+        be in the store."""
+        raise NotImplementedError
+
     async def emit(self, batch: Columns, output: int = 0) -> None:
         """Pass records to the steps that follow. Each gets its own copy of the values, because
         users' functions may change them."""

@@ -95,6 +95,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
         written = self.offsets.written.get(partition, {})
         writer = FencedWriter(self.database_sinks, self.member, partition, written)
         self._writers[partition], task.context.write_rows = writer, writer.write
+        if partition in self.offsets.gaps:
+            task.reload()
         task.context.spill = partial(self._spill, partition)
         return task
 
@@ -203,7 +205,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
         ):
             self.touch(partition)
             if not isinstance(task := self[partition], FillTask):
-                subscriber._buffer.resume(partition)
+                if not task.rebuild.is_active:
+                    subscriber._buffer.resume(partition)
             elif self.offsets.to_fill(partition) is None:
                 self[partition] = self._task(partition, self.stores.get(partition))
             elif not task.is_done:
@@ -229,4 +232,4 @@ def _can_answer(task: Task) -> bool:
     """Whether a task's state is whole. A query is repeated until all tasks have answered."""
     consistency = task.context.consistency
     is_settled = consistency.is_settled or not (task.captured or consistency.is_postponed)
-    return is_settled and not isinstance(task, FillTask)
+    return is_settled and not isinstance(task, FillTask) and not task.rebuild.is_active

@@ -29,12 +29,13 @@ from aegis_cluster.stream.runtime.repartition import (
     ONLY_A_STAMP,
     packed_mark,
     packed_record,
+    ready_name,
     unpacked_record,
 )
 from aegis_cluster.stream.runtime.spill import Spill
 from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import NO_TIME
-from aegis_cluster.stream.tables.specs import Route, TableOutput
+from aegis_cluster.stream.tables.specs import TableOutput
 from aegis_cluster.stream.topology import Repartition
 from aegis_cluster.wire.partitioner import partitions_for
 from aegis_cluster.wire.payload import (
@@ -164,13 +165,16 @@ class Cycle:
         rows = zip(plain, batch.values, batch.times, batch.origins, strict=True)
         has_metadata = sent.node.number in self._layout.topology.with_metadata
         # A table's keys that a sink topic would confuse have to meet in one task.
-        is_table = isinstance(self._layout.topology.nodes[sent.node.inputs[-1].node].spec, Route)
+        is_table = self._layout.topology.carries_rows(sent.node)
+        epoch = task.rebuild.progress.epoch if is_table else 0
         limit = self._layout.message_bytes[topic]
         encoded = key_in_topic if is_table else pack_key
         for index, (key, value, time, origin) in enumerate(rows):
             metadata = batch.metadata(index) if has_metadata else (None, None)
             try:
-                packed = packed_record(sent.output, key, value, time, metadata[0], metadata[1])
+                packed = packed_record(
+                    sent.output, key, value, time, metadata[0], metadata[1], epoch
+                )
                 name = _text_key(encoded, key) if type(key) is str else record_key(encoded(key))
                 if (size := len(name) + len(packed) + more) > limit:
                     self._check_size(size, topic)
@@ -186,7 +190,13 @@ class Cycle:
 
     def _mark(self, writer: str, marked: Marked) -> None:
         topic = self._layout.topology.repartition_topic(marked.node)
-        if marked.mark == NO_TIME:
+        if marked.ready is not None:
+            name = ready_name(writer, marked.ready)
+            if topic in self._layout.ordered:
+                self._to_all(topic, writer, packed_mark(name, NO_TIME), marked.stamp)
+            else:
+                self._marks[topic, name] = marked
+        elif marked.mark == NO_TIME:
             self._stamps[topic, writer] = marked.stamp
         elif self._layout.ordered.get(topic):
             self._to_all(topic, writer, packed_mark(writer, marked.mark), marked.stamp)

@@ -101,7 +101,7 @@ class Committer:
                 offset, fingerprint = written.get(partition, (None, 0))
                 store.commit(offset, now_ms() if is_due else None, fingerprint)
         self.count += 1
-        tasks.offsets.committed()
+        tasks.offsets.committed(cycle.changed)
         self.notices.add(cycle)
         tasks.begin_cycle()
         # The interval begins when the commit ends. Otherwise, after a slow commit, the next one

@@ -55,6 +55,11 @@ class EndOfInput:
             task = self._tasks.get(source)
             if task is None or source not in self._ends or isinstance(task, FillTask):
                 continue
+            if task.rebuild.is_active:
+                if position >= self._ends[source] and task.held and task.held.wanted:
+                    await task.release(at_once=True)  # its writers send no more stamps
+                    self._tasks.cycle.add(task)
+                continue
             is_at_end = position >= self._ends[source] and not task.has_more_to_do
             # Later records stay for the next run, where most of them are not late.
             if is_at_end != (source in subscriber._buffer.paused):

@@ -16,8 +16,6 @@ from aegis_cluster.stream.runtime.backlog import Backlog
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 from aegis_cluster.stream.runtime.reading import stored_offsets
 from aegis_cluster.stream.stores.state import NEVER
-from aegis_cluster.stream.tables.specs import TableOutput
-from aegis_cluster.stream.topology import TableLookup
 from aegis_cluster.wire.feed_writers import consistent_at
 from aegis_cluster.wire.messages.records import ReadFeed
 
@@ -39,10 +37,6 @@ class FeedEnds:
 
     def __init__(self, tasks: ActiveTasks, finished: Collection[str]) -> None:
         self._tasks, self._cluster, self._finished = tasks, tasks.engine.cluster, finished
-        topology = tasks.layout.topology
-        later = topology.behind(n for n in topology.nodes if isinstance(n.spec, TableOutput))
-        self._may_lag = not any(isinstance(node.spec, TableLookup) for node in later)
-        """Whether tables may fall behind. A stream that joins one would get outdated rows."""
         self._backlogs: dict[Task, Backlog] = {}
         self._ask_at = self._backlogs_at = 0.0
         self._warn_at: dict[TopicPartition, float] = {}
@@ -55,11 +49,10 @@ class FeedEnds:
             self._ask_at = now + ASK_EVERY_S
         for source, task in self._tasks.items():
             consistency = task.context.consistency
-            may_lag = self._may_lag and not isinstance(task, FillTask)
+            may_lag = task.rebuild.may_lag and not isinstance(task, FillTask)
             if consistency.captured and consistency.end is None:
                 consistency.end = (await stored_offsets(self._tasks.engine, source)).stop
                 is_split = self._tasks.layout.partitions[source.topic] > 1
-                consistency.skips_history = may_lag and is_split and not task.position
                 if not is_split and not isinstance(task, FillTask):
                     self._unchecked.add(source)
             elif may_lag and not consistency.tables and not consistency.is_postponed:
@@ -93,7 +86,7 @@ class FeedEnds:
         was_reading = consistency.is_reading
         if read >= (consistency.end or 0):
             consistency.end, consistency.is_postponed = 0, False
-        if not consistency.is_reached and (consistency.captured or was_reading):
+        if not consistency.is_at_point and (consistency.captured or was_reading):
             with suppress(AegisError):  # the next round retries
                 await self._ask(task, read)
         if consistency.is_reached or consistency.is_reading != was_reading:
@@ -122,8 +115,10 @@ class FeedEnds:
 
     def _warn(self, task: Task, now: float) -> None:
         consistency = task.context.consistency
-        is_waiting = consistency.is_reading or (consistency.captured and not consistency.is_reached)
-        if not (is_waiting and task.position):
+        is_waiting = consistency.is_reading or (
+            consistency.captured and not consistency.is_at_point
+        )
+        if not (is_waiting and task.position) or task.rebuild.progress.load:
             self._warn_at.pop(task.source, None)
             return
         first_s = WARN_EVERY_S if consistency.has_marks else UNMARKED_WARNING_S

@@ -20,9 +20,9 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.columns import Columns
 from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
-from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.errors import AegisError, OffsetOutOfRange, TransactionAborted
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.deployments.deployment import captured_feeds
+from aegis_cluster.stream.deployments.deployment import table_feeds
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.sinks.fencing import Written
@@ -88,35 +88,33 @@ def loss(
     kept: range,
     *,
     may_go_on: bool = False,
-    is_table: bool = False,
 ) -> OffsetOutOfRange:
     """Return the error for a task whose partition does not continue at its offset. may_go_on: all
-    new records of another history lie after that offset. is_table: the state has captured tables,
-    which would differ from their database for good."""
+    new records of another history lie after that offset."""
     if offset < kept.start:
         what = f"Offsets {offset} to {kept.start - 1} of {partition} were deleted before {app} had"
         what, keep = f"{what} processed them.", "continues without these records"
     else:
         what = f"{partition} has lost records that {app} has processed, as in a recovery."
         keep = "leaves them in its state" if may_go_on else ""
-    remedies = [f"`aegis stream reset {app} --keep-state` {keep}"] if keep and not is_table else []
+    remedies = [f"`aegis stream reset {app} --keep-state` {keep}"] if keep else []
     remedies += [f"`aegis stream reset {app}` begins without state, at what the sources still have"]
     bounds = {"have": offset, "log_start": kept.start, "high_watermark": kept.stop}
     text = f"{what} Stop its workers. Then {', or '.join(remedies)}."
     return OffsetOutOfRange(text, **bounds, **partition._asdict())
 
 
-def with_advice(topology: Topology, error: OffsetOutOfRange) -> OffsetOutOfRange:
-    """Return the error of a fetch as one for a processor."""
+def with_advice(topology: Topology, error: OffsetOutOfRange) -> AegisError:
+    """Return the error of a fetch as one for a processor. A task that has only captured tables
+    starts again, and then loads them."""
     at = error.details
     if not {"topic", "partition", "have", "log_start", "high_watermark"} <= at.keys():
         return error
     kept = range(at["log_start"], at["high_watermark"])
-    partition, is_table = (
-        TopicPartition(at["topic"], at["partition"]),
-        at["topic"] in captured_feeds(topology),
-    )
-    return loss(topology.application_id, partition, at["have"], kept, is_table=is_table)
+    partition = TopicPartition(at["topic"], at["partition"])
+    if partition.topic in table_feeds(topology) and at["have"] < kept.start:
+        return TransactionAborted(f"Changes in {partition} have expired before they were read.")
+    return loss(topology.application_id, partition, at["have"], kept)
 
 
 async def losses(app: Application, topology: Topology, deployment: Deployment) -> list[str]:
@@ -130,7 +128,7 @@ async def losses(app: Application, topology: Topology, deployment: Deployment) -
         offset = entry.offset if group is None else group.offset
         try:
             await _require_history(app, partition, entry, group, deployment)
-            if offset is not None:
+            if offset is not None and partition.topic not in table_feeds(topology):
                 await _require_continuity(app, partition, Point(offset))
         except OffsetOutOfRange as error:
             errors.append(str(error))
@@ -171,6 +169,8 @@ class OwnOffsets:
         self._group: dict[TopicPartition, GroupPosition] = {}
         self._entries: dict[TopicPartition, Entry] = {}
         self._sent: dict[TopicPartition, Entry] = {}
+        self.gaps: set[TopicPartition] = set()
+        """The partitions whose captured tables have missed changes, until their next commit."""
         self.written: dict[TopicPartition, dict[str, Written]] = {}
         """The committed number of each task's rows, by the name of their `DatabaseSink`."""
         self._sent_written: dict[TopicPartition, dict[str, Written]] = {}
@@ -203,13 +203,18 @@ class OwnOffsets:
         """Let a new task begin where its state ends. Raises `OffsetOutOfRange`, `MemberFenced`."""
         partition = task.source
         group, entry = self._group.get(partition), self._entries.get(partition)
-        if isinstance(task, FillTask):
+        self.gaps.discard(partition)
+        if has_gap := bool(task.captured) and await self._has_gap(task):
+            self.gaps.add(partition)
+            task.reload()
+        if isinstance(task, FillTask) or task.rebuild.is_pausing:
             subscriber.pause([partition])
         if group is None or not self._topology.feeds_state(partition.topic):
             return
         if entry is not None:
             await _require_history(self._app, partition, entry, group, self._deployment)
-        offset = await self._right_offset(partition, task, group)
+        is_free = has_gap and partition.topic in table_feeds(self._topology)
+        offset = group.offset if is_free else await self._right_offset(partition, task, group)
         if offset != group.offset:
             assert subscriber._membership is not None
             await subscriber._membership.move(partition, offset, self._app.engine.deadline(None))
@@ -222,6 +227,22 @@ class OwnOffsets:
             self._entries[partition] = msgspec.structs.replace(entry, offset=offset)
         if isinstance(task, FillTask):
             task.left = range(task.left.start, offset)
+
+    async def _has_gap(self, task: Task) -> bool:
+        """Whether a task's feed does not continue its state, whatever a reset has accepted."""
+        partition, entry = task.source, self._entries.get(task.source) or Entry(-1)
+        point = entry.last if entry.last and entry.last.offset == task.position else None
+        continuity = await self._app.continuity(partition, point or Point(task.position))
+        is_skipped = task.position < self._deployment.floors.get(entry.log, 0)
+        if continuity is Continuity.CONTINUES and not is_skipped:
+            return False
+        if task.position:
+            LOG.warning(
+                "%s has missed changes in %s from offset %d on, so it reads its tables again. Its"
+                " sinks keep their results until then.",
+                *(self._app.id, partition, task.position),
+            )
+        return True
 
     async def _right_offset(
         self, partition: TopicPartition, task: Task, group: GroupPosition
@@ -301,7 +322,8 @@ class OwnOffsets:
             records = Columns(now_ms(), [*map(_written_key, written)], values, [])
             await transaction._send_encoded(self._topology.offsets_topic, records, partition=0)
 
-    def committed(self) -> None:
-        """Note that the transaction of the last `send` is committed."""
+    def committed(self, changed: Iterable[TopicPartition]) -> None:
+        """Note that the last `send` is committed, with the state of these tasks."""
+        self.gaps.difference_update(changed)
         self._entries |= self._sent
         self.written |= self._sent_written

@@ -19,7 +19,7 @@ the input."""
 
 ONLY_A_STAMP: Final = pack([MARK, "", NO_TIME])
 """A message that only carries its writer's stamp. Earlier releases take it for an old watermark."""
-OF_FIRST_INPUT: Final = b"\x94\x00", b"\x96\x00"
+OF_FIRST_INPUT: Final = b"\x94\x00", b"\x96\x00", b"\x97\x00"
 """How `packed_record` begins for output 0."""
 
 
@@ -28,13 +28,33 @@ def packed_mark(writer: str, mark: int) -> bytes:
     return pack([MARK, writer, mark])
 
 
+def ready_name(writer: str, epoch: int) -> str:
+    """Return the name under which a writer says, by a watermark that means nothing, that it is
+    ready for a rebuild."""
+    return f"{epoch}@{writer}"
+
+
+def ready_in(name: str) -> tuple[str, int] | None:
+    """Return the writer and epoch of a `ready_name`."""
+    epoch, _, writer = name.partition("@")
+    return (writer, int(epoch)) if writer else None
+
+
 def packed_record(
-    output: int, key: Any, value: Any, time: int, window: Any = None, headers: Any = None
+    output: int,
+    key: Any,
+    value: Any,
+    time: int,
+    window: Any = None,
+    headers: Any = None,
+    epoch: int = 0,
 ) -> bytes:
-    """Encode a record for a repartition topic. Raises `UnsupportedPayload`."""
-    if not (window or headers):
+    """Encode a record for a repartition topic. epoch: of the rebuild that has computed it.
+    Raises `UnsupportedPayload`."""
+    if not (window or headers or epoch):
         return pack_record([output, key, value, time])
-    return pack_record([output, key, value, time, window, to_row(b"", 0, None, headers)[3]])
+    record = [output, key, value, time, window, to_row(b"", 0, None, headers)[3] if headers else []]
+    return pack_record([*record, epoch] if epoch else record)
 
 
 def unpacked_record(data: bytes) -> tuple[Any, Any] | None:
@@ -69,6 +89,12 @@ class Repartitions:
         for marked in self.new_marks(steps):
             self._marks[marked.node.number] = marked.mark
             self._context.output.sent.append(marked)
+
+    def send_ready(self, epoch: int) -> None:
+        """Tell the tasks of later tables that they have all rows of this one."""
+        context = self._context
+        nodes = (s.node for s in self.steps if s.node.number in context.topology.before_tables)
+        context.output.sent += [Marked(node, NO_TIME, context.stamp, epoch) for node in nodes]
 
     def send_progress(self) -> None:
         """Send all new watermarks, and a new stamp."""

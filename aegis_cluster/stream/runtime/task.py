@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
 from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream.deployments.deployment import superseded
 from aegis_cluster.stream.deployments.migration import migrate
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.operators import join_steps
@@ -36,10 +37,18 @@ from aegis_cluster.stream.runtime.repartition import (
     OF_FIRST_INPUT,
     ONLY_A_STAMP,
     Repartitions,
+    ready_in,
 )
 from aegis_cluster.stream.runtime.stored_order import Held, is_stamped
 from aegis_cluster.stream.runtime.watermarks import TaskTime
-from aegis_cluster.stream.stores.state import SAVED, STORED, TaskState, labels_of, numbers_of
+from aegis_cluster.stream.stores.state import (
+    NO_TIME,
+    SAVED,
+    STORED,
+    TaskState,
+    labels_of,
+    numbers_of,
+)
 from aegis_cluster.stream.tables import routing, snapshots, specs
 from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.captured import CapturedStep
@@ -47,6 +56,7 @@ from aegis_cluster.stream.tables.consistency import last_point
 from aegis_cluster.stream.tables.groups import GroupStep
 from aegis_cluster.stream.tables.join import JoinStep
 from aegis_cluster.stream.tables.output import OutputStep
+from aegis_cluster.stream.tables.rebuild import GUARD
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
@@ -118,11 +128,12 @@ class Task:
         self.is_behind_repartition = topic in topology.repartitions
         self.state = state = TaskState(store)
         self.time = TaskTime(writers, max_ahead_ms, by_clock=_goes_by_clock(topology, topic))
-        self.context = Context(topology, self.source, state, self.time, on_error)
         self._log, self._schemas, self._ordered = log, schemas, ordered or {}
         self._wanted = 0
         if deployment is not None:
             migrate(state, topology, topic, deployment)
+        self.context = Context(topology, self.source, state, self.time, on_error)
+        self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
         self.held = Held(state, writers) if topic in self._ordered or Held.is_in(state) else None
@@ -197,11 +208,16 @@ class Task:
         (root,) = self.roots
         self.context.origin = offsets[-1]
         parts = [Columns.empty() for _ in root.node.inputs]
+        progress, has_rows = self.rebuild.progress, self.context.topology.carries_rows(root.node)
         for value, origin in zip(values, offsets, strict=True):
             row = unpack(value)
             if row[0] == MARK:
                 self.time.note(*row[1:])
-            elif len(row) == 4:
+                if (ready := ready_in(row[1])) and self._is_current(ready[1]):
+                    progress.writers += [ready[0]] if progress.is_active else []
+            elif has_rows and not self._is_current(row[6] if len(row) > 6 else 0):
+                continue
+            elif len(row) == 4 or not (row[4] or row[5]):
                 parts[row[0]].add(row[1], row[2], row[3], self.time.watermark, origin)
             else:
                 kind, key, payload, time, window, headers = row[:6]
@@ -210,6 +226,13 @@ class Task:
         for output, batch in enumerate(parts):
             await root.emit(batch, output)
         await self._finish()
+
+    def _is_current(self, epoch: int) -> bool:
+        """Whether a record is not from before the task's rebuild. Release 0.4 writes no epoch."""
+        progress = self.rebuild.progress
+        if epoch > progress.epoch:
+            raise superseded(self.context.topology.application_id)
+        return epoch == progress.epoch or not progress.is_active
 
     async def _finish(self) -> None:
         await self._finish_steps()
@@ -230,6 +253,16 @@ class Task:
         for step in self._steps.values():
             await step.finish(self.context.watermark - step.delay)
         self.ends.send_marks(self.ends.timed)
+
+    # ---- rebuilds
+
+    def step(self, name: str) -> Step:
+        return next(step for step in self._steps.values() if step.node.name == name)
+
+    def reload(self) -> None:
+        """Get all rows of the captured tables again, since changes of theirs are missing."""
+        nodes = self.context.topology.stateful(self.source.topic)
+        self.rebuild.progress.reload([n.name for n in nodes if type(n.spec) is specs.CapturedTable])
 
     # ---- event time
 
@@ -279,7 +312,9 @@ class Task:
     @property
     def is_stamping_source(self) -> bool:
         """Whether joins wait for the stamp of this partition of a source."""
-        return bool(self.ends.ordered) and not self.is_behind_repartition
+        return bool(self.ends.ordered) and not (
+            self.is_behind_repartition or self.rebuild.is_pausing
+        )
 
     @property
     def wanted(self) -> int:
@@ -329,7 +364,8 @@ class Task:
         """Whether it holds results back that do not wait for event time."""
         feed = self.context.consistency
         is_unsettled = not feed.is_settled and (feed.captured or not feed.tables)
-        return bool(feed.is_reading or is_unsettled or (self.held and self.held.has_due))
+        is_busy = self.rebuild.is_active or (self.held and self.held.has_due)
+        return bool(feed.is_reading or is_unsettled or is_busy)
 
     @property
     def has_done_something(self) -> bool:
@@ -346,7 +382,9 @@ class Task:
             self.held.flush()
         self.context.consistency.flush()
         position, watermark, stored_ms = self._progress()
-        saved = [position, watermark, self.time.writers, self._labels, self._log]
+        self.rebuild.progress.save(self.state)
+        labels = self._labels | (GUARD if self.rebuild.progress.is_active else {})
+        saved = [position, watermark, self.time.writers, labels, self._log]
         if self._labels:
             self.state.put(SAVED, pack(saved))
             self.state.put(STORED, pack(stored_ms))
@@ -381,12 +419,16 @@ class Task:
     # ---- building
 
     def _load(self) -> None:
-        data = self.state.get(SAVED)
+        data, topology = self.state.get(SAVED), self.context.topology
+        position, watermark, writers, labels, *more = unpack(data or pack([0, NO_TIME, {}, {}]))
+        labels = {number: label for number, label in labels.items() if number not in GUARD}
+        progress = self.rebuild.progress
+        self.state.numbers = numbers_of(topology, self.source.topic, labels, progress.stale)
         if data is None:
             return
-        position, watermark, writers, labels, *more = unpack(data)
-        self.state.numbers = numbers_of(self.context.topology, self.source.topic, labels)
         is_new_log = self._log is not None and more not in ([], [None], [self._log])
+        if is_new_log:
+            self.reload()
         self.position, self.time.watermark = 0 if is_new_log else position, watermark
         self.time.stored_ms = unpack(self.state.get(STORED) or pack(0))
         self.time.writers |= {name: at for name, at in writers.items() if self.time.is_writer(name)}

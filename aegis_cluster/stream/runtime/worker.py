@@ -24,6 +24,7 @@ from aegis_cluster.stream.runtime.feed_ends import FeedEnds
 from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.own_offsets import with_advice
 from aegis_cluster.stream.runtime.reading import read_some
+from aegis_cluster.stream.runtime.rebuilds import Rebuilds
 from aegis_cluster.stream.runtime.shared_time import Board, EventTime
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
 from aegis_cluster.stream.sinks.table_sinks import Databases, TableSinks
@@ -84,6 +85,7 @@ class Worker:
         self._time = EventTime(tasks, board)
         self._joins = JoinOrder(tasks, board, self._committer.notices)
         self._feeds = FeedEnds(tasks, board.finished)
+        self._rebuilds = Rebuilds(tasks)
         self._desk = Desk(engine, layout.topology.questions_topic, folder.identity, self._answer)
         self._table_sinks = TableSinks(tasks)
         self._end: EndOfInput | None = None
@@ -285,17 +287,18 @@ class Worker:
             await asyncio.sleep(0)  # lets other tasks run, even if batches are always ready
 
     async def _process(self, subscriber: Subscriber) -> None:
-        """Process a piece of a fill, a batch, and the held records that are due."""
+        """Process a piece of a fill or a rebuild, a batch, and the held records that are due."""
         tasks, due = self._tasks, self._joins.due() if self._tasks.layout.ordered else []
         fill = tasks.next_fill(subscriber)
         await self._feeds.tend(subscriber)
+        is_rebuilding = await self._rebuilds.advance(subscriber)
         if fill:
             reading = read_some(tasks.engine, fill.source, fill.left)
             if read := await self._member.until_stopped(reading):
                 await fill.fill(read[0], read[1], tasks.cycle)
         if self._end and await self._end.advance(subscriber, self._time.present_ms()):
             self._member.stop()
-        elif batch := await self._poll(subscriber, 0 if due or fill else POLL_S):
+        elif batch := await self._poll(subscriber, 0 if due or fill or is_rebuilding else POLL_S):
             self._time.newest_ms = max(self._time.newest_ms, batch.columns.appended_ms or 0)
             await tasks.process(batch)
         for task in due:

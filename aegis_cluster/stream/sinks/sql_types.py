@@ -46,6 +46,11 @@ _NUMBERS: Final = {"bigint", "double precision", "numeric"}
 _INTEGERS: Final = ("smallint", "integer", "bigint")
 
 
+def is_own(target: PostgresTarget, table: str) -> bool:
+    """Whether a sink has created a table, and so adds its columns."""
+    return dict(target.ask(_COMMENTS, target.named(table))).get("") == OWN
+
+
 def fitted(
     target: PostgresTarget | SQLiteTarget,
     sink: TableSink,

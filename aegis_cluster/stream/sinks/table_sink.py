@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
+from hashlib import blake2b
 from typing import Any, Final
 
 from aegis_cluster.basics.options import refusal
@@ -28,7 +29,7 @@ class TableSink:
 
     database: the path of a SQLite file, a PostgreSQL URL, or a target of a mirror or projection.
 
-    table: its name. The sink owns it, and empties it after a reset.
+    table: its name. The sink owns it, and replaces its rows after a reset.
 
     key: the key's column, or those of a tuple; by default the fields of `group_by`, the target
     table's primary key, or `key`.
@@ -78,6 +79,11 @@ class TableSink:
         address = Address.of(self.database)
         assert address is not None
         return address._replace(schema=chosen(self.schema) or address.schema)
+
+    @property
+    def _place_digest(self) -> str:
+        """Tells addresses apart. It is too short to tell anything about a password."""
+        return blake2b(repr(tuple(self._place)).encode(), digest_size=2).hexdigest()
 
     @property
     def _step_name(self) -> str:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.databases import positions
 from aegis_cluster.errors import SourceUnavailable
 from aegis_cluster.stream.sinks.outage import Outage
+from aegis_cluster.stream.tables.specs import is_live
 
 if TYPE_CHECKING:
     from aegis_cluster.databases.address import Address
@@ -52,6 +53,16 @@ class Databases:
             writer.close()
 
 
+def _writing(task: Task) -> list[WriteTableStep]:
+    """Leave out the sinks of tables that are being rebuilt. One that begins again empties its
+    table, which has to be in the transaction that brings the new rows."""
+    if not task.rebuild.progress.is_active or not task.table_sinks:
+        return task.table_sinks
+    topology = task.context.topology
+    held = {node.number for node in topology.behind(n for n in topology.nodes if is_live(n.spec))}
+    return [step for step in task.table_sinks if step.node.number not in held]
+
+
 class TableSinks:
     """The table sinks of one worker. It processes nothing while their databases are behind."""
 
@@ -67,7 +78,7 @@ class TableSinks:
     async def write(self, *, is_last: bool = False) -> bool:
         """Write the committed changes. Returns False while a database is unavailable."""
         tasks = self._tasks
-        every = [step for task in tasks.values() for step in task.table_sinks]
+        every = [step for task in tasks.values() for step in _writing(task)]
         # A failover may lose the rows of a task that writes no more.
         if is_last or self._now() >= self._look_at:
             self._look_at = self._now() + positions.LOOK_S

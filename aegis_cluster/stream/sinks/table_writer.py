@@ -27,6 +27,7 @@ from aegis_cluster.stream.sinks import sql_types
 from aegis_cluster.stream.sinks.table_sink import key_columns
 
 if TYPE_CHECKING:
+    from aegis_cluster.cdc.mirror.target import Target
     from aegis_cluster.databases.positions import Recent
     from aegis_cluster.stream.operators.write_table_step import WriteTableStep
     from aegis_cluster.stream.sinks.table_sink import TableSink
@@ -58,10 +59,7 @@ class TableWriter:
         recent: Recent[bytes],
     ) -> None:
         self._application, self._histories, self._recent = application_id, histories, recent
-        self._target: PostgresTarget | SQLiteTarget = SQLiteTarget(place.place)
-        if place.is_postgres:
-            schema = place.schema or SEARCH_PATH
-            self._target = PostgresTarget(place.place, schema=schema, triggers=True)
+        self._target = target_of(place)
         self._rows = RowWriter(self._target)
         self._is_open = False
         self._next = 0
@@ -174,23 +172,12 @@ class TableWriter:
             transaction.enter_context(self._rows.in_any_order())
 
     def _key(self, sink: TableSink) -> str:
-        """Return the name of a sink's offsets. No feed has a colon in its name."""
-        return f"sink:{quote(self._target.spelled(sink.table), safe='')}/{self._application}"
-
-    def _offsets(self, sink: TableSink) -> dict[int, int]:
-        key = self._key(sink)
-        offsets = self._target.offsets(key.partition("/")[0])
-        for other in sorted({name for name, _ in offsets} - {key}):
-            raise SourceError(
-                f"Table {sink.table} belongs to {other.partition('/')[2]!r}. To take it over, stop"
-                f" that application, empty the table, and run: DELETE FROM"
-                f" {self._target.named(OFFSETS)} WHERE feed = '{other}'"
-            )
-        return {number: offset for (_, number), offset in offsets.items()}
+        return _key_of(self._target, sink, self._application)
 
     def _check(self, step: WriteTableStep) -> None:
         """Find the task's next page for the database, and check that its log goes on there."""
-        offsets, history = self._offsets(step.sink), self._histories.get(step.node.name, 0)
+        offsets = offsets_of(self._target, step.sink, self._application)
+        history = self._histories.get(step.node.name, 0)
         before = offsets.pop(HISTORY, None)
         self._next = offsets.get(step.context.source.partition, 0)
         is_dropped = offsets and self._target.key_of(step.sink.table) is None
@@ -202,10 +189,7 @@ class TableWriter:
 
     def _begin_history(self, step: WriteTableStep, before: int | None, history: int) -> None:
         target, table, self._next = self._target, step.sink.table, 0
-        has_rows = target.key_of(table) is not None and bool(
-            target.ask(f"SELECT 1 FROM {target.named(table)} LIMIT 1")
-        )
-        is_foreign = before is None and has_rows
+        is_foreign = before is None and has_rows(target, table)
         if self._first_of(step) or before == history or (is_foreign and step in self._again):
             raise _Lost(
                 f"Table {table} is not where the application has left it: it was dropped, or the"
@@ -215,11 +199,7 @@ class TableWriter:
                 **({"key": self._key(step.sink), "history": history} if before is None else {}),
             )
         if is_foreign and not step.sink.keep_rows:
-            raise SourceError(
-                f"Table {table} has rows that {self._application} has not written, and that would"
-                " stay. Name another table, keep them with keep_rows=True, or run: DELETE FROM"
-                f" {target.named(table)}"
-            )
+            raise foreign_rows(target, table, self._application)
         if step.sink.key and {*step.sink.key} <= step.sink.columns.keys():
             sql_types.fitted(target, step.sink, [], step.sink.key)
         if before is not None:
@@ -255,6 +235,43 @@ class TableWriter:
                     target.ask("SELECT 1")  # which sends the row
         self._at = None
         target.move_offset(self._key(step.sink), step.context.source.partition, number + 1)
+
+
+def target_of(place: Address) -> PostgresTarget | SQLiteTarget:
+    if place.is_postgres:
+        return PostgresTarget(place.place, schema=place.schema or SEARCH_PATH, triggers=True)
+    return SQLiteTarget(place.place)
+
+
+def _key_of(target: Target, sink: TableSink, application_id: str) -> str:
+    """Return the name of a sink's offsets. No feed has a colon in its name."""
+    return f"sink:{quote(target.spelled(sink.table), safe='')}/{application_id}"
+
+
+def offsets_of(target: Target, sink: TableSink, application_id: str) -> dict[int, int]:
+    """Return a sink's offsets by partition. Raises `SourceError` if its table is another's."""
+    key = _key_of(target, sink, application_id)
+    is_missing = isinstance(target, SQLiteTarget) and target.key_of(OFFSETS) is None
+    offsets = {} if is_missing else target.offsets(key.partition("/")[0])
+    for other in sorted({name for name, _ in offsets} - {key}):
+        raise SourceError(
+            f"Table {sink.table} belongs to {other.partition('/')[2]!r}. To take it over, stop"
+            f" that application, empty the table, and run: DELETE FROM"
+            f" {target.named(OFFSETS)} WHERE feed = '{other}'"
+        )
+    return {number: offset for (_, number), offset in offsets.items()}
+
+
+def has_rows(target: Target, table: str) -> bool:
+    is_there = target.key_of(table) is not None
+    return is_there and bool(target.ask(f"SELECT 1 FROM {target.named(table)} LIMIT 1"))
+
+
+def foreign_rows(target: Target, table: str, application_id: str) -> SourceError:
+    return SourceError(
+        f"Table {table} has rows that {application_id} has not written, and that would stay. Name"
+        f" another table, keep them with keep_rows=True, or run: DELETE FROM {target.named(table)}"
+    )
 
 
 def _writer_of(step: WriteTableStep) -> tuple[str, TopicPartition]:

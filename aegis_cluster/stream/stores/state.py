@@ -15,11 +15,12 @@ with the state of another, and no state is silently lost.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import lru_cache
 from heapq import heappop, heappush
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.errors import UnsupportedPayload
@@ -200,6 +201,12 @@ def key_order(key: Any) -> tuple[int, str, Any]:
 def after(prefix: bytes) -> bytes:
     """Return the end of a scan of all keys that begin with `prefix`."""
     return prefix + b"\xff" * 24
+
+
+def page_of(state: TaskState, prefix: bytes, low: bytes, count: int) -> list[tuple[bytes, bytes]]:
+    """Return the next entries with a prefix from the rest `low` on, each without the prefix."""
+    page = state.scan(prefix + low, after(prefix), count)
+    return [(key[len(prefix) :], value) for key, value in page]
 
 
 class Cached:
@@ -443,23 +450,26 @@ def labels_of(topology: Topology, topic: str, numbers: Mapping[int, int]) -> dic
     }
 
 
-def numbers_of(topology: Topology, topic: str, saved: Mapping[str, str]) -> dict[int, int]:
+def numbers_of(
+    topology: Topology, topic: str, saved: Mapping[str, str], stale: Collection[int] = ()
+) -> dict[int, int]:
     """Return the number under which each step's state is stored, by node. saved: the result of
-    `labels_of` in an earlier run. Raises `TopologyChanged`."""
+    `labels_of` in an earlier run. stale: numbers that are not free. Raises `TopologyChanged`."""
     steps = {node.label: node for node in topology.stateful(topic)}
     kept = {label: int(number) for number, label in saved.items()}
     for label, number in kept.items():
         if label not in steps:
             raise TopologyChanged(_gone(topology, topic, number, label, list(steps)))
     numbers = {steps[label].number: number for label, number in kept.items()}
-    known_by_position = [label for label in kept if not steps[label].is_named]
+    unnamed = {label for label, node in steps.items() if node.is_known_by_place}
+    known_by_position = [label for label in kept if label in unnamed]
     for label, node in steps.items():
         if label in kept:
             continue
-        if known_by_position and not node.is_named:
+        if known_by_position and label in unnamed:
             raise TopologyChanged(_unclear(topology, topic, label, known_by_position[0]))
-        taken = set(numbers.values())
-        numbers[node.number] = max(taken) + 1 if node.number in taken else node.number
+        taken = {*numbers.values(), *stale}
+        numbers[node.number] = next(n for n in count(node.number) if n not in taken)
     return numbers
 
 

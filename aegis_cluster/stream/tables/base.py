@@ -15,7 +15,7 @@ from aegis_cluster.errors import StorageFailed, UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.runtime.columns import Columns, own_copy
-from aegis_cluster.stream.stores.state import after, key_bytes, key_order, split_key
+from aegis_cluster.stream.stores.state import after, key_bytes, key_order, page_of, split_key
 from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.wire.values import pack_record, unpack
 
@@ -227,6 +227,10 @@ class QueriedStep(LiveStep):
     def query(self, key: Any) -> Any:
         stored = self._load(self._rows + key_bytes(canonical(key)))
         return None if stored is None else self._shown(stored)
+
+    async def rows_from(self, low: bytes, count: int) -> list[tuple[bytes, Any]]:
+        page = page_of(self._state, self._rows, low, count)
+        return [(name, self._shown(unpack(data))) for name, data in page]
 
     def between(self, low: Any, high: Any) -> dict[Any, Any]:
         """Return the rows with keys from `low` to `high`."""

@@ -15,6 +15,7 @@ from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state import TaskState
+    from aegis_cluster.stream.tables.rebuild import Rebuild
     from aegis_cluster.stream.topology import Topology
 
 _KEY: Final = b"\xff\xffconsistency"
@@ -23,9 +24,9 @@ _KEY: Final = b"\xff\xffconsistency"
 class Consistency:
     """Whether the records that a task has processed add up to a state of their database."""
 
-    def __init__(self, topology: Topology, topic: str, state: TaskState) -> None:
+    def __init__(self, topology: Topology, topic: str, state: TaskState, rebuild: Rebuild) -> None:
         specs = [node.spec for node in topology.stateful(topic)]
-        self._state = state
+        self._state, self._rebuild = state, rebuild
         self.captured = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
         self.tables = [*self.captured]
         """Patterns of the tables that have to be complete; none if nothing waits for a feed."""
@@ -46,8 +47,6 @@ class Consistency:
         self.end: int | None = None
         """Where the feed ended when the task began; 0 once it is there; None: not asked yet.
         Other topics have `NEVER`, until a row fails and their `Backlog` is known."""
-        self.skips_history = False
-        """Whether all points before `end` are passed over, so that no outdated row is sent on."""
         self.is_postponed = False
         """Whether this point is passed over, since a later change may mend a row that fails."""
         self.filling: Collection[str] = ()
@@ -57,6 +56,11 @@ class Consistency:
 
     @property
     def is_reached(self) -> bool:
+        """Whether the steps may show their changes."""
+        return self.is_at_point and not self._rebuild.holds_steps
+
+    @property
+    def is_at_point(self) -> bool:
         """Whether the task is at a consistent point."""
         if not self.tables:
             return not self.is_postponed
@@ -74,15 +78,18 @@ class Consistency:
         if end == self.noted:
             self.incomplete = []
         if self.incomplete is not None:
-            self.has_marks, self.is_reading = True, not self.is_reached
+            self.has_marks, self.is_reading = True, not self.is_at_point
         else:  # a connector of a release up to 0.3 never says that its snapshot has ended
             self.is_reading = self.has_snapshot_rows or (self.is_reading and self.has_marks)
-        self.is_postponed = self.skips_history and end < (self.end or 0)
 
     def note(self, offset: int) -> None:
         """Note that the feed is consistent here, though no change says so."""
         self.noted = offset
         self.take((), offset)
+
+    def forget(self) -> None:
+        """Note that the task goes on at another offset."""
+        self.incomplete, self.noted, self.is_reading, self.is_settled = None, 0, False, False
 
     def flush(self) -> None:
         if self.tables:

@@ -9,8 +9,9 @@ from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.stream.runtime.message_keys import key_in_topic
 from aegis_cluster.stream.stores.state import key_bytes, split_key
 from aegis_cluster.stream.tables.base import LiveStep, entries, has_entries
+from aegis_cluster.stream.tables.rebuild import is_final
 from aegis_cluster.stream.topology import Port, Sink
-from aegis_cluster.wire.values import pack_record, unpack
+from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node
 
 _DELETED: Final = pack_record(None)
+_UNKNOWN: Final = b"?"
+"""The digest of a row that its sink may have lost."""
 
 
 class OutputStep(LiveStep):
@@ -33,13 +36,19 @@ class OutputStep(LiveStep):
         readers = (other for other in context.topology.nodes if Port(node.number) in other.inputs)
         self._is_for_topic = {type(reader.spec) for reader in readers} == {Sink}
         self._owners = self._prefix(b"k")
+        self._is_final = is_final(context.topology, node)
 
     async def _check_lineage(self) -> None:
-        """If a deployment has given it another table, delete all rows that the fill leaves out."""
+        """If its table is computed again, delete all rows that do not come again."""
         self._is_checked, lineage = True, self._inputs[0].lineage.encode()
-        if self._state.replace(self._prefix(b"l"), lineage) not in (None, lineage):
+        progress = self.context.rebuild.progress
+        is_old = self._state.replace(self._prefix(b"l"), lineage) not in (None, lineage)
+        epoch = pack(progress.epoch) if progress.epoch else None
+        if self._state.replace(self._prefix(b"e"), epoch) != epoch or is_old:
             for prefix in (self._failed + b"\0", self._waiting, self._sent):
                 for name, _ in entries(self._state, prefix):
+                    if prefix == self._sent and self.node.name in progress.resent:
+                        self._state.put(prefix + name, _UNKNOWN)
                     await self._take(0, split_key(name)[0], None)
                     self.flush()
                     await self._page()
@@ -85,7 +94,8 @@ class OutputStep(LiveStep):
         self._fresh = {}
 
     async def _settle(self) -> None:
-        if self.node.name in self.context.consistency.filling:
+        is_held = self._is_final and self.context.rebuild.is_active
+        if is_held or self.node.name in self.context.consistency.filling:
             return
         fresh, self._fresh = self._fresh, {}
         for name, row in entries(self._state, self._waiting) if self._has_stored else ():

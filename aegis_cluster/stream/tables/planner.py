@@ -78,9 +78,6 @@ def distributed(topology: Topology, partitions: Mapping[str, int]) -> Topology:
             if others or not topic or partitions.get(topic, 1) > 1:
                 _distribute(copy, node, inputs)
                 continue
-        if isinstance(node.spec, specs.TableOutput) and "" in copy.topics(inputs):
-            # Its state cannot follow it to another table, which other tasks would compute.
-            node = replace(node, name=f"{node.name}/{node.spec.inputs[0].lineage}")
         copy.keep(node, inputs)
     return copy.topology
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.aggregates import Aggregator
@@ -98,3 +98,15 @@ class AwaitTable(TableSpec):
 
 class SeenKeys(TableSpec):
     """Turns the rows that a snapshot repeats into updates, before an aggregate counts them."""
+
+
+DERIVED: Final = (LiveJoin, GroupBy, TableOutput, Route, Collect)
+"""The steps whose state follows from the current rows of other steps."""
+
+
+def is_derived(spec: object) -> bool:
+    return isinstance(spec, DERIVED)
+
+
+def is_live(spec: object) -> bool:
+    return isinstance(spec, (*DERIVED, CapturedTable))

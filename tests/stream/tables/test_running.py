@@ -75,7 +75,7 @@ def test_a_deployment_sends_only_how_its_result_differs(shop, caplog):
     capture(shop)
     capture(shop, "DELETE FROM orders WHERE id = 0")
     shop.process(version(is_filtered=False))
-    count, error = len(shop.records("out")), shop.refusal(version(), "another name")
+    count, error = len(shop.records("out")), shop.refusal(version(), "revision=1")
     assert shop.actions(version("known", **advised(error)))["known"] == "filled"
     shop.process(version("known", **advised(error)))
     assert [(record.key, record.payload) for record in shop.records("out")[count:]] == [
@@ -85,29 +85,6 @@ def test_a_deployment_sends_only_how_its_result_differs(shop, caplog):
     assert dict(row.values() for row in rows) == shown(shop) == {"Chile": 90, "Ghana": 100}
     shop.process(version("known").table(changes("shop", "userz")).sink("more"))
     assert re.findall(r"has no row of a table '(\w+)'", caplog.text) == ["userz"]
-
-
-@pytest.mark.parametrize("partitions", [2, 1])
-def test_a_step_that_cannot_be_filled_needs_a_reset(shop, partitions, caplog):
-    caplog.set_level("WARNING", "aegis_cluster")
-
-    def version(name, **settings):
-        return revenue(joined(shop.app(**settings)), name).sink(TableSink(report, "sums"))
-
-    report, settings = shop.directory / "report.db", {}
-    capture(shop, partitions=partitions)
-    shop.process(version("old"))
-    if partitions == 1:
-        shop.expire("shop")
-    error = shop.refusal(version("new", drop=["old"], partial=["new"]), "needs all rows")
-    assert "partial" not in error
-    shop.follow(error)
-    if partitions == 1:
-        settings = advised(shop.refusal(version("new"), "aegis cdc snapshot"))
-        capture(shop, *(f"ALTER TABLE {table} ADD x DEFAULT 1" for table in ("orders", "users")))
-    shop.process(version("new", **settings))
-    assert dict(row.values() for row in read_tables(f"sqlite:{report}")["sums"]) == REVENUE
-    assert "another cluster" not in caplog.text
 
 
 @pytest.mark.parametrize("workers", [1, 2])

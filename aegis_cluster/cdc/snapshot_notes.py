@@ -1,0 +1,162 @@
+"""Takes the snapshots that are requested of a connector, and notes where the feed has them.
+
+A feed's records do not show whether a snapshot is whole: retention may have taken its beginning,
+and that of an empty table has none. So the connector notes the feed's end before it requests a
+snapshot, and again at the next checkpoint. The notes are in the feed's `control_topic`.
+
+The rule it protects: who reads a feed from a note's `begin` to its `end` has all rows of its table.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from aegis_cluster.cdc import names
+from aegis_cluster.cdc.control_topic import POLL_S, newest, store
+from aegis_cluster.cdc.verify.checkpoints import feed_ends
+from aegis_cluster.errors import AegisError, SourceError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from aegis_cluster.cdc.source import Source
+    from aegis_cluster.cdc.verify.checkpoints import Checkpoints
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+NOTES: Final = "snapshots"
+"""The kind of these messages in the control topic."""
+
+
+class Note(msgspec.Struct, frozen=True):
+    """The last requested snapshot of a table. feed: the identity of the feed's topic. begin, end:
+    an offset for each partition; no `end` while it is under way. error: why there is none."""
+
+    id: str
+    feed: str
+    table: str
+    begin: list[int]
+    end: list[int] | None = None
+    error: str = ""
+
+    def begins_at(self, partition: int) -> int:
+        """Return the offset at which a partition's rows begin; -1 if they do not."""
+        return -1 if self.error or partition >= len(self.begin) else self.begin[partition]
+
+
+class Wish(NamedTuple):
+    """Asks for all rows of a table, from an offset of a partition on."""
+
+    table: str
+    partition: int
+    offset: int
+
+
+def notes_in(messages: Mapping[str, Any], feed: TopicInfo) -> dict[str, Note]:
+    """Return the notes about this feed, by table."""
+    notes: dict[str, Note] = {}
+    for message in messages.values():
+        with suppress(msgspec.ValidationError):  # any client may write there
+            note = msgspec.convert(message.payload, Note)
+            notes |= {note.table: note} if note.feed == str(feed.identity) else {}
+    return notes
+
+
+class NotedSnapshots:
+    """The requested snapshots of one connector. It forgets a wish that fails, since wishes are
+    repeated until they have a whole note."""
+
+    def __init__(
+        self, engine: StreamingEngine, source: Source, feed: TopicInfo, checkpoints: Checkpoints
+    ) -> None:
+        self._engine, self._source, self._feed = engine, source, feed
+        self._checkpoints, self._settings = checkpoints, checkpoints.tracker.settings
+        self._wishes: asyncio.Queue[Wish] = asyncio.Queue()
+        self._open: dict[str, Note] = {}
+        """The notes without an end, by table."""
+        self._has_open = asyncio.Event()
+        self._writing = asyncio.Lock()
+
+    def wish(self, wish: Wish) -> None:
+        self._wishes.put_nowait(wish)
+
+    async def take(self, table: str) -> None:
+        """Request a snapshot. Raises the errors of `Source.snapshot`."""
+        begin = await feed_ends(self._engine, self._feed.name)
+        await self._source.snapshot(table)
+        with suppress(AegisError):  # it is taken all the same, as without a control topic
+            await self._begin(table, begin, error=self._why_no_rows(table))
+
+    async def grant_wishes(self, is_running: Callable[[], bool]) -> None:
+        """Run until cancelled."""
+        while True:
+            wish = await self._wishes.get()
+            with suppress(AegisError):
+                if is_running():
+                    await self._grant(wish)
+
+    async def _grant(self, wish: Wish) -> None:
+        table, stored = wish.table, await newest(self._engine, NOTES, self._feed.name)
+        note = notes_in(stored, self._feed).get(self._full_name(table))
+        if note is not None and note.begins_at(wish.partition) >= wish.offset:
+            if note.end is None:  # an earlier connector may have begun it
+                self._open.setdefault(note.table, note)
+                self._has_open.set()
+            return
+        begin, error = await feed_ends(self._engine, self._feed.name), self._why_no_rows(table)
+        try:
+            # The feed will have all rows of a table that is yet to be created.
+            if not error and (self._meant(table) or not self._settings.tables):
+                await self._source.snapshot(table)
+        except SourceError as refusal:
+            error = str(refusal)
+        await self._begin(table, begin, error=error)
+
+    async def _begin(self, table: str, begin: list[int], *, error: str) -> None:
+        name, feed = self._full_name(table), str(self._feed.identity)
+        note = Note(uuid.uuid4().hex, feed, name, begin, error=error)
+        async with self._writing:
+            await self._store(note)
+            self._open[name] = note
+        self._has_open.set()
+
+    async def end_notes(self) -> None:
+        """Run until cancelled."""
+        while await self._has_open.wait():
+            try:
+                await self._end([*self._open.values()])
+            except AegisError:  # the connector starts again
+                await asyncio.sleep(POLL_S)
+            if not self._open:
+                self._has_open.clear()
+
+    async def _end(self, notes: list[Note]) -> None:
+        end = (await self._checkpoints.reach()).offsets
+        async with self._writing:
+            for note in notes:
+                if self._open.get(note.table) is note:
+                    await self._store(msgspec.structs.replace(note, end=end))
+                    del self._open[note.table]
+
+    async def _store(self, note: Note) -> None:
+        name = f"{self._feed.name}/{note.table}"
+        await store(self._engine, NOTES, name, msgspec.to_builtins(note))
+
+    def _meant(self, table: str) -> list[Any]:
+        return [source for source in self._settings.tables if names.is_table(source, [table])]
+
+    def _full_name(self, table: str) -> str:
+        meant = self._meant(table)
+        return meant[0].full_name if len(meant) == 1 else table
+
+    def _why_no_rows(self, table: str) -> str:
+        for source in self._meant(table):
+            settings = self._settings.of(source)
+            if self._settings.is_copy(source) or (settings and not settings.snapshot):
+                return f"The connector's settings leave out the snapshots of {source.full_name}."
+        return ""

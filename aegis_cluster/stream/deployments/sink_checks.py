@@ -1,0 +1,99 @@
+"""Looks at the tables of an application's `TableSink`s before a deployment, and changes nothing."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from aegis_cluster.basics.loop_thread import in_thread_to_end
+from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.stream.aggregates import Together
+from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
+from aegis_cluster.stream.topology import WindowAggregate, WriteTable
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.deployments.deployment import Deployment
+    from aegis_cluster.stream.topology import Node, Topology
+
+
+@dataclass(slots=True)
+class SinkReport:
+    """blank: for each sink whose database lacks its rows, a sentence that says so. lost: those of
+    them whose table was dropped."""
+
+    refusals: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    blank: dict[str, str] = field(default_factory=dict)
+    lost: set[str] = field(default_factory=set)
+
+
+async def checked_sinks(topology: Topology, stored: Deployment) -> SinkReport:
+    report = SinkReport()
+    for node in (node for node in topology.nodes if isinstance(node.spec, WriteTable)):
+        try:
+            await in_thread_to_end(partial(_check, topology, node, stored, report))
+        except SourceUnavailable as error:
+            report.warnings.append(f"{node.name} was not checked, and would wait. {error}")
+        except SourceError as error:
+            report.refusals.append(f"{node.name} cannot write its table. {error}")
+    return report
+
+
+def _check(topology: Topology, node: Node, stored: Deployment, report: SinkReport) -> None:
+    from aegis_cluster.stream.sinks import table_writer  # it imports all of CDC
+
+    sink, app = node.spec.target, topology.application_id
+    blank = f"The database of {node.name} lacks the rows that {app} has written to {sink.table}."
+    if not sink._place.is_postgres and not os.path.exists(path := sink._place.place):
+        if not os.path.isdir(directory := os.path.dirname(path) or "."):
+            raise SourceError(f"There is no directory {directory}; create it.")
+        report.blank[node.name] = blank
+        return
+    with closing(table_writer.target_of(sink._place)) as target:
+        target.open_to_read()
+        with target.reading():
+            offsets = table_writer.offsets_of(target, sink, app)
+            history = offsets.pop(table_writer.HISTORY, None)
+            if is_there := target.key_of(sink.table) is not None:
+                may_have_rows = history is not None or sink.keep_rows
+                if not may_have_rows and table_writer.has_rows(target, sink.table):
+                    raise table_writer.foreign_rows(target, sink.table, app)
+                _check_key(topology, node, target)
+                _check_columns(topology, node, target)
+    if offsets and not is_there:
+        report.lost.add(node.name)
+    if history != stored.histories.get(node.name, 0) or node.name in report.lost:
+        report.blank[node.name] = blank
+
+
+def _check_key(topology: Topology, node: Node, target: Any) -> None:
+    """The key of a windowed result has its window, too."""
+    sink = node.spec.target
+    windows = (each for each in topology.nodes if isinstance(each.spec, WindowAggregate))
+    if not sink.key or node.number in {later.number for later in topology.behind(windows)}:
+        return
+    keys = [key for key in target.unique_keys(sink.table) if key]
+    if frozenset(map(target.spelled, sink.key)) not in keys:
+        has = f"the key ({', '.join(sorted(keys[0]))})" if keys else "no key"
+        raise SourceError(
+            f"Table {sink.table} has {has}, and the results have the key ({', '.join(sink.key)})."
+            " Name another table, which leaves this one to its readers. Or stop the workers, and"
+            f" run: DROP TABLE {target.named(sink.table)}"
+        )
+
+
+def _check_columns(topology: Topology, node: Node, target: Any) -> None:
+    """A sink adds columns to its own tables only. Those of an aggregate are known beforehand."""
+    sink, output = node.spec.target, topology.nodes[node.inputs[0].node]
+    if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
+        return
+    table = topology.nodes[output.inputs[0].node].spec
+    if isinstance(table, GroupBy) and sink._place.is_postgres:
+        from aegis_cluster.stream.sinks.sql_types import is_own
+
+        names = table.aggregate.parts if isinstance(table.aggregate, Together) else ()
+        if not is_own(target, sink.table):
+            target.prepare(sink.table, [*names], ())

@@ -1,0 +1,111 @@
+"""Does the pieces of a rebuild on one task, without any I/O; see `tables.rebuild`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster.limits import STREAM_PAGE_ROWS
+from aegis_cluster.stream.operators.source_step import SourceStep
+from aegis_cluster.stream.runtime.columns import Columns
+from aegis_cluster.stream.stores.state import after, prefix_of, split_key
+from aegis_cluster.stream.tables.specs import is_derived
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.operators.source_step import Records
+    from aegis_cluster.stream.runtime.task import Task
+    from aegis_cluster.stream.tables.captured import CapturedStep
+    from aegis_cluster.stream.tables.rebuild import Load
+
+
+def delete_stale(task: Task) -> int:
+    """Delete a page of the state that was given up. Returns the number of its entries."""
+    stale = task.rebuild.progress.stale
+    prefix = prefix_of(stale[-1], b"")
+    page = task.state.scan(prefix, after(prefix), STREAM_PAGE_ROWS)
+    for key, _ in page:
+        task.state.delete(key)
+    if len(page) < STREAM_PAGE_ROWS:
+        stale.pop()
+    return len(page)
+
+
+async def send_rows(task: Task) -> int:
+    """Send the next page of a base's rows to the live tables that read it. Returns their number."""
+    progress, context = task.rebuild.progress, task.context
+    base = task.step(progress.bases[0])
+    base.flush()
+    page, batch = await base.rows_from(progress.cursor, STREAM_PAGE_ROWS), Columns.empty()
+    mark = context.watermark - base.delay
+    for name, row in page:
+        if row is not None:
+            batch.add(split_key(name)[0], row, mark, mark, task.position - 1)
+    for step, side in base.next.get(0, ()):
+        if len(batch) and is_derived(step.node.spec):  # these do not change their rows in place
+            await step.process(batch, side)
+    await task.settle()
+    if len(page) == STREAM_PAGE_ROWS:
+        progress.cursor = page[-1][0] + b"\0"
+    else:
+        progress.bases, progress.cursor = progress.bases[1:], b""
+    return len(page)
+
+
+# ---- captured tables that lack rows
+
+
+def loading(task: Task, load: Load) -> list[CapturedStep]:
+    return [step for step in task.captured if step.node.name in load.steps]
+
+
+async def begin_load(task: Task, load: Load, since: int, position: int) -> None:
+    """Empty the tables, to read them from `since` on. position: where the task goes on."""
+    if position != task.position:
+        task.context.consistency.forget()
+    task.position, load.since, load.behind = position, since, (min(since, position), position)
+    for step in loading(task, load):
+        await step.truncate()
+    await task.settle()
+
+
+async def read_behind(task: Task, load: Load, records: Records) -> None:
+    """Give records that the task had passed to the tables that are being loaded."""
+    sources = {step.node.inputs[0].node for step in loading(task, load)}
+    for root in task.roots:
+        if isinstance(root, SourceStep) and root.node.number in sources:
+            await root.emit(await root.read(records, task.time.watermark, 0))
+    await task.settle()
+
+
+def end_load(task: Task, load: Load) -> None:
+    if task.position == load.until and load.since:  # no change may mark this consistent point
+        task.context.consistency.note(task.position)
+    task.rebuild.progress.load = None
+
+
+# ---- the end
+
+
+def is_at_point(task: Task) -> bool:
+    """Whether the task's tables are in a state that it may show."""
+    consistency = task.context.consistency
+    is_waiting = consistency.is_reading or consistency.is_postponed
+    return consistency.is_at_point if consistency.captured else not is_waiting
+
+
+async def become_ready(task: Task) -> None:
+    """Send all rows to the later tasks, and tell them so; unless a row fails."""
+    progress = task.rebuild.progress
+    progress.is_ready = True
+    await task.settle()
+    if is_at_point(task):
+        task.ends.send_ready(progress.epoch)
+    else:
+        progress.is_ready = False
+
+
+async def end_rebuild(task: Task) -> None:
+    """Let the outputs send how their tables differ from what they have sent."""
+    progress = task.rebuild.progress
+    progress.is_active, progress.writers = False, []
+    await task.settle()
+    progress.is_active = not is_at_point(task)

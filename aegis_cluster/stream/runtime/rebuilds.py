@@ -1,0 +1,170 @@
+"""Drives the rebuilds of a worker's tasks; see `tables.rebuild`.
+
+A rebuild is committed piece by piece like any other work, so another worker can go on with it. A
+task's partition is paused while it processes stored rows, or records that it had passed.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.client.read.checkpoint import Point
+from aegis_cluster.client.read.continuity import Continuity
+from aegis_cluster.client.read.message_batch import Block
+from aegis_cluster.client.read.subscriber import transactional_positions
+from aegis_cluster.stream.deployments.application import Application
+from aegis_cluster.stream.deployments.deployment import table_feeds
+from aegis_cluster.stream.deployments.fill import decodable
+from aegis_cluster.stream.runtime import rebuild_work as work
+from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.read.subscriber import Subscriber
+    from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
+    from aegis_cluster.stream.runtime.feed_rows import FeedRows
+    from aegis_cluster.stream.runtime.task import Task
+    from aegis_cluster.stream.tables.rebuild import Load
+
+LOG = logging.getLogger(__name__)
+LOOK_EVERY_S: Final = 0.2
+
+
+@dataclass(slots=True)
+class _Known:
+    """What the cluster has told about a task's source. end: the offset at which it is caught up."""
+
+    rows: FeedRows | None = None
+    look_at: float = 0.0
+    end: int | None = None
+
+
+class Rebuilds:
+    """The rebuilds of one worker."""
+
+    def __init__(self, tasks: ActiveTasks) -> None:
+        self._tasks, self._engine = tasks, tasks.engine
+        self._app = Application(tasks.engine, tasks.application_id)
+        self._table_feeds = table_feeds(tasks.layout.topology)
+        self._known: dict[Task, _Known] = {}
+
+    async def advance(self, subscriber: Subscriber) -> bool:
+        """Do the next piece of each rebuild. Returns whether there is more to do at once."""
+        active = [task for task in self._tasks.values() if task.rebuild.is_active]
+        self._known = {task: self._known.get(task) or _Known() for task in active}
+        # If the subscriber has to go back, the next poll does that first.
+        if not active or transactional_positions(subscriber).must_go_back:
+            return False
+        is_busy, buffer = False, subscriber._buffer
+        for task in active:
+            position = None if task.source in buffer.coming else buffer.position(task.source)
+            if position is not None and not self._tasks.cycle.is_full:
+                is_busy |= await self._advance(task, subscriber, position)
+        for topic in dict.fromkeys(task.source.topic for task in active):
+            await self._end([task for task in active if task.source.topic == topic])
+        return is_busy
+
+    async def _advance(self, task: Task, subscriber: Subscriber, position: int) -> bool:
+        progress, cycle = task.rebuild.progress, self._tasks.cycle
+        load = progress.load
+        if load is not None and load.until is None and self._is_time(task):
+            await self._find_rows(task, load, subscriber, position)
+            position = max(position, task.position)
+        if task.rebuild.is_pausing:
+            self._tasks.touch(task.source)
+        if progress.stale:
+            cycle.records += work.delete_stale(task)
+        elif load is not None and load.since is None:
+            return False
+        elif progress.bases:
+            cycle.records += await work.send_rows(task)
+        elif load is not None and range(*load.behind):
+            await self._read_behind(task, load)
+        else:
+            await self._catch_up(task, subscriber, position)
+            return False
+        cycle.add(task)
+        return True
+
+    # ---- rows from the feed
+
+    def _is_time(self, task: Task) -> bool:
+        known, now = self._known[task], self._engine.cluster.now()
+        if is_time := now >= known.look_at:
+            known.look_at = now + LOOK_EVERY_S
+        return is_time
+
+    async def _find_rows(
+        self, task: Task, load: Load, subscriber: Subscriber, position: int
+    ) -> None:
+        from aegis_cluster.stream.runtime.feed_rows import FeedRows  # it imports all of CDC
+
+        known, is_alone = self._known[task], len(load.steps) == len(task.captured)
+        may_jump = is_alone and task.source.topic in self._table_feeds
+        if known.rows is None:
+            may_skip = task.rebuild.may_lag and (may_jump or not is_alone)
+            tables = [step.node.spec.table for step in work.loading(task, load)]
+            known.rows = FeedRows(
+                self._engine, self._app.id, task.source, tables, may_skip=may_skip
+            )
+        if load.since is not None:
+            load.until = await known.rows.end(load.since)
+        elif found := await known.rows.begin():
+            if may_jump and found[0] > position:
+                await subscriber.seek(task.source, position := found[0])
+            await work.begin_load(task, load, found[0], position)
+            load.until = found[1]
+            self._tasks.cycle.add(task)
+            if load.since:
+                text = "%s reads its tables from a snapshot at offset %d of %s."
+                LOG.info(text, self._app.id, load.since, task.source)
+
+    async def _read_behind(self, task: Task, load: Load) -> None:
+        offsets, cycle = range(*load.behind), self._tasks.cycle
+        stored, left = await read_some(self._engine, task.source, offsets)
+        if await self._app.continuity(task.source, Point(offsets.start)) is Continuity.HOLE:
+            task.rebuild.progress.reload([])
+            self._known[task] = _Known()
+            return
+        for columns in stored:
+            for batch in decodable(Block(task.source, columns)):
+                await work.read_behind(task, load, batch)
+                cycle.add(task, batch)
+                cycle.records += len(batch)
+        load.behind = left.start, left.stop
+
+    # ---- the end
+
+    async def _catch_up(self, task: Task, subscriber: Subscriber, position: int) -> None:
+        progress, known = task.rebuild.progress, self._known[task]
+        if task.source in subscriber._buffer.paused:
+            # After a refused commit, the task would have earlier work to do again.
+            if task.source in self._tasks.cycle.changed:
+                return
+            subscriber._buffer.resume(task.source)
+        if (load := progress.load) is not None:
+            if load.until is None or position < load.until:
+                return
+            work.end_load(task, load)
+        if progress.is_ready:
+            return
+        if task.is_behind_repartition:
+            is_ready = task.time.writers.keys() <= {*progress.writers}
+        else:
+            if known.end is None:
+                kept = await stored_offsets(self._engine, task.source)
+                known.end = kept.stop if task.rebuild.must_catch_up else 0
+            is_ready = position >= known.end
+        if is_ready and work.is_at_point(task):
+            await work.become_ready(task)
+            self._tasks.cycle.add(task)
+
+    async def _end(self, tasks: list[Task]) -> None:
+        """Let the tasks of one topic send their results in one commit, once all are ready."""
+        if all(task.rebuild.progress.is_ready and work.is_at_point(task) for task in tasks):
+            for task in tasks:
+                await work.end_rebuild(task)
+                self._tasks.cycle.add(task)
+            if any(task.rebuild.progress.is_repeat for task in tasks):
+                LOG.info("%s has rebuilt its tables of %s.", self._app.id, tasks[0].source.topic)

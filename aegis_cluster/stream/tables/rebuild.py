@@ -1,0 +1,125 @@
+"""Tracks how far a task has come in computing its live tables again.
+
+A rebuild gives up the state of all derived steps, and sends the current rows of the *bases* through
+them: those of captured tables, and of tables of topics. A captured table that lacks rows is
+*loaded* from its feed first. Outputs remember what they have sent, and hold everything back.
+
+A source's task is *ready* once it has caught up, and any other once all its writers are. It tells
+the later tasks so. Then the outputs send how the new result differs from the old one.
+
+Each rebuild has an *epoch*, which its records in repartition topics carry, too.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from aegis_cluster.stream.tables.specs import TableOutput, is_derived
+from aegis_cluster.stream.topology import TableLookup
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.stores.state import TaskState
+    from aegis_cluster.stream.topology import Node, Topology
+
+_KEY: Final = b"\xff\xffrebuild"
+GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
+"""Joins the labels of a task during a rebuild, so that release 0.4 refuses its state."""
+
+
+class Load(msgspec.Struct):
+    """Captured tables that get their rows from the feed.
+
+    since: the offset from which they read it; None: not chosen yet. behind: the next offset and the
+    end of what the task had passed by then. until: where they have all rows; None: not known yet.
+    """
+
+    steps: list[str]
+    since: int | None = None
+    behind: tuple[int, int] = (0, 0)
+    until: int | None = None
+
+
+class Progress(msgspec.Struct):
+    """What a task saves of its rebuild.
+
+    is_repeat: whether its tables have had rows before. stale: the numbers of steps whose state is
+    yet to be deleted. bases: the steps that have yet to send their rows; the first one those from
+    the key `cursor` on. writers: those that are ready. resent: the outputs that send all rows.
+    """
+
+    epoch: int = 0
+    is_active: bool = False
+    is_ready: bool = False
+    is_repeat: bool = False
+    stale: list[int] = []
+    bases: list[str] = []
+    cursor: bytes = b""
+    load: Load | None = None
+    writers: list[str] = []
+    resent: list[str] = []
+
+    @classmethod
+    def of(cls, state: TaskState) -> Progress:
+        data = state.get(_KEY)
+        return cls() if data is None else msgspec.msgpack.decode(data, type=cls)
+
+    def save(self, state: TaskState) -> None:
+        if self != Progress():
+            state.replace(_KEY, msgspec.msgpack.encode(self))
+
+    def reload(self, steps: list[str]) -> None:
+        """Load these captured tables, and those that are being loaded, from the beginning."""
+        if steps := sorted({*steps, *(self.load.steps if self.load else ())}):
+            self.is_active, self.is_ready, self.load = True, False, Load(steps)
+
+
+class Rebuild:
+    """Decides what a task holds back. is_suspended: a fill runs in its place."""
+
+    def __init__(self, topology: Topology, state: TaskState) -> None:
+        self.progress = Progress.of(state)
+        self.is_suspended = False
+        self.may_lag = may_lag(topology)
+
+    @property
+    def is_active(self) -> bool:
+        return self.progress.is_active and not self.is_suspended
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether the task has other rows to process before those of its partition."""
+        load = self.progress.load
+        is_behind = load is not None and (load.since is None or bool(range(*load.behind)))
+        return self.is_active and (is_behind or bool(self.progress.bases))
+
+    @property
+    def has_all_rows(self) -> bool:
+        return self.progress.load is None and not self.progress.bases
+
+    @property
+    def must_catch_up(self) -> bool:
+        """Whether it has to read to the end of its source. A stream that joins a table waits for
+        that table's old rows only."""
+        return self.may_lag or not self.progress.is_repeat
+
+    @property
+    def holds_steps(self) -> bool:
+        """Whether all its steps wait, as between two consistent points. The history of a new table
+        passes if a stream joins it, since each record needs the rows of its time."""
+        if not self.is_active or self.progress.is_ready:
+            return False
+        return self.may_lag or self.progress.is_repeat or not self.has_all_rows
+
+
+def may_lag(topology: Topology) -> bool:
+    """Whether tables may fall behind. A stream that joins one would get outdated rows."""
+    later = topology.behind(node for node in topology.nodes if isinstance(node.spec, TableOutput))
+    return not any(isinstance(node.spec, TableLookup) for node in later)
+
+
+def is_final(topology: Topology, output: Node) -> bool:
+    """Whether no live table or join waits for the rows of an output."""
+    later = (node.spec for node in topology.behind([output]))
+    return not any(is_derived(spec) or isinstance(spec, TableLookup) for spec in later)
