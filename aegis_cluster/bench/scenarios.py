@@ -18,6 +18,7 @@ from aegis_cluster.bench import (
     pipeline,
     quota,
     readers,
+    rebuilds,
     rules,
     scale,
     stream,
@@ -170,6 +171,9 @@ SCENARIOS: Final = (
             Goal(tables.MEMORY, None, 1.5), Goal(tables.ONE_USER, None, 1.5),
             Goal(capture.CHANGES_S, None), Goal(P50_MS, None), Goal(tables.QUERY, None),
         ),
+    }, apart=True),
+    Scenario("cdc_rebuild", "rebuilds of a live table of 100,000 rows", rebuilds.rebuild_tables, {
+        FSYNC: tuple(Goal(ratio, None, 1.5) for ratio in rebuilds.RATIOS.values()),
     }, apart=True),
     Scenario("events", "event store, 10 events per stream", events.events, {
         FSYNC: (

@@ -1,4 +1,8 @@
-"""Runs a trial with SQLite on simulated nodes, and kills workers, the connector and nodes."""
+"""Runs a trial with SQLite on simulated nodes, and kills workers, the connector and nodes.
+
+With `changes`, it also deploys new revisions, resets the application and lets the feed expire. The
+kills then come during the rebuilds that follow.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +13,19 @@ from chaos.application.cluster import Cluster
 from chaos.tables.trial import Trial
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
 ROLES: Final = ("connector", "worker", "worker")
+CHANGES: Final = ("deploy", "deploy", "reset", "expire", "expire and reset")
 
 
 class _Program:
     def __init__(self, cluster: Cluster, trial: Trial, role: str) -> None:
         self._cluster, self._trial, self._role = cluster, trial, role
-        self._start()
+        self.start()
 
-    def _start(self) -> None:
+    def start(self) -> None:
         self._program = self._cluster.world.program(self._role)
         self._task = self._program.start(self._trial.serve(self._role, self._cluster.bootstrap))
 
@@ -27,14 +33,42 @@ class _Program:
         if self._task.done():
             self._task.result()
 
-    def restart(self) -> None:
+    def kill(self) -> None:
         self.check()
         self._program.kill()
-        self._start()
+
+    def restart(self) -> None:
+        self.kill()
+        self.start()
 
 
-def simulate(seed: int, directory: Path, *, partitions: int = 1, nodes: int = 3) -> None:
-    """Raise `AssertionError` if a result is wrong."""
+def _change(what: str, cluster: Cluster, trial: Trial, workers: list[_Program]) -> None:
+    """Make a change while the database is written to."""
+    rng = trial.rng
+    if what == "deploy":
+        trial.revision += 1
+        for worker in workers:  # one after the other
+            trial.write()
+            cluster.sleep(rng.uniform(0, 0.5))
+            worker.restart()
+        return
+    for worker in workers:
+        worker.kill()
+    for _ in range(3):
+        trial.write()
+        cluster.sleep(0.2)
+    if "expire" in what:
+        cluster.run(trial.expire(cluster.engine))
+    if "reset" in what:
+        cluster.run(trial.reset(cluster.engine))
+    for worker in workers:
+        worker.start()
+
+
+def simulate(
+    seed: int, directory: Path, *, partitions: int = 1, nodes: int = 3, changes: Sequence[str] = ()
+) -> None:
+    """Raise `AssertionError` if a result is wrong. changes: some of `CHANGES`, in any order."""
     trial, cluster = Trial(f"sqlite:{directory}/shop.db", seed, directory, partitions), Cluster()
 
     def differences() -> list[str]:
@@ -45,7 +79,12 @@ def simulate(seed: int, directory: Path, *, partitions: int = 1, nodes: int = 3)
     with cluster.running(seed, nodes):
         cluster.run(trial.prepare(cluster.engine))
         programs, rng = [_Program(cluster, trial, role) for role in ROLES], trial.rng
-        for victim in rng.sample([*programs, None], len(programs) + 1):
+        victims = rng.sample([*programs, None], len(programs) + 1)
+        rounds = [(rng.choice(victims), what) for what in ("", *rng.sample(changes, len(changes)))]
+        for victim, what in rounds if changes else [(victim, "") for victim in victims]:
+            if what:
+                _change(what, cluster, trial, programs[1:])
+                cluster.sleep(rng.uniform(0, 1))
             for count in range(12):
                 trial.write()
                 cluster.sleep(rng.uniform(0, 0.1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache
 from random import Random
@@ -19,7 +19,8 @@ from aegis_cluster.config import (
     StreamingConfig,
     load_streaming_config,
 )
-from aegis_cluster.stream import StreamProcessor, changes
+from aegis_cluster.errors import GroupNotEmpty, TopologyChanged
+from aegis_cluster.stream import StreamProcessor, changes, reset_application
 from chaos.cdc.databases import connect, kind_of
 from chaos.tables import queries, writes
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster import ReceivedMessage
 
-FEED, PIPELINES, PATIENCE_S = "shop", 3, 120
+FEED, PIPELINES, REVISIONS, PATIENCE_S = "shop", 3, 3, 120
 CONFIG: Final = StreamingConfig(
     consumer=ConsumerSettings(session_timeout_ms=3_000), cdc=CdcSettings(buffer_size=20)
 )
@@ -42,14 +43,38 @@ class Trial:
 
     def __init__(self, source: str, seed: int, directory: Path, partitions: int = 1) -> None:
         self.source, self.partitions, self.rng = source, partitions, Random(seed)
-        self.app = StreamProcessor(None, "live", state_dir=directory, commit_interval="1ms")
-        tables = cache(lambda name: self.app.table(changes(FEED, name)))
-        self.queries = {"money": queries.money(tables)}
+        self._seed, self._directory = seed, directory
+        self.revision = 0
+        """The newest one that was deployed."""
+        self._versions = [self._version(revision) for revision in range(REVISIONS)]
+        self.answers: dict[str, list[list[Answer]]] = {topic: [] for topic in self.queries}
+        """For each sink and each transaction, the answer under each revision."""
+
+    def _version(self, revision: int) -> tuple[StreamProcessor, dict[str, queries.Query]]:
+        """Each revision edits a function of the money, and draws one other pipeline anew."""
+        settings = {"state_dir": self._directory, "commit_interval": "1ms", "revision": revision}
+        app = StreamProcessor(None, "live", **settings)
+        tables = cache(lambda name: app.table(changes(FEED, name)))
+        table, sql = queries.money(tables)
+        table = table.map(lambda row: row | {"a": row["a"] + revision})
+        drawn = {"money": queries.Query(table, sql.replace("count(*)", f"count(*) + {revision}"))}
         for number in range(PIPELINES):
-            self.queries[f"drawn-{number}"] = queries.drawn(self.rng, tables, 1 + number)
-        for topic, query in self.queries.items():
+            rng = Random(f"{self._seed} {number} {number >= PIPELINES - revision}")
+            table, sql = queries.drawn(rng, tables, 1 + number)
+            if self.partitions > 1:  # an output cannot move from the feed's tasks to others
+                table = table.join(table, lambda row, _: row)
+            drawn[f"drawn-{number}"] = queries.Query(table, sql)
+        for topic, query in drawn.items():
             query.table.sink(topic)
-        self.answers: dict[str, list[Answer]] = {topic: [] for topic in self.queries}
+        return app, drawn
+
+    @property
+    def app(self) -> StreamProcessor:
+        return self._versions[self.revision][0]
+
+    @property
+    def queries(self) -> dict[str, queries.Query]:
+        return self._versions[self.revision][1]
 
     # ---- its programs
 
@@ -60,12 +85,33 @@ class Trial:
         return CDCEngine(engine, source, topic=TopicConfig(self.partitions))
 
     async def serve(self, role: str, bootstrap: str) -> None:
-        """Run a `"connector"` or a `"worker"`."""
+        """Run a `"connector"`, or a `"worker"` until a newer revision ends it."""
         config = replace(CONFIG, security=load_streaming_config().security)
+        app, revision = self.app, self.revision
         async with StreamingEngine.connect(bootstrap, config=config) as engine:
-            program: Any = self.cdc(engine) if role == "connector" else await self.app.start(engine)
-            async with program:
-                await program.wait()
+            try:
+                program: Any = self.cdc(engine) if role == "connector" else await app.start(engine)
+                async with program:
+                    await program.wait()
+            except TopologyChanged:
+                if revision == self.revision:
+                    raise
+
+    async def reset(self, engine: StreamingEngine) -> None:
+        """Reset the application, once the sessions of its killed workers have ended."""
+        while True:
+            with suppress(GroupNotEmpty):
+                await reset_application(engine, "live")
+                return
+            await asyncio.sleep(0.5)
+
+    async def expire(self, engine: StreamingEngine) -> None:
+        """Let retention take all that the feed has now."""
+        ends = {n: at.high_watermark for n, at in (await engine.offsets(FEED)).items()}
+        await engine.alter_topic(FEED, retention="1s")
+        while any(at.log_start < ends[n] for n, at in (await engine.offsets(FEED)).items()):  # noqa: ASYNC110 - nothing tells of it
+            await asyncio.sleep(0.5)
+        await engine.alter_topic(FEED, retention="7d")
 
     # ---- its writes
 
@@ -94,9 +140,14 @@ class Trial:
         with closing(connect(self.source)) as connection, closing(connection.cursor()) as cursor:
             for statement in statements:
                 cursor.execute(statement)
-            for topic, query in self.queries.items():
-                cursor.execute(query.sql)
-                self.answers[topic].append({k: (a, b) for k, a, b in cursor.fetchall()})
+
+            @cache
+            def answer(sql: str) -> Answer:
+                cursor.execute(sql)
+                return {k: (a, b) for k, a, b in cursor.fetchall()}
+
+            for topic, answers in self.answers.items():
+                answers.append([answer(drawn[topic].sql) for _, drawn in self._versions])
 
     # ---- its verdict
 
@@ -108,17 +159,32 @@ class Trial:
 
     async def differences(self, engine: StreamingEngine) -> list[str]:
         """Return the sinks that lack the last answer. Raises `AssertionError` if one has shown what
-        the database never had, or has gone back, over a feed with one partition."""
+        the database never had under any revision so far, or has gone back to an earlier answer or
+        revision, over a feed with one partition."""
         behind = []
         for topic, answers in self.answers.items():
-            sql, at, shown = self.queries[topic].sql, 0, Answer()
+            sqls = [drawn[topic].sql for _, drawn in self._versions[: self.revision + 1]]
+            times, shown = [0] * len(sqls), Answer()
             for shown in commits(await engine.history(topic, 1_000_000), each=topic == "money"):
-                while self.partitions == 1 and not is_same(shown, answers[at], sql):
-                    at += 1
-                    assert at < len(answers), f"{sql} never gave {shown} at that time"
-            if not is_same(shown, answers[-1], sql):
-                behind.append(f"{sql} gives {answers[-1]}, not {shown}")
+                if self.partitions == 1:
+                    times = _earliest(shown, answers, sqls, times)
+                    assert min(times) < len(answers), f"{sqls} never gave {shown} at that time"
+            if not is_same(shown, answers[-1][self.revision], sqls[-1]):
+                behind.append(f"{sqls[-1]} gives {answers[-1][self.revision]}, not {shown}")
         return behind
+
+
+def _earliest(
+    shown: Answer, answers: list[list[Answer]], sqls: list[str], before: list[int]
+) -> list[int]:
+    """Return for each revision the first transaction after which it may have shown a table; the
+    number of transactions if there is none. before: the same for the previous commit."""
+    times = []
+    for revision, sql in enumerate(sqls):
+        later = range(min(before[: revision + 1]), len(answers))
+        fitting = (at for at in later if is_same(shown, answers[at][revision], sql))
+        times.append(next(fitting, len(answers)))
+    return times
 
 
 def commits(messages: Sequence[ReceivedMessage], *, each: bool) -> Iterator[Answer]:

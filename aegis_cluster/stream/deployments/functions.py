@@ -70,8 +70,8 @@ class _Reader:
             yield from self._function(value)
         elif isinstance(value, Aggregator) and self._is_new(value):
             yield from self._aggregator(value)
-        elif callable(value):
-            yield from self.words(vars(type(value)).get("__call__"))
+        elif isinstance(call := vars(type(value)).get("__call__"), FunctionType):
+            yield from self.words(call)
 
     def _is_new(self, value: Any) -> bool:
         is_new = id(value) not in self._seen
@@ -91,8 +91,8 @@ class _Reader:
             value = function.__globals__.get(name)
             if isinstance(value, FunctionType) and value.__module__ != function.__module__:
                 continue
-            if name.isupper() or callable(value):
-                yield from self.words(getattr(value, "__wrapped__", value), is_constant=True)
+            if name.isupper() or isinstance(value, FunctionType | partial):
+                yield from self.words(value, is_constant=True)
 
     def _theirs(self, values: Any) -> Iterator[str]:
         for value in values:

@@ -10,11 +10,14 @@ import pytest
 
 from aegis_cluster import Message
 from aegis_cluster.stream import StreamProcessor, changes
+from aegis_cluster.stream.runtime import commit_cycle, rebuild_work
+from aegis_cluster.stream.runtime.feed_rows import FeedRows
 from aegis_cluster.stream.tables import base
 from aegis_cluster.stream.tables.consistency import Consistency
+from aegis_cluster.stream.tables.rebuild import Rebuild
 from aegis_cluster.testing import TopologyTestDriver
 from chaos.tables import queries, writes
-from chaos.tables.simulation import simulate
+from chaos.tables.simulation import CHANGES, simulate
 from chaos.tables.trial import is_same
 
 
@@ -77,3 +80,50 @@ def test_the_judge_finds_results_from_within_a_transaction(tmp_path, monkeypatch
     monkeypatch.setattr(Consistency, "is_reached", True)
     with pytest.raises(AssertionError, match="never gave"):
         simulate(0, tmp_path, nodes=1)
+
+
+@pytest.fixture
+def long_rebuilds(monkeypatch):
+    """A rebuild takes many commits, so that kills come between them."""
+    monkeypatch.setattr(rebuild_work, "STREAM_PAGE_ROWS", 8)
+    monkeypatch.setattr(commit_cycle, "STREAM_CYCLE_RECORDS_MAX", 16)
+
+
+@pytest.mark.simulation
+@pytest.mark.sampled
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("quiet", "long_rebuilds")
+@pytest.mark.parametrize(("seed", "partitions", "nodes"), [(4, 1, 1), (5, 1, 3), (6, 2, 1)])
+def test_results_stay_right_through_deployments_resets_and_expiry(
+    tmp_path, seed, partitions, nodes
+):
+    simulate(seed, tmp_path, partitions=partitions, nodes=nodes, changes=CHANGES)
+
+
+async def at_once(_rows, since):
+    return since
+
+
+async def one_page(task, send_rows=rebuild_work.send_rows):
+    count, progress = await send_rows(task), task.rebuild.progress
+    progress.bases, progress.cursor = progress.bases[bool(progress.cursor) :], b""
+    return count
+
+
+MISTAKES = {
+    "only the first page of rows is sent": (rebuild_work, "send_rows", one_page, "deploy"),
+    "a snapshot is not waited for": (FeedRows, "end", at_once, "expire"),
+    "a reset shows the past": (Rebuild, "must_catch_up", False, "reset"),
+}
+
+
+@pytest.mark.mistakes
+@pytest.mark.sampled
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("quiet", "long_rebuilds")
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_the_judge_finds_mistakes_of_a_rebuild(tmp_path, monkeypatch, mistake):
+    *planted, change = MISTAKES[mistake]
+    monkeypatch.setattr(*planted)
+    with pytest.raises(AssertionError, match="never gave"):
+        simulate(0, tmp_path, nodes=1, changes=[change])

@@ -1,0 +1,308 @@
+"""Rebuilds of live tables on a simulated node: revisions, resets, gaps, snapshots, and sinks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import contextmanager
+
+import pytest
+
+from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource
+from aegis_cluster.client.topics import TopicConfig
+from aegis_cluster.errors import OffsetOutOfRange, SourceError, TopologyChanged
+from aegis_cluster.stream import Count, Sum, TableSink, changes
+from aegis_cluster.stream.runtime import commit_cycle, feed_rows, rebuild_work
+from aegis_cluster.stream.tables import base
+from chaos.cdc.databases import read_tables, run
+from tests.stream.deploying import opened_shop
+from tests.stream.tables.test_running import capture, joined, shown
+
+pytestmark = [pytest.mark.simulation, pytest.mark.sampled, pytest.mark.usefixtures("quiet")]
+REVENUE = {"Chile": 100, "Ghana": 100, "Nepal": 100}
+NO_GHANA = "DELETE FROM orders WHERE user_id = 1"
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    monkeypatch.setattr(base, "STREAM_PAGE_ROWS", 4)
+    monkeypatch.setattr(rebuild_work, "STREAM_PAGE_ROWS", 4)
+    monkeypatch.setattr(commit_cycle, "STREAM_CYCLE_RECORDS_MAX", 20)
+    run(
+        f"sqlite:{tmp_path}/shop.db",
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY, user_id, total)",
+        "CREATE TABLE users (id INTEGER PRIMARY KEY, country)",
+        "CREATE TABLE wishes (id INTEGER PRIMARY KEY)",
+        "INSERT INTO users VALUES (0, 'Chile'), (1, 'Ghana'), (2, 'Nepal')",
+        f"INSERT INTO orders VALUES {', '.join(f'({n}, {n % 3}, 10)' for n in range(30))}",
+    )
+    with opened_shop(tmp_path) as shop:
+        yield shop
+
+
+@contextmanager
+def connector(shop, **options):
+    """Runs in a program of its own, so that workers have to reach it through the cluster."""
+
+    async def serve(engine):
+        source = SQLiteSource(shop.directory / "shop.db")
+        async with CDCEngine(engine, source, topic=TopicConfig(1), **options):
+            await is_done.wait()
+
+    async def connected():
+        async with type(shop.engine).connect(shop.bootstrap) as engine:
+            await serve(engine)
+
+    is_done, program = asyncio.Event(), shop.world.program("connector")
+    task = program.start(connected())
+    shop.sleep(1)
+    yield
+    shop.run(asyncio.sleep(0, is_done.set()), program)
+    shop.until("the connector has stopped", task.done)
+    task.result()
+
+
+def report(shop, *, without=None, by="country", table="sums", file="report.db", **settings):
+    rows = joined(shop.app(**settings)).filter(lambda row: row["country"] != without)
+    sums = rows.group_by(by).aggregate(Sum("total"), name="sums")
+    sums.sink(TableSink(shop.directory / file, table))
+    return sums.sink("out")
+
+
+def table(shop, name="sums", file="report.db"):
+    return dict(row.values() for row in read_tables(f"sqlite:{shop.directory}/{file}")[name])
+
+
+def finish(shop, app):
+    """Run to the end. Returns the new messages, after checking that they are one commit."""
+    count = len(shop.records("out"))
+    shop.run(shop.start(app).finish())
+    new = shop.records("out")[count:]
+    assert not new or new[-1].offset - new[0].offset == len(new) - 1
+    return sorted((record.key, record.payload) for record in new)
+
+
+def snapshot_rows(shop):
+    return sum(bool(change) and change["op"] == "r" for change in shop.payloads("shop"))
+
+
+@pytest.mark.parametrize("partitions", [3, 1])
+def test_a_higher_revision_sends_the_difference_without_the_feed(shop, partitions, caplog):
+    caplog.set_level("WARNING", "aegis_cluster")
+    capture(shop, partitions=partitions)
+    assert finish(shop, report(shop)) == sorted(REVENUE.items())
+    shop.expire("shop")
+    assert not shop.plan(report(shop)).warnings
+
+    for _ in range(2):
+        (warning,) = shop.plan(report(shop, without="Ghana")).warnings
+        assert "function of sums has changed" in warning
+        assert finish(shop, report(shop, without="Ghana")) == []
+    assert caplog.text.count(warning) == 2
+
+    revised = report(shop, without="Ghana", revision=1)
+    assert shop.actions(revised)["sums"] == "filled"
+    assert finish(shop, revised) == [("Ghana", None)]
+    assert table(shop) == shown(shop) == {"Chile": 100, "Nepal": 100}
+    assert not shop.plan(revised).warnings
+    assert set(shop.actions(revised).values()) == {"kept"}
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_a_revision_may_change_any_step(shop, partitions):
+    capture(shop, partitions=partitions)
+    finish(shop, report(shop))
+    counts = joined(shop.app(revision=1)).group_by("country").aggregate(Count())
+    counts.filter(lambda country, _: country != "Chile", with_key=True).sink("out")
+    app = counts.sink(TableSink(shop.directory / "report.db", "sums"))
+    assert finish(shop, app) == [("Chile", None), ("Ghana", 10), ("Nepal", 10)]
+    assert table(shop) == dict.fromkeys(REVENUE, 10)
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_a_reset_sends_the_difference_and_fills_an_emptied_topic(shop, partitions):
+    capture(shop, partitions=partitions)
+    finish(shop, report(shop))
+    for statement in (NO_GHANA, "UPDATE orders SET total = 11", "UPDATE orders SET total = 10"):
+        capture(shop, statement, partitions=partitions)
+    for _ in range(2):
+        shop.aegis("stream reset app --yes")
+    assert finish(shop, report(shop)) == [("Ghana", None)]
+    assert table(shop) == {"Chile": 100, "Nepal": 100}
+    shop.expire("out")
+    shop.aegis("stream reset app --yes")
+    assert finish(shop, report(shop)) == [("Chile", 100), ("Nepal", 100)]
+
+
+@pytest.mark.parametrize("partitions", [1, 2])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "",
+        "stream reset app --yes",
+        "stream reset app --keep-state",
+        "group reset app --to earliest",
+    ],
+)
+def test_a_gap_waits_for_a_snapshot(shop, command, partitions, caplog):
+    caplog.set_level("WARNING", "aegis_cluster")
+    capture(shop, partitions=partitions)
+    finish(shop, report(shop))
+    capture(shop, NO_GHANA, partitions=partitions)
+    shop.expire("shop")
+    capture(shop, "UPDATE orders SET total = 11 WHERE id = 0", partitions=partitions)
+    if command:
+        shop.aegis(command)
+    app = report(shop, partial=["shop.orders", "shop.users"])
+    assert not shop.plan(app).refusals
+    running = shop.start(app)
+    shop.until("it says why it waits", lambda: "waits for a snapshot of orders" in caplog.text)
+    assert table(shop) == shown(shop) == REVENUE
+    with connector(shop):
+        shop.run(running.finish())
+    assert table(shop) == shown(shop) == {"Chile": 101, "Nepal": 100}
+    assert partitions > 1 or sorted(shop.payloads("out")[3:], key=str) == [101, None]
+    assert snapshot_rows(shop) == 23
+
+
+def test_a_snapshot_in_the_feed_serves_until_its_beginning_expires(shop):
+    def app(name):
+        made = shop.app(name)
+        made.table(changes("shop", "wishes")).sink("more")
+        return made.table(changes("shop", "users")).map(lambda row: row["country"]).sink("out")
+
+    capture(shop)
+    shop.expire("shop")
+    with connector(shop):
+        assert len(finish(shop, app("first"))) == 3
+    assert len(finish(shop, app("second"))) == snapshot_rows(shop) == 3
+    shop.expire("shop")
+    running = shop.start(app("third"))
+    shop.sleep(3)
+    assert len(shop.records("out")) == 6
+    shop.run(running.stop())
+
+
+@pytest.mark.parametrize("is_expired", [True, False])
+def test_a_new_table_joins_those_that_are_kept(shop, is_expired):
+    orders = shop.app().table(changes("shop", "orders"))
+    capture(shop)
+    finish(shop, orders.group_by("user_id").aggregate(Count()).sink("more"))
+    if is_expired:
+        shop.expire("shop")
+    with connector(shop):
+        assert finish(shop, report(shop, revision=1)) == sorted(REVENUE.items())
+    assert snapshot_rows(shop) == (3 if is_expired else 33)
+
+
+def test_a_long_history_is_passed_over_only_if_a_connector_runs(shop, monkeypatch):
+    monkeypatch.setattr(feed_rows, "HISTORY_MIN", 20)
+    capture(shop)
+    with connector(shop):
+        assert shop.run(shop.start(report(shop)).finish()).read == 33
+    capture(shop, *["UPDATE orders SET total = total + 1"] * 10)
+    for is_running, read in [(False, 333), (True, 33), (False, 33)]:
+        shop.aegis("stream reset app --yes")
+        with connector(shop) if is_running else contextmanager(lambda: (yield))():
+            assert shop.run(shop.start(report(shop)).finish()).read == read
+        assert table(shop) == dict.fromkeys(REVENUE, 200)
+
+
+def test_a_table_without_snapshots_stops_the_processor(shop):
+    capture(shop)
+    shop.expire("shop")
+    with (
+        connector(shop, tables={"users": CDCConfig(snapshot=False)}),
+        pytest.raises(SourceError, match="leave out the snapshots of users"),
+    ):
+        finish(shop, report(shop))
+    with connector(shop):
+        assert finish(shop, report(shop)) == sorted(REVENUE.items())
+
+
+def test_a_stream_of_the_same_feed_decides_on_its_own_gap(shop):
+    def app():
+        made = report(shop)
+        return made.source(changes("shop", "users")).aggregate(Count(), name="seen").sink("more")
+
+    capture(shop)
+    finish(shop, app())
+    capture(shop, NO_GHANA)
+    shop.expire("shop")
+    shop.follow(shop.refusal(app(), "--keep-state", OffsetOutOfRange))
+    with connector(shop):
+        assert finish(shop, app()) == [("Ghana", None)]
+    assert shop.payloads("more") == [1, 1, 1, 2, 2, 2]
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_tables_of_topics_are_rebuilt_from_their_rows(shop, is_joined):
+    def app(least, **settings):
+        made = shop.app(**settings)
+        rows = made.source("orders").key_by("id").to_table(name="rows")
+        if is_joined:
+            rows = rows.join(made.table("customers", name="c"), lambda a, _: a, how="left")
+        rows = rows.filter(lambda row: row["total"] >= least)
+        return rows.group_by(lambda row: str(row["id"] % 2)).aggregate(Sum("total")).sink("out")
+
+    for n in range(20):
+        shop.publish("orders", {"id": n % 10, "total": n}, key=str(n))
+    assert finish(shop, app(0)) == [("0", 70), ("1", 75)]
+    shop.expire("orders")
+    assert finish(shop, app(11, revision=1)) == [("0", 60)]
+
+
+def test_a_stream_joins_the_rows_of_the_new_revision(shop):
+    def app(convert, **settings):
+        made = shop.app(**settings)
+        users = made.table(changes("shop", "users")).map(lambda row: convert(row["country"]))
+        orders = made.source("orders").key_by("customer")
+        return orders.join(users, lambda _, country: country, name="lookup").sink("out")
+
+    capture(shop)
+    shop.sleep(1)
+    for revision, convert in enumerate([str.lower, str.upper]):
+        shop.publish("orders", {"customer": 1}, key="a")
+        shop.run(shop.start(app(convert, revision=revision)).finish())
+    shop.publish("orders", {"customer": 2}, key="a")
+    shop.run(shop.start(app(str.upper, revision=1)).finish())
+    assert shop.payloads("out") == ["ghana", "GHANA", "NEPAL"]
+
+
+def test_workers_of_the_old_revision_lose_no_row_of_the_new_one(shop):
+    capture(shop, partitions=3)
+    old = shop.start(report(shop))
+    shop.until("it is right", lambda: shown(shop) == REVENUE)
+    new = shop.start(report(shop, without="Ghana", revision=1))
+    with pytest.raises(TopologyChanged, match="Since this worker has started"):
+        shop.run(old.wait())
+    shop.run(new.finish())
+    assert shop.payloads("out")[3:] == [None]
+    assert table(shop) == {"Chile": 100, "Nepal": 100}
+
+
+# ---- sinks
+
+
+def test_a_plan_checks_the_tables_of_sinks(shop):
+    capture(shop)
+    finish(shop, report(shop))
+    by_user, database = report(shop, by="user_id", revision=1), f"sqlite:{shop.directory}/report.db"
+    error = shop.refusal(
+        by_user, r"has the key \(country\), and the results have the key \(user_id"
+    )
+    assert "reset" not in error
+    shop.refusal(report(shop, file="nowhere/report.db"), "no directory")
+    shop.refusal(report(shop, file="other.db"), "lacks the rows .* revision=1")
+    run(database, "CREATE TABLE full (country PRIMARY KEY)", "INSERT INTO full VALUES ('Peru')")
+    shop.refusal(report(shop, table="full"), "has rows that app has not written")
+    assert not (shop.directory / "other.db").exists()
+    assert finish(shop, report(shop)) == []
+
+    run(database, error.rpartition("run: ")[2])
+    assert "lacks the rows" in shop.plan(report(shop)).refusals[0]
+    finish(shop, by_user)
+    assert table(shop) == {0: 100, 1: 100, 2: 100}
+    assert {json.loads(key): total for key, total in shown(shop).items()} == table(shop)
+    assert finish(shop, report(shop, by="user_id", file="other.db", revision=2)) == []
+    assert table(shop, file="other.db") == table(shop)
