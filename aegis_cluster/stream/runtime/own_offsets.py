@@ -215,6 +215,8 @@ class OwnOffsets:
             await _require_history(self._app, partition, entry, group, self._deployment)
         is_free = has_gap and partition.topic in table_feeds(self._topology)
         offset = group.offset if is_free else await self._right_offset(partition, task, group)
+        if has_gap and not is_free:  # its streams would miss records, too
+            await _require_continuity(self._app, partition, Point(offset))
         if offset != group.offset:
             assert subscriber._membership is not None
             await subscriber._membership.move(partition, offset, self._app.engine.deadline(None))
