@@ -44,7 +44,7 @@ class _Program:
 
 def _change(what: str, cluster: Cluster, trial: Trial, workers: list[_Program]) -> None:
     """Make a change while the database is written to."""
-    rng = trial.rng
+    rng, trial.workers = trial.rng, []
     if what == "deploy":
         trial.revision += 1
         for worker in workers:  # one after the other
@@ -84,13 +84,14 @@ def simulate(
         for victim, what in rounds if changes else [(victim, "") for victim in victims]:
             if what:
                 _change(what, cluster, trial, programs[1:])
-                cluster.sleep(rng.uniform(0, 1))
+                cluster.until("a rebuild has begun", trial.is_rebuilding, every_s=0.005)
+            moment = rng.randrange(3) if what else 8
             for count in range(12):
                 trial.write()
-                cluster.sleep(rng.uniform(0, 0.1))
-                if count == 8 and victim:
+                cluster.sleep(rng.uniform(0, 0.02 if what and count <= moment else 0.1))
+                if count == moment and victim:
                     victim.restart()
-                elif count == 8:
+                elif count == moment:
                     (node := rng.choice(cluster.nodes)).lose_power()
                     cluster.sleep(0.5)
                     node.start()

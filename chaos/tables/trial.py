@@ -46,6 +46,8 @@ class Trial:
         self._seed, self._directory = seed, directory
         self.revision = 0
         """The newest one that was deployed."""
+        self.workers: list[Any] = []
+        """Those that were started in this process."""
         self._versions = [self._version(revision) for revision in range(REVISIONS)]
         self.answers: dict[str, list[list[Answer]]] = {topic: [] for topic in self.queries}
         """For each sink and each transaction, the answer under each revision."""
@@ -91,11 +93,15 @@ class Trial:
         async with StreamingEngine.connect(bootstrap, config=config) as engine:
             try:
                 program: Any = self.cdc(engine) if role == "connector" else await app.start(engine)
+                self.workers += [program] if role == "worker" else []
                 async with program:
                     await program.wait()
             except TopologyChanged:
                 if revision == self.revision:
                     raise
+
+    def is_rebuilding(self) -> bool:
+        return any(task.rebuild.is_active for it in self.workers for task in it._tasks.values())
 
     async def reset(self, engine: StreamingEngine) -> None:
         """Reset the application, once the sessions of its killed workers have ended."""

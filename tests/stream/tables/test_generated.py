@@ -93,11 +93,19 @@ def long_rebuilds(monkeypatch):
 @pytest.mark.sampled
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("quiet", "long_rebuilds")
-@pytest.mark.parametrize(("seed", "partitions", "nodes"), [(4, 1, 1), (5, 1, 3), (6, 2, 1)])
+@pytest.mark.parametrize(
+    ("seed", "partitions", "nodes", "changes"),
+    [
+        (4, 1, 1, ["deploy", "expire and reset"]),
+        (5, 1, 1, CHANGES),
+        (6, 1, 3, CHANGES),
+        (7, 2, 1, CHANGES),
+    ],
+)
 def test_results_stay_right_through_deployments_resets_and_expiry(
-    tmp_path, seed, partitions, nodes
+    tmp_path, seed, partitions, nodes, changes
 ):
-    simulate(seed, tmp_path, partitions=partitions, nodes=nodes, changes=CHANGES)
+    simulate(seed, tmp_path, partitions=partitions, nodes=nodes, changes=changes)
 
 
 async def at_once(_rows, since):

@@ -108,6 +108,7 @@ def test_a_higher_revision_sends_the_difference_without_the_feed(shop, partition
     assert set(shop.actions(revised).values()) == {"kept"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("partitions", [1, 3])
 def test_a_revision_may_change_any_step(shop, partitions):
     capture(shop, partitions=partitions)
@@ -165,6 +166,7 @@ def test_a_gap_waits_for_a_snapshot(shop, command, partitions, caplog):
     assert snapshot_rows(shop) == 23
 
 
+@pytest.mark.release
 def test_a_snapshot_in_the_feed_serves_until_its_beginning_expires(shop):
     def app(name):
         made = shop.app(name)
@@ -183,6 +185,7 @@ def test_a_snapshot_in_the_feed_serves_until_its_beginning_expires(shop):
     shop.run(running.stop())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_expired", [True, False])
 def test_a_new_table_joins_those_that_are_kept(shop, is_expired):
     orders = shop.app().table(changes("shop", "orders"))
@@ -208,6 +211,7 @@ def test_a_long_history_is_passed_over_only_if_a_connector_runs(shop, monkeypatc
         assert table(shop) == dict.fromkeys(REVENUE, 200)
 
 
+@pytest.mark.release
 def test_a_table_without_snapshots_stops_the_processor(shop):
     capture(shop)
     shop.expire("shop")
@@ -220,6 +224,7 @@ def test_a_table_without_snapshots_stops_the_processor(shop):
         assert finish(shop, report(shop)) == sorted(REVENUE.items())
 
 
+@pytest.mark.release
 def test_a_stream_of_the_same_feed_decides_on_its_own_gap(shop):
     def app():
         made = report(shop)
