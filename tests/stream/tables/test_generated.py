@@ -12,7 +12,8 @@ from aegis_cluster import Message
 from aegis_cluster.stream import StreamProcessor, changes
 from aegis_cluster.stream.runtime import commit_cycle, rebuild_work
 from aegis_cluster.stream.runtime.feed_rows import FeedRows
-from aegis_cluster.stream.tables import base
+from aegis_cluster.stream.runtime.reading import stored_offsets
+from aegis_cluster.stream.tables import base, output
 from aegis_cluster.stream.tables.consistency import Consistency
 from aegis_cluster.stream.tables.rebuild import Rebuild
 from aegis_cluster.testing import TopologyTestDriver
@@ -108,20 +109,17 @@ def test_results_stay_right_through_deployments_resets_and_expiry(
     simulate(seed, tmp_path, partitions=partitions, nodes=nodes, changes=changes)
 
 
-async def at_once(_rows, since):
-    return since
-
-
-async def one_page(task, send_rows=rebuild_work.send_rows):
-    count, progress = await send_rows(task), task.rebuild.progress
-    progress.bases, progress.cursor = progress.bases[bool(progress.cursor) :], b""
-    return count
+async def from_the_oldest(rows):
+    return (await stored_offsets(rows._engine, rows._source)).start, 0
 
 
 MISTAKES = {
-    "only the first page of rows is sent": (rebuild_work, "send_rows", one_page, "deploy"),
-    "a snapshot is not waited for": (FeedRows, "end", at_once, "expire"),
-    "a reset shows the past": (Rebuild, "must_catch_up", False, "reset"),
+    "results show during a rebuild": (
+        "deploy",
+        (Rebuild, "holds_steps", False),
+        (output, "is_final", lambda *_: False),
+    ),
+    "a gap is continued across": ("expire", (FeedRows, "begin", from_the_oldest)),
 }
 
 
@@ -131,7 +129,8 @@ MISTAKES = {
 @pytest.mark.usefixtures("quiet", "long_rebuilds")
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_the_judge_finds_mistakes_of_a_rebuild(tmp_path, monkeypatch, mistake):
-    *planted, change = MISTAKES[mistake]
-    monkeypatch.setattr(*planted)
+    change, *planted = MISTAKES[mistake]
+    for patch in planted:
+        monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match="never gave"):
         simulate(0, tmp_path, nodes=1, changes=[change])
