@@ -482,6 +482,17 @@ TARGET_NOTES: Final = Addition(
     5,
     True,
 )
+CATALOGS: Final = Addition(
+    "the topic `aegis.cdc`, the writer of a feed's position, a publication's comment",
+    "the catalog of a feed, and which one holds; the parents of a table",
+    5,
+    True,
+)
+DECLARED_TABLES: Final = Addition(
+    "state of processors, and their repartition topics",
+    "rows of partitions and of tables with a replica identity; texts with their declared types",
+    5,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

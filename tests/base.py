@@ -42,7 +42,8 @@ FEATURES = {
     "eventsourcing": "integrations/test_shared_engine",
     "change data capture": "cdc/test_downstream cdc/test_sqlite_source cdc/test_mysql_statements",
     "stream processing": "stream/test_operators stream/test_joins stream/test_windows"
-    " stream/test_batches stream/test_restoring stream/tables/test_operators",
+    " stream/test_batches stream/test_restoring stream/tables/test_operators"
+    " stream/tables/test_catalog",
     "Kafka's protocol": "kafka/records/test_rules kafka/groups/test_classic"
     " kafka/test_transactions kafka/share/test_groups kafka/test_pytest_plugin",
     "HTTP, dashboard and metrics": "http/test_data http/test_dashboard http/test_metrics",

@@ -32,12 +32,13 @@ OF_ALONE: Final = "of its transactions/s alone"
 BEHIND_S: Final = "s until caught up"
 STOP_LONGER_S: Final = "s longer to stop"
 HEALTH_MS: Final = "ms, longest /health"
+START_S: Final = "s until it has all its tasks"
 PAGE_S: Final = "s, first page of 1,000 topics"
 FAILED_TOPICS: Final = "of 1,000 topics in one request fail"
 SMALLER_IS_BETTER: Final = frozenset(
     {
         P50_MS, P99_MS, CREATE_S, READY_S, RELED_S, SETTLED_S, PAUSE_S, IDLE_CPU, RSS_MB, ELECTIONS,
-        BEHIND_S, STOP_LONGER_S, FAILED_TOPICS, HEALTH_MS, PAGE_S,
+        BEHIND_S, STOP_LONGER_S, FAILED_TOPICS, HEALTH_MS, PAGE_S, START_S,
     }
 )  # fmt: skip
 

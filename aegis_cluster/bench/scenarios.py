@@ -23,6 +23,7 @@ from aegis_cluster.bench import (
     scale,
     stream,
     tables,
+    topologies,
 )  # fmt: skip
 from aegis_cluster.bench.figures import (
     BEHIND_S,
@@ -192,6 +193,9 @@ SCENARIOS: Final = (
             Goal(stream.COUNT_CLUSTER, None, 25_000.0),
             Goal(stream.RESTORE, None, 200_000.0),
         ),
+    }, apart=True),
+    Scenario("stream_start", "a processor with 100 repartition topics", topologies.start, {
+        FSYNC: (Goal(topologies.START_S, None, 30.0),),
     }, apart=True),
     *GROWTH,
 )

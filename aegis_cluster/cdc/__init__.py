@@ -8,6 +8,7 @@ A change passes through these modules in this order:
   masks columns on the way, by the settings of each table; `table_settings` compares these with the
   tables that exist, and `copies` finds copies of them. `record_size` makes changes fit, and
   `bad_changes` stops at the others or skips them. `table_choice` selects a source's tables.
+  `catalog_keeper` stores what the source says about its tables.
 - `envelope` and `values` encode changes in the feed, `events` has the classes that readers get, and
   `subscription` selects among them.
 - `publisher` publishes a feed to other topics: `outbox` publishes a table's rows as messages, and

@@ -25,6 +25,7 @@ from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.failure import Failure
 from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
+from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.consistency import COMPLETE, mark_consistent
 from aegis_cluster.cdc.control_topic import newest, store
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.consistency import Consistency
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.client.leases import Lease
     from aegis_cluster.engine import StreamingEngine
@@ -129,7 +131,7 @@ class Connector:
         self._source = source
         self._info = info
         self._tracker = tracker or Tracker(info.name, {})
-        source.on_tables = self._tracker.settings.look
+        source.on_tables = self._take_tables
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
         self.snapshots = NotedSnapshots(engine, source, info, self.checkpoints)
         # Up to four batches are in memory: being read, waiting, merged, and being sent.
@@ -139,6 +141,13 @@ class Connector:
     def tables(self) -> Mapping[ChangeSource, Sequence[str]]:
         """The database's tables with their columns; empty until the source has reported them."""
         return self._tracker.settings.tables
+
+    def _take_tables(self, tables: Tables) -> None:
+        """Note what the source reports, in its thread."""
+        self._tracker.settings.look(tables)
+        catalog = tables.catalog and as_in_feed(tables.catalog, self._tracker.settings)
+        if catalog not in (None, self.checkpoints.catalog):
+            self.checkpoints.catalog = catalog
 
     @property
     def warnings(self) -> list[str]:
@@ -234,31 +243,36 @@ class Connector:
         epoch = max(point.epoch for point in before) + 1
         if lease is not None:
             epoch = max(epoch, lease.token)
-        fenced = await feed.fence(epoch, uuid.uuid4().hex, self._engine.deadline(None))
+        fenced = await feed.fence(epoch, uuid.uuid4().hex[:16], self._engine.deadline(None))
         points = list(map(_point_of, fenced))
         identity = f"{origin_of(self._engine.cluster.metadata.cluster_id)}/{self._info.name}"
         await self._load_copies()
         try:
             await self._source.open(identity, points, self._rows_max)
+            keeper = CatalogKeeper(self._engine, feed, self.warn)
+            await keeper.note(self.checkpoints.catalog)
             self._set_role("running")
-            await self._copy(feed, points, lease)
+            await self._copy(_Sender(self._engine, feed, points, self._skips), keeper, lease)
         finally:
             with contextlib.suppress(AegisError):
                 await self._source.close()
 
-    async def _copy(self, feed: FeedLog, points: list[PartitionPoint], lease: Lease | None) -> None:
+    async def _copy(self, sender: _Sender, keeper: CatalogKeeper, lease: Lease | None) -> None:
         """Send each batch while the next ones are read."""
-        sender = _Sender(self._engine, feed, points, self._skips)
         ahead = _Ahead(self.checkpoints, self._rows_max)
         try:
             while True:
+                if not keeper.is_settled:
+                    self.checkpoints.want()
                 batch = self.checkpoints.passing(self._tracker.tracked(await ahead.take()))
                 await self._save_copies()
                 if lease is not None:
                     lease.check()
+                await keeper.note(self.checkpoints.catalog)
                 await sender.send(batch)
                 await sender.confirm(self._source, batch)
-                self._note(batch)
+                await keeper.settle(batch.checkpoint and batch.checkpoint.catalog)
+                self._note(batch, is_settled=keeper.is_settled)
                 await self.checkpoints.sent(batch)
         finally:
             self.checkpoints.interrupt()
@@ -291,15 +305,15 @@ class Connector:
             )
         self._originals, self._stored_copies = originals, stored
 
-    def _note(self, batch: SourceBatch) -> None:
+    def _note(self, batch: SourceBatch, *, is_settled: bool) -> None:
         if count := self._skips.count:
             self.warn("skips", f"Bad changes were skipped: {count}; `aegis cdc status` lists them.")
         self._show_warnings()
         if batch.changes:
             self.state.changes += len(batch.changes)
             self.state.last_ms = batch.changes[-1].ts_ms
-        if self.state.is_current == batch.more:
-            self.state.is_current = not batch.more
+        if self.state.is_current != (is_current := is_settled and not batch.more):
+            self.state.is_current = is_current
             self.on_change()
 
 

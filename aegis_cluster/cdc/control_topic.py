@@ -121,8 +121,10 @@ async def separate(engine: StreamingEngine, feed: str) -> None:
             await engine.publish(CDC_TOPIC, Message(key=message.key, payload=None))
 
 
-async def store(engine: StreamingEngine, kind: str, name: str, payload: dict[str, Any]) -> None:
-    """Store a message, which replaces the one of the same kind and name."""
+async def store(
+    engine: StreamingEngine, kind: str, name: str, payload: dict[str, Any] | None
+) -> None:
+    """Store a message, which replaces the one of the same kind and name. None deletes that."""
     topic = await make_topic(engine, feed_in(name))
     await engine.publish(topic, Message(key=f"{kind}/{name}", payload=payload))
 

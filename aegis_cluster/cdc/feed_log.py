@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.errors import StalePosition
-from aegis_cluster.wire.feed_writers import consistent_at, notes_after
+from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note, consistent_at, notes_after
 from aegis_cluster.wire.messages.base import Message, Request
 from aegis_cluster.wire.messages.records import AppendToFeed, FeedPosition, FenceFeed, ReadFeed
 
@@ -39,6 +39,12 @@ class FeedLog:
         self._consistent: dict[LogId, int] = {}
         self._writer = ""
         self._notes: dict[LogId, str] = {}
+        self._catalogs: dict[LogId, CatalogNote | None] = {}
+
+    @property
+    def catalogs(self) -> list[CatalogNote | None]:
+        """What each partition says about its catalog."""
+        return [self._catalogs.get(placed.log_id) for placed in self.info.partitions]
 
     async def read(self, deadline: float) -> list[FeedPosition]:
         """Return the current position of every partition. Raises `RequestTimeout`,
@@ -47,11 +53,13 @@ class FeedLog:
         for placed, point in zip(self.info.partitions, points, strict=True):
             self._notes[placed.log_id] = notes_after(point)
             self._consistent[placed.log_id] = consistent_at(point.writer) or 0
+            self._catalogs[placed.log_id] = catalog_note(point.writer)
         return points
 
     def _writer_in(self, log: LogId) -> str:
         """Our name, with what `read` has seen of a restore and of earlier releases."""
-        return f"{self._writer}={self._consistent.get(log, 0)}{self._notes.get(log, '')}"
+        notes = f"{self._catalogs.get(log) or ''}{self._notes.get(log, '')}"
+        return f"{self._writer}={self._consistent.get(log, 0)}{notes}"
 
     async def fence(self, epoch: int, writer: str, deadline: float) -> list[FeedPosition]:
         """Take over every partition, so that frames of an older connector are refused. Returns the
@@ -68,9 +76,20 @@ class FeedLog:
         log = self.info.partitions[partition].log_id
         if offset != self._consistent.get(log):
             self._consistent[log] = offset
-            self._epochs[log] += 1
-            request = FenceFeed(log, self._epochs[log], self._writer_in(log))
-            await self._ask(partition, request, deadline)
+            await self._rename(partition, deadline)
+
+    async def note_catalog(self, partition: int, note: CatalogNote | None, deadline: float) -> None:
+        """Note the feed's catalog in the writer's name, as `note_consistent` does."""
+        log = self.info.partitions[partition].log_id
+        if note != self._catalogs.get(log):
+            self._catalogs[log] = note
+            await self._rename(partition, deadline)
+
+    async def _rename(self, partition: int, deadline: float) -> None:
+        log = self.info.partitions[partition].log_id
+        self._epochs[log] += 1
+        request = FenceFeed(log, self._epochs[log], self._writer_in(log))
+        await self._ask(partition, request, deadline)
 
     async def append(
         self,

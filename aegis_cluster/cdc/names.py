@@ -5,20 +5,20 @@ SQLite ignores the case of the letters A to Z in names. PostgreSQL does not.
 
 from __future__ import annotations
 
-import difflib
 import string
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster.basics.hints import hint as hint
+from aegis_cluster.basics.hints import like as like
 from aegis_cluster.databases.address import quoted as quoted
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.schemas.catalog import Catalog
 
 _SMALL: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
-SHOWN: Final = 10
-"""The most names that a message lists."""
 
 
 class Tables(NamedTuple):
@@ -26,12 +26,13 @@ class Tables(NamedTuple):
 
     now: the columns of every table. before: the column lists that each table had for rows that are
     in the feed or are still to be captured. renamed: the old name of each renamed table, by its new
-    name.
+    name. catalog: None: it is as before, or the source has none.
     """
 
     now: Mapping[ChangeSource, Sequence[str]]
     before: Mapping[ChangeSource, Sequence[Sequence[str]]]
     renamed: Mapping[ChangeSource, ChangeSource]
+    catalog: Catalog | None = None
 
 
 def without_case(name: str) -> str:
@@ -59,19 +60,3 @@ def table_hint(name: str, there: Iterable[tuple[str, str]]) -> str:
     """Like `hint`, for pairs of schema and table. It shows schemas if the name has one."""
     has_schema = "." in name
     return hint(name, (f"{schema}.{table}" if has_schema else table for schema, table in there))
-
-
-def like(name: str, there: Iterable[str]) -> list[str]:
-    """Return existing names that are similar to a mistyped one, the most similar first."""
-    by_small = {table.lower(): table for table in sorted(there)}
-    return [by_small[small] for small in difflib.get_close_matches(name.lower(), by_small, n=3)]
-
-
-def hint(name: str, there: Iterable[str]) -> str:
-    """Return the end of a message about an unknown name, with similar names or else the existing
-    ones."""
-    known = sorted(set(there))
-    if near := like(name, known):
-        return f"did you mean {' or '.join(map(repr, near))}?"
-    more = "" if len(known) <= SHOWN else f" and {len(known) - SHOWN} more"
-    return f"there are: {', '.join(known[:SHOWN])}{more}." if known else "there is none."

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.checkpoints import Checkpoints
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import CatalogTable
     from aegis_cluster.wire.descriptions import TopicInfo
 
 NOTES: Final = "snapshots"
@@ -88,7 +89,7 @@ class NotedSnapshots:
     async def take(self, table: str) -> None:
         """Request a snapshot. Raises the errors of `Source.snapshot`."""
         begin = await feed_ends(self._engine, self._feed.name)
-        await self._source.snapshot(table)
+        await self._request(table)
         with suppress(AegisError):  # it is taken all the same, as without a control topic
             await self._begin(table, begin, error=self._why_no_rows(table))
 
@@ -111,8 +112,10 @@ class NotedSnapshots:
         begin, error = await feed_ends(self._engine, self._feed.name), self._why_no_rows(table)
         try:
             # The feed will have all rows of a table that is yet to be created.
-            if not error and (self._meant(table) or not self._settings.tables):
-                await self._source.snapshot(table)
+            if not error and (
+                self._meant(table) or self._parent(table) or not self._settings.tables
+            ):
+                await self._request(table)
         except SourceError as refusal:
             error = str(refusal)
         await self._begin(table, begin, error=error)
@@ -147,10 +150,29 @@ class NotedSnapshots:
         name = f"{self._feed.name}/{note.table}"
         await store(self._engine, NOTES, name, msgspec.to_builtins(note))
 
+    async def _request(self, table: str) -> None:
+        for name in self._parts(table):
+            await self._source.snapshot(name)
+
+    def _parent(self, table: str) -> CatalogTable | None:
+        """Return the table of this name if it has partitions or heirs."""
+        catalog = self._checkpoints.catalog
+        found = catalog.named(table) if catalog else []
+        return found[0] if catalog and found and catalog.parts(found[0]) != found[:1] else None
+
+    def _parts(self, table: str) -> list[str]:
+        catalog, parent = self._checkpoints.catalog, self._parent(table)
+        if catalog is None or parent is None:
+            return [table]
+        return [part.full_name for part in catalog.parts(parent) if not part.obstacle]
+
     def _meant(self, table: str) -> list[Any]:
-        return [source for source in self._settings.tables if names.is_table(source, [table])]
+        parts = self._parts(table)
+        return [source for source in self._settings.tables if names.is_table(source, parts)]
 
     def _full_name(self, table: str) -> str:
+        if (parent := self._parent(table)) is not None:
+            return parent.full_name
         meant = self._meant(table)
         return meant[0].full_name if len(meant) == 1 else table
 

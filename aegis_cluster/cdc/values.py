@@ -11,6 +11,7 @@ from __future__ import annotations
 import base64
 import json
 import math
+import re
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -131,6 +132,25 @@ def _document(text: str) -> Any:
         return JsonText(text)
 
 
+def with_exact_json(tags: Mapping[str, str]) -> Mapping[str, str]:
+    """Return a row's tags, with one for its documents by which no number is rounded."""
+    if "json" not in tags.values():
+        return tags
+    return {name: _EXACT_JSON if tag == "json" else tag for name, tag in tags.items()}
+
+
+def _exact_document(text: str) -> Any:
+    try:
+        return _WITH_EXACT_NUMBERS(text) if _LONG_NUMBER.search(text) else _document(text)
+    except RecursionError:
+        return JsonText(text)
+
+
+def _exact(digits: str) -> float | Decimal:
+    number, exact = float(digits), Decimal(digits)
+    return number if Decimal(repr(number)) == exact else exact
+
+
 def _whole(digits: str) -> int | Decimal:
     try:
         return int(digits)
@@ -139,6 +159,9 @@ def _whole(digits: str) -> int | Decimal:
 
 
 _WITH_LONG_NUMBERS: Final = json.JSONDecoder(parse_int=_whole).decode
+_WITH_EXACT_NUMBERS: Final = json.JSONDecoder(parse_int=_whole, parse_float=_exact).decode
+_LONG_NUMBER: Final = re.compile(r"[\d.]{17}|\d[eE][+-]?\d{3}")
+_EXACT_JSON: Final = "exact json"
 _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
     **{name: row.from_text for name, row in TYPES.items()},
     **{
@@ -147,6 +170,7 @@ _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
         if issubclass(row.kind, date | time)
     },
     "json": _document,
+    _EXACT_JSON: _exact_document,
     "text": lambda value: base64.b64decode(value).decode("utf-8", "surrogateescape"),
     "float": float,
 }

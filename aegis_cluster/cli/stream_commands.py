@@ -96,8 +96,13 @@ def _share(context: click.Context, _option: click.Parameter, workers: int) -> No
     is_flag=True,
     help="Process what the sources have now, close all open windows, and exit.",
 )
+@click.option(
+    "--keep-windows-open",
+    is_flag=True,
+    help="With --until-end: leave the last windows and timers to the next run.",
+)
 @on_cluster(with_json=False)
-async def run(engine: StreamingEngine, make: Any, until_end: bool) -> None:
+async def run(engine: StreamingEngine, make: Any, until_end: bool, keep_windows_open: bool) -> None:
     """Run a processor until Ctrl-C or SIGTERM.
 
     PROCESSOR is a variable of MODULE: a StreamProcessor (created with None as its engine), or a
@@ -109,6 +114,8 @@ async def run(engine: StreamingEngine, make: Any, until_end: bool) -> None:
     """
     from aegis_cluster.stream.runtime.membership import LOG
 
+    if keep_windows_open and not until_end:
+        raise click.UsageError("--keep-windows-open needs --until-end.")
     click.get_current_context().with_resource(guarded_descendants())
     processor = make(engine)
     click.get_current_context().with_resource(unlogged(LOG))
@@ -118,7 +125,9 @@ async def run(engine: StreamingEngine, make: Any, until_end: bool) -> None:
         )
     note(f"{processor.application_id} is running; Ctrl-C stops it.")
     try:
-        await until_stopped(running.finish() if until_end else running.wait())
+        await until_stopped(
+            running.finish(close_windows=not keep_windows_open) if until_end else running.wait()
+        )
     finally:
         try:
             await running.stop()

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
     from aegis_cluster.event.model import Event
     from aegis_cluster.event.names import Filter
+    from aegis_cluster.event.present import Present
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import RecordColumns
 
@@ -52,11 +53,13 @@ class Piece:
 
 class Bounds(NamedTuple):
     """The bounds of a read. ends: the offsets at which to stop; None: never. stamp: in the global
-    order, the highest one at the start. from_now: skip everything up to that."""
+    order, the highest one at the start. from_now: skip everything up to that. present: in the order
+    of partitions, what to skip."""
 
     ends: Mapping[int, int] | None = None
     stamp: int = 0
     from_now: bool = False
+    present: Mapping[int, Present] = {}
 
 
 class _Frame(NamedTuple):
@@ -161,6 +164,8 @@ class Reader:
             noted, span = read_annotation(batch.annotation, batch.appended_ms or 0), Span.of(batch)
             is_wanted = any(wants(events.stream) for events in noted.streams)
             if self._bounds.from_now and noted.stamp <= self._bounds.stamp:
+                is_wanted = False
+            if (now := self._bounds.present.get(partition)) and now.is_after(batch.base_offset):
                 is_wanted = False
             self._positions[partition] = span.first
             self._add(_Frame(partition, span, batch if is_wanted else None, noted))

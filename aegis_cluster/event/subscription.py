@@ -26,6 +26,7 @@ from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, RETRY
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
+from aegis_cluster.event.present import Present, present_of
 from aegis_cluster.event.reader import Bounds, MergingReader, Piece, Reader
 
 if TYPE_CHECKING:
@@ -308,21 +309,24 @@ class EventSubscription:
         if self._bounds is not None or (self._live and not (self._from_now or self._is_global)):
             return
         info, engine = await self._store.info(), self._store.engine
-        link, stamp = self._store._events, 0
+        link, stamp, present = self._store._events, 0, dict[int, Present]()
         if self._is_global:
             stamped = await link.stamps(len(info.partitions), engine.deadline(None))
             starts = ends = {number: answer.end for number, answer in enumerate(stamped)}
             stamp = max(answer.stamp for answer in stamped)
+        elif self._from_now:
+            present = await present_of(engine.cluster, info, engine.deadline(None))
+            starts = ends = {number: it.start for number, it in present.items()}
         else:
             offsets = await list_offsets(engine.cluster, info.name, engine.deadline(None))
-            starts = {number: found.last_stable_offset for number, found in offsets.items()}
-            ends = {number: found.high_watermark for number, found in offsets.items()}
+            starts = ends = {number: found.high_watermark for number, found in offsets.items()}
         if self._from_now:
             if stamp:  # or a later append could get a lower one, and be skipped
                 await link.seal(list(ends), stamp)
             self._points = dict((await self._checked(Checkpoint.of(starts))).points)
             self._offsets, ends = dict(starts), starts
-        self._bounds = Bounds(None if self._live else ends, stamp, self._from_now and stamp > 0)
+        skips = self._from_now and stamp > 0
+        self._bounds = Bounds(None if self._live else ends, stamp, skips, present)
 
     async def _stream_so_far(self, name: str, partition: int) -> AsyncGenerator[Piece]:
         """Read the events of a stream through its index, up to the last version at the time of the

@@ -38,6 +38,7 @@ class Records:
         self._source = source
         self.info = source.topic(topic)
         self.registry = source.registry
+        self.catalog = source.catalog(topic) if self.info.settings.kind == FEED_KIND else None
         self.only_tables: Collection[str] = ()
         """The changes of a feed's other tables may be left out."""
         self.ends = dict(sorted(source.offsets(topic).items()))

@@ -15,6 +15,7 @@ from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import MIB
+from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.schemas.payloads import Payloads
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.scan import OnProgress, Piece, Ranges
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition
+    from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.schemas.decoder import Decoder
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.records import FoundOffsets
@@ -52,6 +54,8 @@ class Topics(Protocol):
     def topic(self, name: str) -> TopicInfo: ...
 
     def offsets(self, topic: str, time_ms: int | None = None) -> dict[int, FoundOffsets]: ...
+
+    def catalog(self, feed: str) -> Catalog | None: ...
 
     def registry(self, *, is_needed: bool = True) -> Decoder:
         """Return the registry's decoder. is_needed: a record names a schema."""
@@ -130,6 +134,10 @@ class Source:
         return self._call(
             lambda: settled_offsets(self._cluster, topic, self._deadline(), time_ms=time_ms)
         )
+
+    def catalog(self, feed: str) -> Catalog | None:
+        found = self._call(lambda: CatalogReader(self._cluster, feed).read(self._deadline()))
+        return None if found is None else found.catalog
 
     def registry(self, *, is_needed: bool = True) -> Payloads:
         if not is_needed:

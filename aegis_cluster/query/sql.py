@@ -20,6 +20,7 @@ import pyarrow as pa
 import pyarrow.dataset as ds
 
 from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse, QueryFailed, TopicNotFound
+from aegis_cluster.query import captured
 from aegis_cluster.query.bounds import bounds_of, named_in
 from aegis_cluster.query.records import Records
 from aegis_cluster.query.statement import TOPICS, parsed
@@ -262,15 +263,22 @@ def _result(
 ) -> tuple[T, list[str]]:
     topics, others = _topics(source, statement)
     wanted = Wanted(statement.columns, statement.has_star, may_stop=statement.has_limit)
+    of_feeds, remarks = statement.of_feeds, list[str]()
+    for name, records in topics.items():
+        captured.check_tables(records, of_feeds[name])
+        if records.catalog is not None:
+            remarks += captured.remarks(
+                records.catalog, of_feeds[name], wanted.names, statement.text
+            )
     tables = {
-        name: TopicTable(topics[name], wanted._replace(types=declared))
+        name: TopicTable(topics[name], wanted._replace(types=declared, tables=of_feeds[name]))
         for name, declared in types_by_topic(types, topics).items()
     }
     if TOPICS in statement.tables:
         connection.register(TOPICS, pa.table({"name": pa.array(source.names(), pa.string())}))
     query = _Query(connection, statement, parameters, list(tables.values()))
     try:
-        return query.answer(take)
+        result, of_tables = query.answer(take)
     except duckdb.CatalogException as error:
         for name, why in others.items():
             if f"name {name} does not exist" in str(error):
@@ -284,6 +292,7 @@ def _result(
         hints = [f"{name} has no message whose fields can be read." for name in empty]
         hints += [remark for table in tables.values() for remark in table.remarks()]
         raise QueryFailed(" ".join(["The query has failed.", *hints, _sentence(error)])) from error
+    return result, [*of_tables, *remarks]
 
 
 def _sentence(error: Exception) -> str:

@@ -22,6 +22,7 @@ from aegis_cluster.errors import Misuse
 from aegis_cluster.limits import MIB
 from aegis_cluster.query import events, remarks
 from aegis_cluster.query.bounds import Bounds
+from aegis_cluster.query.captured import declared_columns
 from aegis_cluster.query.decoding import Decoding
 from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.names import PREFIX, columns_of, for_sql, stem_of
@@ -99,6 +100,8 @@ class TopicTable:
 
     def _declare_by_subject(self) -> None:
         self._fields.declare([self._decoding.of_subject(is_empty=not any(self.ranges.values()))])
+        if (catalog := self._records.catalog) is not None:
+            self._fields.declare([declared_columns(catalog, self._wanted.tables, self._names)])
 
     def _assume(self) -> None:
         """Learn from the first records; also from the last, if a name may be a newer field."""

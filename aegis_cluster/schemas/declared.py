@@ -11,7 +11,8 @@ from decimal import Decimal
 from typing import Any, Final, TypeAlias
 
 from aegis_cluster.schemas import times
-from aegis_cluster.wire.declared import of_change
+from aegis_cluster.schemas.catalog import POSTGRES, Column
+from aegis_cluster.wire.declared import of_change, of_type
 from aegis_cluster.wire.exact_json import decimal_of
 from aegis_cluster.wire.types import PLACEHOLDER, TYPES
 
@@ -29,6 +30,10 @@ PARTS_MAX: Final = 1_000
 """Named types let a short schema describe a huge tree."""
 
 _NUMBERS: Final = ("integer", "float", "decimal")
+_IN_POSTGRES: Final = {
+    "interval": "duration", "boolean": "boolean",
+    **dict.fromkeys(("text", "character varying", "character", "enum"), "string"),
+}  # fmt: skip
 _DECIMAL: Final = re.compile(r"decimal\((\d{1,4}), ?(\d{1,4})\)")
 
 
@@ -99,6 +104,18 @@ def of_envelope(envelope: Any) -> Declared:
             if isinstance(value, str) and value != PLACEHOLDER:  # another table may have a number
                 row.setdefault(name, "string")
     return {"before": row, "after": row} if row else None
+
+
+def of_column(connector: str, column: Column) -> Declared:
+    """The type of a column in a feed's catalog; None if only its values tell."""
+    name: str | None
+    if (known := of_type(connector, column.type)) is not None:
+        name = "decimal({},{})".format(*known.digits) if known.digits else known.type
+    elif connector == POSTGRES:
+        name = _IN_POSTGRES.get(column.base)
+    else:
+        return None
+    return None if column.is_array else name  # only its values have the number of dimensions
 
 
 def number_in(value: Any) -> Decimal:

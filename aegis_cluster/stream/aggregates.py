@@ -2,22 +2,26 @@
 
 So a window stores one small value and not its records. The rule it protects: the result does not
 depend on the order in which records arrived. Therefore sums and averages of floats are exact until
-they are read (Shewchuk 1997, as in `math.fsum`).
+they are read (Shewchuk 1997, as in `math.fsum`). As in SQL and in live tables, the built-in
+aggregates skip nulls.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Context, Decimal, Inexact
 from functools import reduce
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.stream.tables.declared import interval_mean, interval_sum, is_interval
+from aegis_cluster.stream.tables.ordering import ascending
 from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.payload import base_value
-from aegis_cluster.wire.types import type_name
+from aegis_cluster.wire.types import TypedText, type_name
 
 if TYPE_CHECKING:
     By = str | Callable[[Any], Any] | None
@@ -25,6 +29,7 @@ if TYPE_CHECKING:
 
 _DECIMALS: Final = Context(prec=150_000, traps=[Inexact])
 """As many digits as PostgreSQL has. Python's default rounds to 28."""
+_MEAN_DIGITS: Final = 28
 EXACT_MAX: Final = 2**53
 """The limit up to which a float can represent every integer."""
 
@@ -107,47 +112,68 @@ class Count(_By):
 
 
 class Sum(_By):
-    """Adds numbers or durations, exactly. A sum with floats is a float that is rounded once."""
+    """Adds numbers or durations, exactly. A sum with floats is a float that is rounded once. None
+    if there are only nulls."""
 
     def initial(self) -> Any:
-        return 0
+        return None if type(self) is Sum else 0  # a subclass may add to it by itself
 
     def add(self, state: Any, value: Any) -> Any:
-        return exact_add(state, self._read(value))
+        number = self._read(value)
+        return state if number is None else exact_add(0 if state is None else state, number)
 
     def result(self, state: Any) -> Any:
         return exact_sum(state)
 
 
 class Avg(_By):
-    """Computes the mean; None if there are no records."""
+    """Computes the mean; None if there are only nulls."""
 
     def initial(self) -> Any:
         return [0, 0]
 
     def add(self, state: Any, value: Any) -> Any:
         count, total = state
-        return [count + 1, exact_add(total, self._read(value))]
+        number = self._read(value)
+        return state if number is None else [count + 1, exact_add(total, number)]
 
-    def result(self, state: Any) -> float | None:
+    def result(self, state: Any) -> Any:
         count, total = state
-        return exact_sum(total) / count if count else None
+        return mean(exact_sum(total), count) if count else None
 
 
 class Min(_By):
-    """Finds the smallest value; None if there are no records."""
+    """Finds the smallest value; None if there are only nulls."""
 
     def add(self, state: Any, value: Any) -> Any:
         number = self._read(value)
-        return base_value(number) if state is None or number < state else state
+        is_new = number is not None and (state is None or _is_below(number, state))
+        return _kept(number) if is_new else state
 
 
 class Max(_By):
-    """Finds the largest value; None if there are no records."""
+    """Finds the largest value; None if there are only nulls. NaN is the largest number."""
 
     def add(self, state: Any, value: Any) -> Any:
         number = self._read(value)
-        return base_value(number) if state is None or number > state else state
+        is_new = number is not None and (state is None or _is_below(state, number))
+        return _kept(number) if is_new else state
+
+
+def _is_below(one: Any, other: Any) -> bool:
+    """Compare as a live table does, and the application's own classes by their operator."""
+    is_plain = {type(one), type(other)}.isdisjoint((TypedText, list, tuple))
+    if is_plain and one == one and other == other:
+        with suppress(TypeError):
+            return bool(one < other)
+    try:
+        return ascending(one) < ascending(other)
+    except TypeError:
+        return bool(one < other)
+
+
+def _kept(value: Any) -> Any:
+    return value if type(value) is TypedText else base_value(value)
 
 
 @dataclass(frozen=True)
@@ -226,17 +252,22 @@ def _incremental(name: str, part: object) -> Aggregator:
 def exact_add(total: Any, number: Any) -> Any:
     """Add a number to an exact sum. The sum is an integer, another exact number, or a list of
     floats that do not overlap and together are the exact sum."""
+    if type(number) is int and type(total) is int:
+        return total + number
+    if is_interval(number):
+        return interval_sum(total, number)
+    if isinstance(number, str | bytes):
+        raise TypeError(f"{number!r:.80} is neither a number nor a duration")
     if type(total) is not list:
         if not isinstance(number, float):
-            if type(number) is int and type(total) is int:
-                return total + number
             return _exact_other(total, number)
         total = _with_number([], total)
     return _with_number(total, number)
 
 
-def exact_add_all(total: int | list[float], numbers: Sequence[float]) -> Any:
+def exact_add_all(total: int | list[float] | None, numbers: Sequence[float]) -> Any:
     """Add integers and floats up to `EXACT_MAX` to an exact sum that is far from overflowing."""
+    total = 0 if total is None else total
     if isinstance(total, int):
         if isinstance(whole := sum(numbers), int):
             return total + whole
@@ -278,6 +309,14 @@ def _with_float(partials: list[float], number: float) -> list[float]:
             kept.append(rest)
     kept.append(number)
     return kept
+
+
+def mean(total: Any, count: int) -> Any:
+    """Divide a sum. A decimal keeps all its digits, and gets some more."""
+    if isinstance(total, Decimal):
+        digits = max(_MEAN_DIGITS, len(total.as_tuple().digits) + _MEAN_DIGITS // 2)
+        return Context(prec=digits).divide(total, count)
+    return interval_mean(total, count) if is_interval(total) else total / count
 
 
 def exact_sum(total: Any) -> Any:

@@ -5,18 +5,20 @@ users = processor.source(changes("shop", "users")) accounts = processor.source(e
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.stream.tables.declared import TextTypes, text_types, with_types
 from aegis_cluster.stream.topology import Read, SpecialTopic
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.event import EventStore
+    from aegis_cluster.schemas.catalog import Catalog
 
 _OPERATIONS: Final = {"c": "insert", "r": "insert", "u": "update", "d": "delete", "t": "truncate"}
 
@@ -25,6 +27,7 @@ def changes(feed: str, *tables: str) -> SpecialTopic:
     """Return a source for the changes of a database, as `CDCEngine` writes them to its feed.
 
     feed: the feed's topic. tables: names or patterns, with or without the schema; none: all tables.
+    A table includes its partitions and heirs, whose changes have their own names.
     The key is the row's key, as JSON text. A value is a dict with `schema`, `table`, `op`
     (`"insert"`, `"update"`, `"delete"` or `"truncate"`), `before` and `after` (rows, or None) and
     `is_snapshot`. Event time is the change's time.
@@ -38,8 +41,30 @@ def changes(feed: str, *tables: str) -> SpecialTopic:
     return feed_source(feed, tables or ("*",), is_table=False)
 
 
-def feed_source(feed: str, tables: tuple[str, ...], *, is_table: bool) -> SpecialTopic:
-    """Return a source of changes. is_table: for a live table, which needs full names."""
+def by_catalog(
+    source: SpecialTopic, catalog: Catalog | None, parts: Sequence[str], *, has_types: bool
+) -> SpecialTopic:
+    """Return a source that also reads the partitions and heirs of its tables. parts: those of a
+    live table. has_types: whether the texts of a stream get their types."""
+    from aegis_cluster.cdc import names
+    from aegis_cluster.cdc.events import ChangeSource
+
+    types: dict[str, TextTypes] = {}
+    if catalog is not None and not source.is_table:
+        for table in catalog.tables:
+            named = ChangeSource("", table.schema, table.name, catalog.connector)
+            for part in catalog.parts(table) if names.is_table(named, source.parts) else ():
+                columns = part.columns if has_types else ()
+                types[part.full_name] = text_types(catalog.connector, columns)
+    tables = (*source.parts, *parts, *types)
+    return feed_source(source.topic, tables, is_table=source.is_table, types=types)
+
+
+def feed_source(
+    feed: str, tables: tuple[str, ...], *, is_table: bool, types: Mapping[str, TextTypes] = {}
+) -> SpecialTopic:
+    """Return a source of changes. is_table: for a live table, which needs full names. types: by
+    the full names of tables."""
     from aegis_cluster.cdc import names  # imported only if used
     from aegis_cluster.cdc.envelope import SNAPSHOT_OP, rows_in
     from aegis_cluster.cdc.events import ChangeSource
@@ -61,7 +86,14 @@ def feed_source(feed: str, tables: tuple[str, ...], *, is_table: bool) -> Specia
                 if (
                     table := name_if_wanted(schema, source["table"], source["connector"])
                 ) is not None:
-                    change = {"table": table, "op": _OPERATIONS[op], **rows_in(value)}
+                    change = {
+                        "table": table,
+                        "op": _OPERATIONS[op],
+                        **rows_in(value, is_exact=True),
+                    }
+                    if own := types and types.get(f"{schema}.{table}" if schema else table):
+                        for half in ("before", "after"):
+                            change[half] = change[half] and with_types(change[half], own)
                     change.update(schema=schema, is_snapshot=op == SNAPSHOT_OP)
                     yield Read(offset, key, change, int(source["ts_ms"]))
             except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as error:

@@ -36,7 +36,7 @@ from aegis_cluster.stream.tables import keys, specs
 from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.stream.tables.planner import distributed
 from aegis_cluster.stream.topology import Node, Port, SpecialTopic, Topology
-from aegis_cluster.stream.windows import span_ms, window_kind
+from aegis_cluster.stream.windows import Session, span_ms, window_kind
 from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.models.reading import model_of
 
@@ -135,25 +135,30 @@ class StreamProcessor:
         type: Any = None,
         ttl: Span | None = None,
         name: str | None = None,
+        missing_ok: bool = False,
     ) -> Table:
         """Read a topic as a table, with the latest value of each key; None deletes a key. type: see
         `source`. ttl: see `to_table`.
 
         `table(changes("shop", "orders"))` has the rows of a captured table, as dicts. The key is
-        the value of the primary key, or a tuple. Its default name is `shop.orders`.
+        the value of the primary key, or a tuple. Its default name is `shop.orders`. `start` refuses
+        a table or a column that the database does not have. missing_ok: allow that, since a later
+        migration creates it; the table is empty until then.
         """
         if not (isinstance(topic, SpecialTopic) and topic.is_feed):
+            if missing_ok:
+                raise refusal("missing_ok", missing_ok, "False, except for changes(feed, table)")
             return self.source(topic, timestamp, type=type).to_table(ttl=ttl, name=name)
         for option, value in {"timestamp": timestamp, "type": type, "ttl": ttl}.items():
             if value is not None:
                 raise refusal(option, value, "None, since a captured table equals the database's")
-        return self._captured(topic, name)
+        return self._captured(topic, name, missing_ok=bool(missing_ok))
 
-    def _captured(self, source: SpecialTopic, name: str | None) -> Table:
+    def _captured(self, source: SpecialTopic, name: str | None, *, missing_ok: bool) -> Table:
         feed, (table, *others) = source.topic, source.parts
         if others or {*table} & {*"*?"} or not (table and feed and isinstance(feed, str)):
             raise refusal("table", [feed, *source.parts], 'one table: changes("shop", "orders")')
-        made = specs.CapturedTable(detail=table, feed=feed, table=table)
+        made = specs.CapturedTable(detail=table, feed=feed, table=table, missing_ok=missing_ok)
         escaped = re.sub(r"[^A-Za-z0-9._-]", lambda odd: f"-{ord(odd[0]):x}", f"{feed}.{table}")
         name = name or escaped
         for node in self._nodes:
@@ -519,7 +524,9 @@ class Stream:
             raise ConfigError(f"Two sinks write to {target.table!r}; merge() them.", key="sink")
         if not name and all(node.name != target._step_name for node in nodes):
             name = target._step_name
-        return self._together()._step("sink", spec.WriteTable(target), name).processor
+        if is_windowed := _has_windows(nodes, self.port):
+            target = target._with_windows()
+        return self._together()._step("sink", spec.WriteTable(target, is_windowed), name).processor
 
     def _call(
         self,
@@ -666,7 +673,8 @@ class Table:
         None.
 
         on: join by a foreign key instead: a field of this table, a function of its row, or several
-        for a composite key. The result has the keys of this table. A null matches nothing.
+        for a composite key, in the order of its columns. The result has the keys of this table. A
+        null matches nothing.
         """
         if not callable(function):
             raise refusal("join", function, "a function")
@@ -760,12 +768,13 @@ class _LiveTable(Table):
         is_text = other._has_message_keys or (on is None and self._has_message_keys)
         match = keys.as_message_key if is_text else canonical
         left, detail = self._input._replace(match=match), how
+        fields: tuple[keys.By, ...] = ()
         if on is not None:
             fields, is_text = keys.fields_in("on", on), self._has_message_keys
             left = self._input._replace(route=keys.route_reader(fields, self._key_names, match))
             detail = f"{how} on {keys.described(fields)}"
         inputs = left, other._input._replace(match=match)
-        made = specs.LiveJoin(inputs, detail, function=function, how=how)
+        made = specs.LiveJoin(inputs, detail, function=function, how=how, by=fields)
         port = self._processor._add("join", made, (self._port, other._port), name)
         return self._with(port, None, is_text=is_text)
 
@@ -794,7 +803,8 @@ class GroupedTable:
             raise refusal("aggregate", aggregate, "an aggregate such as Count(), or a dict of them")
         route = keys.route_reader(by, table.key_names, with_key=self._with_key)
         detail = f"by {keys.described(by)} with {aggregator.form}"
-        made = specs.GroupBy((table._input._replace(route=route),), detail, aggregate=aggregator)
+        inputs = (table._input._replace(route=route),)
+        made = specs.GroupBy(inputs, detail, aggregate=aggregator, by=by)
         port = table._processor._add("aggregate", made, (table._port,), name)
         names = tuple(field for field in by if isinstance(field, str))
         return _LiveTable(table._processor, port, names if names == by else ())
@@ -821,6 +831,25 @@ def _joined(kind: str, made: Any, left: Stream, right: Stream, name: str | None)
     if len(left.sources | right.sources) != 1 or left.is_rekeyed or right.is_rekeyed:
         left, right = _repartitioned(left, right)
     return left._at(left.processor._add(kind, made, (left.port, right.port), name))
+
+
+def _has_windows(nodes: Sequence[Node], port: Port) -> bool:
+    """Whether the records at a port are results of windows, with the keys that they had there."""
+    ports, has_windows = {port}, False
+    for node in reversed(nodes[: port.node + 1]):
+        outputs = {output for number, output in ports if number == node.number}
+        is_rekeying = isinstance(node.spec, spec.Call) and node.spec.key_field is not None
+        if isinstance(node.spec, spec.WindowAggregate):
+            has_windows |= bool(outputs - {1})
+            if 2 in outputs and isinstance(node.spec.window, Session):
+                raise ConfigError(
+                    "Sessions grow and merge, so their early results would leave outdated rows in"
+                    " a TableSink. Call to_table() before it, which keeps each key's last result.",
+                    key="sink",
+                )
+        elif outputs and not (node.is_stateful or is_rekeying):
+            ports.update(node.inputs)
+    return has_windows
 
 
 def _unchanged(batch: Columns, _results: list[Any]) -> Columns:

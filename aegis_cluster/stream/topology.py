@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from aegis_cluster.basics.names import made
 from aegis_cluster.limits import STREAM_REPARTITIONS_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
-from aegis_cluster.stream.tables.specs import Route, TableSpec, is_live
+from aegis_cluster.stream.event_time import PROCESSING_TIME
+from aegis_cluster.stream.tables.specs import Route, TableOutput, TableSpec, is_derived, is_live
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.database import DatabaseSink
@@ -113,9 +114,11 @@ class WriteRows:
 
 @dataclass(frozen=True, slots=True)
 class WriteTable:
-    """Upserts and deletes the rows of a database's table. Its state has the unwritten changes."""
+    """Upserts and deletes the rows of a database's table. Its state has the unwritten changes.
+    with_record: its records are results of windows, each of which gets a row."""
 
     target: TableSink
+    with_record: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -352,6 +355,25 @@ class Topology:
                 numbers |= {node.number, *(port.node for port in node.inputs)}
         return numbers
 
+    @cached_property
+    def may_lag(self) -> bool:
+        """Whether live tables may fall behind. A stream that joins one would get outdated rows."""
+        later = self.behind(node for node in self.nodes if isinstance(node.spec, TableOutput))
+        return not any(isinstance(node.spec, TableLookup) for node in later)
+
+    @cached_property
+    def awaited(self) -> set[int]:
+        """The nodes for whose rows a later live table or join waits."""
+        numbers: set[int] = set()
+        for node in reversed(self.nodes):
+            if (
+                node.number in numbers
+                or is_derived(node.spec)
+                or isinstance(node.spec, TableLookup)
+            ):
+                numbers.update(port.node for port in node.inputs)
+        return numbers
+
     def carries_rows(self, node: Node) -> bool:
         """Whether a node is a repartition between two steps of live tables."""
         is_repartition = isinstance(node.spec, Repartition)
@@ -411,7 +433,7 @@ class Topology:
     def _own(self, what: str, ending: str) -> str:
         return own_topic(self.application_id + what, ending)
 
-    @property
+    @cached_property
     def source_topics(self) -> list[str]:
         """The topics that sources read, sorted."""
         topics: set[str] = set()
@@ -420,7 +442,7 @@ class Topology:
                 topics.update(node.spec.topics)
         return sorted(topics)
 
-    @property
+    @cached_property
     def repartitions(self) -> dict[str, Node]:
         """The repartition nodes by topic, in order of the nodes."""
         return {
@@ -429,7 +451,7 @@ class Topology:
             if isinstance(node.spec, Repartition)
         }
 
-    @property
+    @cached_property
     def ordered(self) -> dict[str, bool]:
         """The repartition topics on the way to a join with a table, whose records are processed in
         the order in which their sources were stored. True: a step on that way follows event time,
@@ -461,22 +483,27 @@ class Topology:
         repartition = self.repartitions.get(topic)
         if repartition is not None:
             return [repartition]
-        return [
-            node
-            for node in self.nodes
-            if isinstance(node.spec, Source) and topic in node.spec.topics
-        ]
+        return [node for node in self._steps.get(topic, ()) if not node.inputs]
 
     def steps(self, topic: str) -> list[Node]:
         """Return the nodes that run in the tasks of a topic, in order. Tasks end at repartition
         nodes that are not their roots."""
-        roots = {node.number for node in self.roots(topic)}
-        reached = set(roots)
+        return [*self._steps.get(topic, ())]
+
+    @cached_property
+    def _steps(self) -> dict[str, list[Node]]:
+        """The steps of all topics, found in one pass over the nodes."""
+        steps: dict[str, list[Node]] = {}
+        own = {node.number: topic for topic, node in self.repartitions.items()}
+        after: list[set[str]] = []  # for each node, the topics whose tasks get its outputs
         for node in self.nodes:
-            inputs = {port.node for port in node.inputs} & reached
-            if any(n in roots or not isinstance(self.nodes[n].spec, Repartition) for n in inputs):
-                reached.add(node.number)
-        return [node for node in self.nodes if node.number in reached]
+            topics = {topic for port in node.inputs for topic in after[port.node]}
+            if isinstance(node.spec, Source):
+                topics = {*node.spec.topics}
+            after.append({own[node.number]} if node.number in own else topics)
+            for topic in sorted(topics | after[-1]):
+                steps.setdefault(topic, []).append(node)
+        return steps
 
     def stateful(self, topic: str) -> list[Node]:
         """Return the nodes with state that run in the tasks of a topic."""
@@ -488,10 +515,25 @@ class Topology:
 
     def upstream(self, topic: str) -> Iterator[str]:
         """Yield the topics whose tasks write to this repartition topic."""
-        node = self.repartitions.get(topic)
-        if node is None:
-            return
-        for other in self.task_topics:
-            steps = self.steps(other)
-            if node in steps and node not in self.roots(other):
-                yield other
+        return iter(self._upstream.get(topic, ()))
+
+    @cached_property
+    def _upstream(self) -> dict[str, list[str]]:
+        writers: dict[int, list[str]] = {}
+        for topic in self.task_topics:
+            for node in self.steps(topic):
+                writers.setdefault(node.number, []).append(topic)
+        return {
+            topic: [other for other in writers[node.number] if other != topic]
+            for topic, node in self.repartitions.items()
+        }
+
+    @cached_property
+    def by_clock(self) -> set[str]:
+        """The topics whose tasks use the time of processing, or follow tasks that do."""
+        sources = (node.spec for node in self.nodes if isinstance(node.spec, Source))
+        topics = {topic for it in sources if it.timestamp is PROCESSING_TIME for topic in it.topics}
+        for topic in self.repartitions:
+            if not topics.isdisjoint(self.upstream(topic)):
+                topics.add(topic)
+        return topics

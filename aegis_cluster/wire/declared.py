@@ -132,6 +132,11 @@ def of_change(envelope: Any) -> dict[str, Column]:
         return {}
 
 
+def of_type(connector: str, declared: str) -> Column | None:
+    """A column by its type in a database; None if JSON shows the type, or it has none."""
+    return _column(declared, _IN_DATABASES.get(connector, {}))
+
+
 def _depth(value: Any) -> int:
     return 1 + max(map(_depth, value), default=0) if isinstance(value, list) else 0
 

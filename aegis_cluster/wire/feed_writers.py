@@ -48,6 +48,25 @@ def consistent_at(writer: str) -> int | None:
     return int(match[1]) if match else None
 
 
+class CatalogNote(NamedTuple):
+    """Which catalog a feed has. digest: empty after a restore, for the one that was stored last.
+    since: the offset from which the partition's rows fit it; None: the feed is not there yet."""
+
+    digest: str
+    since: int | None
+
+    def __str__(self) -> str:
+        return f"^{self.digest}:{'' if self.since is None else self.since}"
+
+
+def catalog_note(writer: str) -> CatalogNote | None:
+    """Return what a writer's name says; None for a connector of a release up to 0.4."""
+    if match := re.search(r"\^(\w*):(\d*)", writer):
+        return CatalogNote(match[1], int(match[2]) if match[2] else None)
+    restored = restored_of(writer) if writer.startswith("@") else None
+    return None if restored is None else CatalogNote("", restored.end_offset)
+
+
 def notes_after(partition: FeedPosition) -> str:
     """What the next connector keeps behind its name."""
     notes, restored = "~{}.{}".format(*inherited_at(partition)), restored_of(partition.writer)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, Self, TypeAlias
 from uuid import UUID
 
 import msgspec
@@ -51,6 +51,20 @@ class Unchanged:
 
 
 UNCHANGED: Final = Unchanged()
+
+
+class TypedText(str):
+    """The text of a column's value that sorts in another way than a text, such as an interval. It
+    is a plain text everywhere but in a processor. place: that of an enum's member."""
+
+    __slots__ = ("place", "type")
+    type: str
+    place: int
+
+    def __new__(cls, text: str, kind: str = "", place: int = 0) -> Self:
+        made = super().__new__(cls, text)
+        made.type, made.place = kind, place
+        return made
 
 
 class ValueType(NamedTuple):

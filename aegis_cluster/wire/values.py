@@ -25,7 +25,7 @@ from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
 from aegis_cluster.wire.models.kinds import is_model
 from aegis_cluster.wire.models.named import completed, decode_named, encode_named
 from aegis_cluster.wire.payload import base_value
-from aegis_cluster.wire.types import TYPES, type_of
+from aegis_cluster.wire.types import TYPES, TypedText, type_of
 
 _TUPLE: Final = 1
 _TIME: Final = 2
@@ -40,6 +40,7 @@ _MODEL: Final = 10
 _BY_NAME: Final = 11
 """Any other type of the table, as its name and its text."""
 _MODEL_WITH_REST: Final = 12
+_TYPED_TEXT: Final = 13
 _MILLION: Final = 1_000_000
 _DEPTH_MAX: Final = 64
 """The most tuples and sets within each other. Reading one takes 40 KiB of the stack, and a process
@@ -131,7 +132,7 @@ def plain_key(key: Any, depth: int = 0) -> Any:
         return key
     if kind is tuple and depth < _DEPTH_MAX:
         return tuple([plain_key(part, depth + 1) for part in key])
-    if isinstance(key, UUID):
+    if isinstance(key, UUID | TypedText):
         return str(key)
     return key.value if isinstance(key, Enum) else key
 
@@ -210,6 +211,10 @@ def _extension(convert: Callable[[Any], Any], depth: int, value: Any) -> Any:
         return msgpack.ExtType(_INTEGER, str(value).encode())
     if kind is tuple:
         return msgpack.ExtType(_TUPLE, _packed(list(value), convert, depth))
+    if kind is TypedText:
+        if convert not in (_in_state, _in_record):
+            return str(value)
+        return msgpack.ExtType(_TYPED_TEXT, pack([str(value), value.type, value.place]))
     if (converted := convert(value)) is not value:
         return converted
     if convert in (_in_state, _in_record) and is_model(kind):
@@ -273,6 +278,8 @@ def _value(code: int, data: bytes) -> Any:
     if code == _BY_NAME:
         name, _, text = data.decode().partition(" ")
         return TYPES[name].from_text(text)
+    if code == _TYPED_TEXT:
+        return TypedText(*unpack(data))
     if code == _DATE:
         return date.fromisoformat(data.decode())
     if code == _DURATION:

@@ -22,7 +22,7 @@ from aegis_cluster.config import (
 from aegis_cluster.errors import GroupNotEmpty, TopologyChanged
 from aegis_cluster.stream import StreamProcessor, changes, reset_application
 from chaos.cdc.databases import connect, kind_of
-from chaos.tables import queries, writes
+from chaos.tables import queries, schemas, writes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -44,6 +44,8 @@ class Trial:
     def __init__(self, source: str, seed: int, directory: Path, partitions: int = 1) -> None:
         self.source, self.partitions, self.rng = source, partitions, Random(seed)
         self._seed, self._directory = seed, directory
+        is_postgres = kind_of(source) not in ("sqlite", "mysql")
+        self.schema = schemas.Schema(self.rng, partitions) if is_postgres else None
         self.revision = 0
         """The newest one that was deployed."""
         self.workers: list[Any] = []
@@ -66,6 +68,8 @@ class Trial:
             if self.partitions > 1:  # an output cannot move from the feed's tasks to others
                 table = table.join(table, lambda row, _: row)
             drawn[f"drawn-{number}"] = queries.Query(table, sql)
+        if self.schema:
+            drawn["typed"] = self.schema.query(Random(self._seed), tables)
         for topic, query in drawn.items():
             query.table.sink(topic)
         return app, drawn
@@ -122,7 +126,8 @@ class Trial:
     # ---- its writes
 
     async def prepare(self, engine: StreamingEngine) -> None:
-        self._run(writes.schema(self.rng))
+        plain = writes.schema(self.rng)
+        self._run(self.schema.created(plain) if self.schema else plain)
         await self.cdc(engine)._make_feed()
         for topic in self.queries:
             await engine.create_topic(topic, partitions=1)
@@ -132,8 +137,11 @@ class Trial:
             self._run(
                 [writes.migration(self.rng, kind_of(self.source), len(self.answers["money"]))]
             )
+        elif self.schema and self.rng.random() < 0.1:
+            self._run(self.schema.migration())
         else:
-            self._run(writes.transaction(self.rng))
+            plain = writes.transaction(self.rng)
+            self._run(self.schema.within(plain) if self.schema else plain)
 
     async def write_some(self, count: int) -> None:
         for _ in range(count):

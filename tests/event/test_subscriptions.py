@@ -10,8 +10,9 @@ import pytest
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
-from aegis_cluster.event import Event, EventStore, EventSubscription, Position
+from aegis_cluster.event import Event, EventStore, EventSubscription, Outgoing, Position
 from aegis_cluster.event import link as client_events
+from aegis_cluster.event.transactions import EventTransactions
 from aegis_cluster.ids import RecordOffset
 from tests.places import in_simulated_time
 from tests.waiting import PATIENCE_S
@@ -287,4 +288,32 @@ def test_only_a_new_subscription_to_one_stream_skips_hidden_events(store_run):
             async with store.subscribe(streams, position=position, live=False) as events:
                 assert len([event async for event in events]) == count
 
+    store_run(work)
+
+
+@in_simulated_time
+@pytest.mark.parametrize("streams", ["*", "account-*", "account-0"])
+def test_from_now_skips_what_is_stored_behind_an_open_transaction(store_run, streams, monkeypatch):
+    async def held(self, *args, **options):
+        await is_released.wait()
+        return await commit(self, *args, **options)
+
+    async def work(store):
+        await store.engine.create_topic("mails")
+        home = await store.partition_of("account-0")
+        names = (f"account-{number}" for number in range(1, 50))
+        other = [name for name in names if await store.partition_of(name) == home][0]  # noqa: RUF015 - it awaits
+        mail = [Outgoing("mails", "thanks")]
+        placing = asyncio.create_task(store.append(other, Event("Placed"), publish=mail))
+        await asyncio.sleep(0.5)
+        await store.append("account-0", Event("Old"))
+        async with store.subscribe(streams, from_now=True) as events:
+            is_released.set()
+            await placing
+            await store.append("account-0", Event("New"))
+            wanted = ["New"] if streams == "account-0" else ["Placed", "New"]
+            assert [event.event_type for event in await take(events, len(wanted))] == wanted
+
+    commit, is_released = EventTransactions._commit, asyncio.Event()
+    monkeypatch.setattr(EventTransactions, "_commit", held)
     store_run(work)

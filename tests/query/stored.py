@@ -29,6 +29,8 @@ class StoredTopic:
     """The topic "t" as a source of queries. logs: the offsets and the batches of each partition.
     readings: the offsets of each reading, apart from samples."""
 
+    feed_catalog = None
+
     def __init__(self, logs, kind="log"):
         self._logs, self._kind = logs, kind
         self.readings, self.samples = [], []
@@ -57,6 +59,9 @@ class StoredTopic:
             raise TopicNotFound(name)
         settings = SimpleNamespace(kind=self._kind, holds_events=False)
         return SimpleNamespace(name=name, settings=settings)
+
+    def catalog(self, _feed):
+        return self.feed_catalog
 
     def registry(self, **_):
         return self.decoder

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.cdc.mysql.connection import (
     FORBIDDEN,
@@ -16,6 +17,10 @@ from aegis_cluster.cdc.mysql.connection import (
 )
 from aegis_cluster.cdc.mysql.values import declared_as
 from aegis_cluster.errors import SourceUnavailable
+from aegis_cluster.schemas.catalog import NOT_CHOSEN, CatalogTable, Column
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.events import ChangeSource
 
 TRANSACTIONAL: Final = ("innodb", "rocksdb")
 """Engines with transactions and consistent snapshots."""
@@ -30,6 +35,7 @@ _INTEGER_BITS: Final = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32
 _TEXTS: Final = ("varchar", "tinytext", "text", "mediumtext", "longtext")
 _BYTES: Final = ("varbinary", "tinyblob", "blob", "mediumblob", "longblob")
 _BROKEN: Final = "has a definition that the server does not show whole"
+_MEMBER: Final = re.compile(r"'((?:[^']|'')*)'")
 _ATTEMPTS: Final = 5
 _BUSY: Final = ("1205", "1684")
 """Warnings with which MariaDB leaves a locked table out of its catalogue."""
@@ -46,6 +52,13 @@ class Definition(NamedTuple):
     is_nullable: bool = True
     is_counter: bool = False
     expression: str = ""
+
+    def described(self, name: str) -> Column:
+        order = "" if self.collation.endswith("_bin") else self.collation
+        if self.kind not in ("enum", "set"):
+            return Column(name, self.type, collation=order)
+        members = (text.replace("''", "'") for text in _MEMBER.findall(self.type))
+        return Column(name, self.kind, tuple(members), order)
 
     @property
     def is_string(self) -> bool:
@@ -84,6 +97,13 @@ class CatalogueTable:
         """See `RowChange.declared`."""
         types = ((name, declared_as(column.type)) for name, column in self.definitions.items())
         return {name: declared for name, declared in types if declared is not None}
+
+    def described(self, source: ChangeSource, *, is_wanted: bool) -> CatalogTable:
+        """Return its entry in the feed's catalog."""
+        if obstacle := self.refusal if is_wanted else NOT_CHOSEN:
+            return CatalogTable(source.schema, source.table, obstacle=obstacle)
+        columns = tuple(it.described(name) for name, it in self.definitions.items())
+        return CatalogTable(source.schema, source.table, columns, self.key, self.key)
 
     @property
     def is_whole(self) -> bool:

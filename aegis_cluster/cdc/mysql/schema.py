@@ -28,6 +28,7 @@ from aegis_cluster.cdc.mysql.tokens import Name
 from aegis_cluster.cdc.mysql.values import named
 from aegis_cluster.cdc.names import Tables, hint
 from aegis_cluster.errors import SourceError
+from aegis_cluster.schemas.catalog import MYSQL, Catalog
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.binlog import TableMap
@@ -238,6 +239,13 @@ class Schema:
                 {source(name): table.names for name, table in self.tables.items()},
                 {source(name): [columns] for name, columns in before.items()},
                 {source(new): source(old) for new, old in self._renamed.items()},
+                Catalog(
+                    MYSQL,
+                    tuple(
+                        table.described(source(name), is_wanted=bool(self.scope.wanted([name])))
+                        for name, table in self.tables.items()
+                    ),
+                ),
             )
         )
 

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.names import Tables, table_hint
 from aegis_cluster.cdc.postgres.basis import Basis, CapturedTable, Name
+from aegis_cluster.cdc.postgres.description import Sending, described, traces
 from aegis_cluster.cdc.postgres.publication import Sent
 from aegis_cluster.cdc.postgres.rows import TableRows
 from aegis_cluster.cdc.postgres.stamps import has_only_newer_rows, read_stamps
 from aegis_cluster.cdc.postgres.types import OWN_TYPES, TypeTable
 from aegis_cluster.cdc.source import replace_warnings
 from aegis_cluster.errors import SourceError
+from aegis_cluster.schemas.catalog import NOT_CHOSEN, Catalog
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.connection import Ask
@@ -109,6 +111,7 @@ class Catalogue:
         self._ask, self.database, self._feed, self._wanted = ask, database, feed, wanted
         self._publication, self._warnings = publication, warnings
         self._keyless: set[str] = set()
+        self._sending: dict[int, Sending] = {}
         self._version = int(ask("SHOW server_version_num")[0][0]) // 10_000
         self._declared: dict[tuple[int, int], str] = {}
         self._types = TypeTable()
@@ -120,7 +123,7 @@ class Catalogue:
         self._publication.look()
         tables: dict[Name, CapturedTable] = {}
         warnings: dict[str, str] = {}
-        self.there, self.present = {}, set()
+        self.there, self.present, self._sending = {}, set(), {}
         for row in map(_Listed._make, self._ask(_TABLES)):
             name = row.schema, row.table
             sent = tuple(
@@ -131,10 +134,12 @@ class Catalogue:
             columns = zip(sent, row.columns, row.generated, strict=True)
             named = tuple(own if generated else column for own, column, generated in columns)
             self.there[name] = Basis(row.oid, tuple(row.key), named)
+            reason = self._obstacle(row, sent) if self.is_wanted(name) else NOT_CHOSEN
+            self._sending[row.oid] = Sending(sent, tuple(row.key), (reason or "").rstrip("."))
             if not self.is_wanted(name):
                 continue
             self.present.add(name)
-            if (reason := self._obstacle(row, sent)) is not None:
+            if reason is not None:
                 warnings[row.quoted] = f"Table {row.quoted} of {self.database} {reason}"
                 continue
             basis = Basis(row.oid, tuple(row.key), sent)
@@ -205,7 +210,15 @@ class Catalogue:
         hint = table_hint(missing[0], self.there)
         return SourceError(f"The database {self.database} has {which}; {hint}")
 
-    def since(self, before: Mapping[Name, Basis]) -> Tables:
+    def catalog(self) -> Catalog:
+        """Describe the tables of the last `look` for the feed."""
+        return described(self._ask, self._sending)
+
+    def traces(self) -> object:
+        """See `description.traces`."""
+        return traces(self._ask)
+
+    def since(self, before: Mapping[Name, Basis], catalog: Catalog) -> Tables:
         """Return the current tables, compared with earlier ones."""
         names = {basis.oid: name for name, basis in before.items()}
         return Tables(
@@ -216,6 +229,7 @@ class Catalogue:
                 for name, basis in self.there.items()
                 if names.get(basis.oid, name) != name
             },
+            catalog,
         )
 
     def source(self, name: Name) -> ChangeSource:

@@ -432,6 +432,7 @@ class Reader:
             return Consistency(frozenset([ALL_TABLES]), is_open)
         if not output.is_settled or any(batch.changes for batch in output.batches):
             return None
+        self._watch.doubt()
         if not is_open and not self._snapshots.is_reading_whole:
             self._watch.make_sure()
         tables = frozenset(".".join(asked.name) for asked in output.progress.asked)

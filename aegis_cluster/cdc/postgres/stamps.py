@@ -39,7 +39,11 @@ SELECT c.oid, c.relfilenode, pg_snapshot_xmin(pg_current_snapshot())::xid::text,
     (SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND contype = 'p'
         AND c.relreplident = 'f'),
     ARRAY(SELECT ARRAY[atttypid::int8, xmin::text::int8] FROM pg_attribute
-        WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)
+        WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum),
+    ARRAY(WITH RECURSIVE above (oid, tie) AS (SELECT c.oid, NULL UNION
+            SELECT inhparent, inhparent || ':' || i.xmin FROM above, pg_inherits i
+            WHERE inhrelid = above.oid AND NOT inhdetachpending)
+        SELECT tie FROM above WHERE tie IS NOT NULL ORDER BY 1)
 FROM pg_class c LEFT JOIN pg_publication p ON p.pubname = %s
     LEFT JOIN pg_publication_rel own ON own.prpubid = p.oid AND own.prrelid = c.oid
 WHERE c.oid = ANY (%s::oid[])
@@ -97,7 +101,8 @@ class Stamp:
     the publication names the table itself. is_narrowed: whether it sends only some columns or rows.
     key: the id of a primary key that the stream does not describe (`REPLICA IDENTITY FULL`). file:
     the id of its file. columns: by their numbers. horizon: all older transactions had ended when
-    this was read.
+    this was read. ties: identify the rows that make it a part of other tables; None: a release up
+    to 0.4 has stored this.
     """
 
     published: str
@@ -107,6 +112,7 @@ class Stamp:
     file: int
     columns: tuple[ColumnStamp, ...]
     horizon: str = field(compare=False)
+    ties: tuple[str, ...] | None = None
 
     def gap(
         self,
@@ -139,7 +145,9 @@ class Stamp:
                 return Gap("was rewritten, and may have been UNLOGGED")
             changed |= {*altered}
         if not changed:
-            return None
+            # Live tables of its new parent have passed over its rows.
+            is_attached = before.ties is not None and {*(self.ties or ())} - {*before.ties}
+            return Gap("has become a part of another table", False) if is_attached else None
         return Gap(f"may have other values in {', '.join(sorted(changed))}", bool(changed & {*key}))
 
 
@@ -148,7 +156,7 @@ def read_stamps(
 ) -> dict[int, Stamp]:
     """Return the stamps of tables, by their ids. version: the server's, such as 15."""
     rows = ask(_STAMPS.format(_BY_SCHEMA if version >= 15 else ""), publication, [*oids])
-    own_types = {kind for *_, columns in rows for kind, _ in columns if kind >= OWN_TYPES}
+    own_types = {kind for *_, columns, _ in rows for kind, _ in columns if kind >= OWN_TYPES}
     parts: defaultdict[int, dict[str, str]] = defaultdict(dict)
     for kind, part, written in ask(_PARTS, [*own_types]) if own_types else ():
         parts[kind][part] = written
@@ -156,8 +164,9 @@ def read_stamps(
         oid: Stamp(
             " ".join([writer, *ways, *parents]) if ways else "", is_listed, oid in narrowed, key,
             file, tuple(ColumnStamp(kind, by, parts[kind]) for kind, by in columns), horizon,
+            tuple(ties),
         )
-        for oid, file, horizon, writer, is_listed, ways, parents, key, columns in rows
+        for oid, file, horizon, writer, is_listed, ways, parents, key, columns, ties in rows
     }  # fmt: skip
 
 

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.publication import Publication
     from aegis_cluster.cdc.postgres.rows import TableRows
     from aegis_cluster.cdc.postgres.stream import ChangeStream
+    from aegis_cluster.schemas.catalog import Catalog
 
 LOOK_S: Final = 5.0
 """The interval between comparisons with the catalogue, in seconds."""
@@ -55,13 +56,14 @@ class TableWatch:
     id."""
     _unsaved: int | None = None
     """The number of the mark that has to be in the feed before `basis` is saved."""
+    _catalog: Catalog | None = None
+    _traces: object = None
+    """Those of partitions and enums before the last comparison; None: the database has neither."""
 
     def start(self) -> None:
         """Create the publication if it does not exist, and load the basis that it stores."""
         publication, catalogue = self._publication, self._catalogue
-        tables = catalogue.look()
-        self._check_publication()
-        self._on_tables(catalogue.since(publication.saved))
+        tables = self._report(publication.saved)
         self._number, missing = publication.number(), catalogue.missing()
         if self._number is not None:
             if missing:
@@ -74,6 +76,21 @@ class TableWatch:
             self._number = publication.number()
         self._publish_only(tables)
         self.basis = dict(publication.saved)
+
+    def _report(self, known: Mapping[Name, Basis]) -> dict[Name, CapturedTable]:
+        """Read the tables, and tell the connector if they differ from the known ones."""
+        catalogue, traces = self._catalogue, self._catalogue.traces()
+        tables = catalogue.look()
+        self._check_publication()
+        catalog = catalogue.catalog()
+        if catalog != self._catalog or catalogue.there != known:
+            self._on_tables(catalogue.since(known, catalog))
+        has_some = any(
+            table.parents or table.is_partitioned or any(it.members for it in table.columns)
+            for table in catalog.tables
+        )
+        self._catalog, self._traces = catalog, traces if has_some else None
+        return tables
 
     def reset(self) -> None:
         """Reset the basis to the current tables, before all rows are read."""
@@ -127,6 +144,11 @@ class TableWatch:
 
     # ---- comparisons with the catalogue
 
+    def doubt(self) -> None:
+        """Notice a new partition or member of an enum, before a point counts as consistent."""
+        if self.is_sure and self._traces is not None:
+            self.is_sure = self._catalogue.traces() == self._traces
+
     def make_sure(self) -> None:
         """Compare the tables now if one may have been altered."""
         if not self.is_sure and self._look_s < SLOW_LOOK_S:
@@ -148,11 +170,7 @@ class TableWatch:
             return
         begun = system.monotonic()
         self.look_at = begun + LOOK_S
-        known = self._catalogue.there
-        tables = self._catalogue.look()
-        self._check_publication()
-        if self._catalogue.there != known:
-            self._on_tables(self._catalogue.since(known))
+        tables = self._report(self._catalogue.there)
         self._publish_only(tables)
         before = dict(self.basis)
         for name in sorted(before.keys() | tables.keys()):

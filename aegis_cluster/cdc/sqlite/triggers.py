@@ -12,6 +12,7 @@ from aegis_cluster.cdc.names import Tables, hint, quoted, without_case
 from aegis_cluster.cdc.source import (
     replace_warnings,
 )
+from aegis_cluster.cdc.sqlite.description import described
 from aegis_cluster.cdc.sqlite.file import GONE, NEWS, START, CapturedFile
 from aegis_cluster.cdc.sqlite.schema import (
     LOG,
@@ -32,6 +33,7 @@ from aegis_cluster.cdc.sqlite.schema import (
     widen_log,
 )
 from aegis_cluster.errors import SourceError
+from aegis_cluster.schemas.catalog import NOT_CHOSEN
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
@@ -66,7 +68,8 @@ class Triggers:
         there = [
             describe(self._file.connection, name) for name in user_tables(self._file.connection)
         ]
-        self._report_tables(there, known)
+        reported = self._tables(there, known)
+        self._on_tables(reported)
         for table in there:  # after a rename, another table may need the names of its triggers
             triggers = triggers_on(self._file.connection, table.name)
             self._create((), [name for name in triggers if first_name(name) != table.name])
@@ -92,6 +95,10 @@ class Triggers:
             )
         if self._file.state(_ORDERED) is None:
             self._file.set_state(_ORDERED, 1)
+        obstacles = {table.name: NOT_CHOSEN for table in there if table.name not in chosen}
+        obstacles |= {name: f"cannot be captured: {reason}" for name, reason in left_out.items()}
+        catalog = described(self._file.connection, there, obstacles)
+        self._on_tables(reported._replace(catalog=catalog))
         self._file.schema_version = self._file.pragma("schema_version")
 
     def _renumbered(self, tables: Iterable[TableSchema]) -> list[str]:
@@ -102,8 +109,8 @@ class Triggers:
             self._file.run(f"INSERT INTO {ROWIDS} (rowid) VALUES (2)")
         return [table.name for table in tables if rowid == 1 and not table.key]
 
-    def _report_tables(self, there: Sequence[TableSchema], known: Mapping[str, int]) -> None:
-        """Report the tables to the connector, which compares the settings with them."""
+    def _tables(self, there: Sequence[TableSchema], known: Mapping[str, int]) -> Tables:
+        """Return the tables for the connector, which compares the settings with them."""
         schemas = {*known.values()}
         if (
             self._file.schema_version < 0
@@ -119,7 +126,7 @@ class Triggers:
             if first_name(trigger) != table.name
         }
         now = {self._file.source(table.name): table.columns for table in there}
-        self._on_tables(Tables(now, before, renamed))
+        return Tables(now, before, renamed)
 
     def _release(self, name: str, schema: int) -> None:
         """Stop capturing a table that was dropped or is no longer wanted."""

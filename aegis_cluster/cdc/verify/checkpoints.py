@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.column_filter import Tracker
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog
 
 WARNINGS_MAX: Final = 100
 _INTERRUPTED: Final = "The connector starts again."
@@ -60,6 +61,8 @@ class _Request:
     end: Any = None
     """Where the log ended after the request was made; None: that is not known yet."""
     room: Room | None = None
+    catalog: Catalog | None = None
+    """The one that the source had read before `end`."""
 
 
 @dataclass
@@ -74,6 +77,9 @@ class Checkpoints:
     _watches: list[Watch] = field(default_factory=list)
     _more: bool = True
     is_sending: bool = False
+    catalog: Catalog | None = None
+    """The newest one that the source has reported."""
+    _own: _Request | None = None
 
     async def reach(self, rows: Sequence[Change] = (), watch: Watch | None = None) -> Checkpoint:
         """Wait until the feed has all that is committed now. rows: are sent then, if `watch` has
@@ -99,6 +105,11 @@ class Checkpoints:
 
     # ---- for the connector
 
+    def want(self) -> None:
+        """Have a checkpoint follow, for which nobody waits."""
+        if self._own is None and hasattr(self._source, "log_end"):
+            self._own = _Request(asyncio.get_running_loop().create_future(), (), None)
+
     async def read(self) -> SourceBatch:
         """Return the source's next batch, or the batch of a request whose time has come."""
         batch = await self._read()
@@ -110,7 +121,7 @@ class Checkpoints:
 
     async def _read(self) -> SourceBatch:
         self.is_sending = True
-        for request in [request for request in self._requests if request.room is None]:
+        for request in [it for it in (self._own, *self._requests) if it and it.room is None]:
             request.room = await self._room_for(request)
             if request.room is not None:
                 return SourceBatch(more=self._more, checkpoint=request)
@@ -123,7 +134,8 @@ class Checkpoints:
             has_read, request.end = request.end, True
             is_idle = has_read and not self._more and not self._source.progress()
             return Room((0, 0)) if is_idle else None
-        if request.end is None:
+        if request.end is None or request.catalog is not self.catalog:
+            request.catalog = self.catalog
             request.end = await self._source.log_end()
         room: Room | None = await self._source.room_after(request.end, len(request.rows))
         return room
@@ -159,7 +171,9 @@ class Checkpoints:
     async def sent(self, batch: SourceBatch) -> None:
         """Note that a batch is in the feed, before the next one is sent."""
         request = batch.checkpoint
-        if request is not None:
+        if request is self._own:
+            self._own = None
+        elif request is not None:
             offsets = await feed_ends(self._engine, self._feed)
             room: Room = request.room
             copies = [source.full_name for source in self.tracker.settings.copies.originals]
@@ -171,7 +185,7 @@ class Checkpoints:
 
     def interrupt(self) -> None:
         """Note that the connector has stopped sending. Another one may send changes meanwhile."""
-        self.is_sending = False
+        self.is_sending, self._own = False, None
         for watch in self._watches:
             watch.unchanged.clear()
         for request in self._requests:

@@ -44,6 +44,12 @@ class AskOffsets(Struct, tag=True):
     time_ms: int | None
 
 
+class AskCatalog(Struct, tag=True):
+    """The answer is the `Catalog` of a feed, or None."""
+
+    topic: str
+
+
 class AskPiece(Struct, tag=True):
     """The next `Piece` of a scan, of which these offsets are left, by partition."""
 
@@ -85,7 +91,7 @@ class Failed(Struct, tag=True):
     message: str
 
 
-Ask = AskNames | AskTopic | AskOffsets | AskPiece | AskSchema | AskLatest
+Ask = AskNames | AskTopic | AskOffsets | AskCatalog | AskPiece | AskSchema | AskLatest
 
 
 def framed(message: Any) -> bytearray:

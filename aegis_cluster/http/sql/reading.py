@@ -17,6 +17,7 @@ from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.decoding import UsersPayloads
 from aegis_cluster.http.sql import protocol
 from aegis_cluster.query.source import next_stored
+from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.schemas.model import InvalidSchema
 
 if TYPE_CHECKING:
@@ -53,6 +54,10 @@ class Reading:
             case protocol.AskOffsets(name, time_ms):
                 name = self._topics[name].name
                 return await list_offsets(self._cluster, name, self._deadline(), time_ms=time_ms)
+            case protocol.AskCatalog(name):
+                reader = CatalogReader(self._cluster, self._topics[name].name)
+                found = await reader.read(self._deadline())
+                return found and found.catalog
             case protocol.AskPiece():
                 return await self._piece(asked)
             case protocol.AskSchema(schema_id, subject):

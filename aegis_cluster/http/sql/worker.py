@@ -22,6 +22,7 @@ from aegis_cluster.http.sql import protocol
 from aegis_cluster.limits import MIB
 from aegis_cluster.query import results
 from aegis_cluster.query.calls import require
+from aegis_cluster.schemas.catalog import Catalog
 from aegis_cluster.schemas.decoder import Decoder
 from aegis_cluster.schemas.jobs import Source
 from aegis_cluster.wire.descriptions import TopicInfo
@@ -70,6 +71,10 @@ class Gateway:
 
     def offsets(self, topic: str, time_ms: int | None = None) -> dict[int, FoundOffsets]:
         return dict(self._ask(protocol.AskOffsets(topic, time_ms), dict[int, FoundOffsets]))
+
+    def catalog(self, feed: str) -> Catalog | None:
+        catalog: Catalog | None = self._ask(protocol.AskCatalog(feed), Catalog | None)
+        return catalog
 
     def _schema(self, schema_id: int, subject: str) -> Source | None:
         source: Source | None = self._ask(protocol.AskSchema(schema_id, subject), Source | None)

@@ -29,6 +29,7 @@ from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
 from aegis_cluster.stream.deployments.layout import check_topics, laid_out, sources_of
 from aegis_cluster.stream.deployments.plan import Comparison, Facts, Plan
 from aegis_cluster.stream.deployments.sink_checks import checked_sinks
+from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
@@ -55,6 +56,7 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         comparison = await survey.compare(is_preview=True)
         plan = comparison.plan
         await check_topics(engine, comparison.topology)
+        plan = replace(plan, warnings=(*plan.warnings, *await check_catalogs(engine, topology)))
         refusals = await losses(app, comparison.topology, comparison.deployment)
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
         refusals = [str(error)]
@@ -83,6 +85,8 @@ async def _deployed(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
 ) -> Layout:
     app = Application(engine, topology.application_id)
+    for warning in await check_catalogs(engine, topology):
+        LOG.warning("%s: %s", app.id, warning)
     try:
         while (layout := await _deploy(app, topology, settings)) is None:
             LOG.debug("Another process has deployed %s meanwhile.", app.id)

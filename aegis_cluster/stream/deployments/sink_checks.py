@@ -12,7 +12,7 @@ from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.stream.aggregates import Together
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
-from aegis_cluster.stream.topology import WindowAggregate, WriteTable
+from aegis_cluster.stream.topology import WriteTable
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment
@@ -61,7 +61,9 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
                 may_have_rows = history is not None or sink.keep_rows
                 if not may_have_rows and table_writer.has_rows(target, sink.table):
                     raise table_writer.foreign_rows(target, sink.table, app)
-                _check_key(topology, node, target)
+                if node.spec.with_record:
+                    table_writer.require_windows(target, sink.table, app)
+                _check_key(node, target)
                 _check_columns(topology, node, target)
     if offsets and not is_there:
         report.lost.add(node.name)
@@ -69,11 +71,9 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
         report.blank[node.name] = blank
 
 
-def _check_key(topology: Topology, node: Node, target: Any) -> None:
-    """The key of a windowed result has its window, too."""
+def _check_key(node: Node, target: Any) -> None:
     sink = node.spec.target
-    windows = (each for each in topology.nodes if isinstance(each.spec, WindowAggregate))
-    if not sink.key or node.number in {later.number for later in topology.behind(windows)}:
+    if not sink.key:
         return
     keys = [key for key in target.unique_keys(sink.table) if key]
     if frozenset(map(target.spelled, sink.key)) not in keys:

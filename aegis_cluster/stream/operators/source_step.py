@@ -27,7 +27,7 @@ from aegis_cluster.wire.payload import distinct_headers, encode_payload
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Schemas
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.topology import Node
+    from aegis_cluster.stream.topology import Node, SpecialTopic
     from aegis_cluster.wire.records import RecordColumns
 
 
@@ -56,6 +56,7 @@ class SourceStep(Step):
     def __init__(self, node: Node, context: Context, schemas: Schemas | None) -> None:
         super().__init__(node, context)
         self._schemas, self._time_of = schemas, time_reader(node.spec.timestamp)
+        self.reader: SpecialTopic | None = node.spec.reader
         roots = context.topology.roots(context.source.topic)
         is_table = node.spec.timestamp is None and any(root.spec.timestamp for root in roots)
         is_aside = node.spec.timestamp and not moves_time(context.topology, node, roots)
@@ -140,13 +141,14 @@ class SourceStep(Step):
 
     def _converted(self, records: Records) -> Columns:
         """Return the records of a topic that needs its source's reader."""
+        assert self.reader is not None
         try:
-            values = list(self.node.spec.reader.read(records))
+            values = list(self.reader.read(records))
         except Exception:  # noqa: BLE001 - a topic may contain anything
             values = []
             for index, offset in enumerate(records.offsets):
                 try:
-                    values += self.node.spec.reader.read(part_of(records, index, index + 1))
+                    values += self.reader.read(part_of(records, index, index + 1))
                 except Exception as error:  # noqa: BLE001 - the record that failed
                     self.context.failed(self.node, offset, error)
         batch = Columns.empty()

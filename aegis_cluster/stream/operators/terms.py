@@ -101,12 +101,12 @@ def _is_sum(state: Any) -> bool:
 
 
 def _is_extreme(state: Any) -> bool:
-    return state is None or type(state) in _NUMBERS
+    return state is None or (type(state) in _NUMBERS and state == state)
 
 
 _WAYS: Final[dict[type[Any], tuple[Any, Any, Any]]] = {
     Count: (_counted, _is_sum, lambda state, terms: state + sum(terms)),
-    Sum: (_numbers, _is_sum, exact_add_all),
+    Sum: (_numbers, lambda state: state is None or _is_sum(state), exact_add_all),
     Avg: (
         _numbers,
         lambda state: _is_sum(state[1]),

@@ -6,17 +6,22 @@ number in the same transaction. So it gets each change once, from whichever work
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.limits import KIB
+from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS
 from aegis_cluster.stream.stores.state import key_bytes, time_bytes
+from aegis_cluster.stream.tables.shapes import A_FUNCTION, Shapes
 from aegis_cluster.wire.values import pack, pack_record, plain_key, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.sinks.table_sink import TableSink
+    from aegis_cluster.stream.tables.column_types import Field
     from aegis_cluster.stream.topology import Node
 
 PAGE_BYTES: Final = 256 * KIB
@@ -37,23 +42,47 @@ class WriteTableStep(Step):
         self.written = -1
         self._changes: dict[bytes, bytes] = {}
         self._size = 0
+        self.is_windowed: bool = node.spec.with_record
+        self.shape = Shapes(context.topology, {}, {}).of_input(node)
+        """What is known of its rows."""
+
+    def expected(self, key_names: Sequence[str]) -> dict[str, Field]:
+        """Return the fields that its columns are expected to have."""
+        key, value = self.shape.key or (), self.shape.value
+        fields = dict(zip(key_names, key, strict=True)) if len(key) == len(key_names) else {}
+        return {
+            **fields,
+            **self.shape.fields,
+            **({self.sink.value: value} if value else {}),
+        } | fields
 
     async def process(self, batch: Columns, index: int) -> None:
+        first, *others = self.shape.key or (None, None)
+        is_array = first is not None and not others and first.column.name != A_FUNCTION
         for at, (key, value) in enumerate(
             zip(map(plain_key, batch.keys), batch.values, strict=True)
         ):
             try:
-                self._add(key, self.sink._row(key, value))
+                if is_array and type(key) is tuple:
+                    key = (key,)
+                window = self._window(batch, at) if self.is_windowed else {}
+                self._add(key, self.sink._row(key, value, window), window)
             except Exception as error:  # noqa: BLE001 - keys and values are the user's
                 self.context.failed(self.node, batch.origins[at], error, batch.window_at(at))
             if self._size >= PAGE_BYTES:
                 self.flush()
 
-    def _add(self, key: Any, row: dict[str, Any] | None) -> None:
+    def _window(self, batch: Columns, at: int) -> dict[str, Any]:
+        window = batch.window_at(at)
+        bounds = map(moment_of, window[1:]) if window else (None, None)
+        return dict(zip(WINDOW_COLUMNS, bounds, strict=True))
+
+    def _add(self, key: Any, row: dict[str, Any] | None, window: dict[str, Any]) -> None:
         new = [name for name in row or () if name not in self._nulls]
         for name in new:
             self.sink._check_name("column", name)
-        change = self._changes[key_bytes(key)] = pack_record([key, row])
+        entry = key_bytes(key) + (pack([*window.values()]) if window else b"")
+        change = self._changes[entry] = pack_record([key, row])
         self._nulls |= dict.fromkeys(new)
         self._size += len(change)
         self.context.count("written", 1)

@@ -18,6 +18,7 @@ from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.deployments.layout import keys_have_moved
 from aegis_cluster.stream.operators.source_step import part_of
+from aegis_cluster.stream.runtime.catalogs import Catalogs
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.own_offsets import OwnOffsets
 from aegis_cluster.stream.runtime.task import Task
@@ -48,6 +49,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             self.application_id, self.layout.topology.database_sinks
         )
         self._writers: dict[TopicPartition, FencedWriter] = {}
+        self.catalogs = Catalogs(self.engine, self.layout.topology)
         self.cycle = Cycle(self.layout)
         self.lock = asyncio.Lock()
         """Held while tasks process or commit. Partitions are assigned and revoked in between."""
@@ -156,6 +158,11 @@ class ActiveTasks(dict[TopicPartition, Task]):
         """Note that a partition is not idle."""
         self.active_at[partition] = asyncio.get_running_loop().time()
 
+    async def follow_catalogs(self) -> None:
+        """Give all tasks the catalogs of their feeds. Raises `ConfigError`."""
+        for task in await self.catalogs.tend(self.values()):
+            self.cycle.add(task)
+
     async def process(self, batch: MessageBatch) -> None:
         """Give a task the part of a batch that it has not processed yet."""
         partition = TopicPartition(batch.topic, batch.partition)
@@ -167,6 +174,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             return
         new = part_of(batch, done, len(batch)) if done else batch
         self.touch(partition)
+        await self.catalogs.give(task)
         await task.process(new, self.now_ms(), new.columns.appended_ms)
         task.last = Point(task.position, batch.columns.fingerprint)
         self.cycle.absorbed += task.absorbed(len(new))

@@ -238,6 +238,11 @@ class Cycle:
                 self.counts["written"] += 1
             except AegisError as error:
                 task.context.failed(sent.node, batch.origins[index], error, batch.window_at(index))
+                if isinstance(writer.spec, TableOutput) and value is not None:
+                    # A skipped row is absent, so its last value must not stay.
+                    self._results(
+                        task, sent._replace(batch=batch.taken([index]).with_values([None]))
+                    )
 
     def _check_size(self, size: int, topic: str) -> None:
         limit = self._layout.message_bytes[topic]

@@ -21,16 +21,17 @@ from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
-    from aegis_cluster.stream.runtime.shared_time import Board
+    from aegis_cluster.stream.runtime.shared_time import Board, EventTime
     from aegis_cluster.stream.runtime.task import Task
 
 LOG = logging.getLogger(__name__)
 
 
 class EndOfInput:
-    """Finishes the tasks of one worker."""
+    """Finishes the tasks of one worker. closes: whether they close their windows."""
 
-    def __init__(self, tasks: ActiveTasks, board: Board) -> None:
+    def __init__(self, tasks: ActiveTasks, board: Board, time: EventTime, *, closes: bool) -> None:
+        self._time, self._closes = time, closes
         self._tasks, self._finished, self._cluster = tasks, board.finished, tasks.engine.cluster
         self._ends: dict[TopicPartition, int] = {}
         self._closed: dict[TopicPartition, Task] = {}
@@ -38,7 +39,8 @@ class EndOfInput:
         self._busy_at = self._cluster.now()
         topology, counts = tasks.layout.topology, tasks.layout.partitions
         inner = [TopicPartition(t, n) for t in topology.repartitions for n in range(counts[t])]
-        everything = [*sorted(tasks.sources()), *inner]
+        self._sources = sorted(tasks.sources())
+        everything = [*self._sources, *inner]
         upstream = {topic: {*topology.upstream(topic)} for topic in counts}
         self._writers = {
             task: {str(writer) for writer in everything if writer.topic in upstream[task.topic]}
@@ -80,8 +82,14 @@ class EndOfInput:
         if task.name in self._finished:
             return
         if self._closed.get(task.source) is not task:
+            if not (self._closes or task.is_behind_repartition):
+                # Otherwise a partition without records would keep all windows open for ever.
+                self._finished.add(f"{task.name} read")
+                if any(f"{source} read" not in self._finished for source in self._sources):
+                    return
+                await self._time.follow_fastest(task)
             self._closed[task.source] = task
-            await task.close(now_ms)
+            await task.close(now_ms, closes_windows=self._closes)
             self._tasks.cycle.add(task)
         elif task.source not in self._tasks.cycle.changed:
             self._finished.add(task.name)

@@ -40,7 +40,6 @@ class FeedEnds:
         self._backlogs: dict[Task, Backlog] = {}
         self._ask_at = self._backlogs_at = 0.0
         self._warn_at: dict[TopicPartition, float] = {}
-        self._unchecked: set[TopicPartition] = set()
 
     async def tend(self, subscriber: Subscriber) -> None:
         """Look after each task that waits. Call it before a task gets its first batch."""
@@ -52,14 +51,10 @@ class FeedEnds:
             may_lag = task.rebuild.may_lag and not isinstance(task, FillTask)
             if consistency.captured and consistency.end is None:
                 consistency.end = (await stored_offsets(self._tasks.engine, source)).stop
-                is_split = self._tasks.layout.partitions[source.topic] > 1
-                if not is_split and not isinstance(task, FillTask):
-                    self._unchecked.add(source)
             elif may_lag and not consistency.tables and not consistency.is_postponed:
                 consistency.end = NEVER
             if consistency.is_settled or isinstance(task, FillTask):
                 self._warn_at.pop(source, None)
-                self._check_names(task)
             elif is_time and not transactional_positions(subscriber).must_go_back:
                 await self._settle(task, subscriber._buffer.positions().get(source, -1))
                 self._warn(task, now)
@@ -130,13 +125,3 @@ class FeedEnds:
                 " release 0.4 or later.",
                 *(self._tasks.application_id, task.source),
             )
-
-    def _check_names(self, task: Task) -> None:
-        """Warn once of tables that the feed does not know, since their names may be mistyped."""
-        end, topic = task.context.consistency.end or 1, task.source.topic
-        if task.source in self._unchecked and task.position >= end:
-            self._unchecked.remove(task.source)
-            for step in task.captured:
-                if step.key_names is None:
-                    text = "%s: feed %s has no row of a table %r so far, so that table is empty."
-                    LOG.warning(text, self._tasks.application_id, topic, step.node.spec.table)

@@ -39,7 +39,8 @@ PATIENCE_S: Final = 10.0
 
 
 class FeedRows:
-    """The rows of some tables in one partition. may_skip: whether nothing needs the history."""
+    """The rows of some tables in one partition. parts: their partitions and heirs. may_skip:
+    whether nothing needs the history."""
 
     def __init__(
         self,
@@ -47,11 +48,13 @@ class FeedRows:
         application_id: str,
         source: TopicPartition,
         tables: list[str],
+        parts: list[str],
         *,
         may_skip: bool,
     ) -> None:
         self._engine, self._app, self._source = engine, application_id, source
         self._tables, self._may_skip, self._now = tables, may_skip, engine.cluster.now
+        self._names = [*tables, *parts]
         self._control: control_topic.ControlTopic | None = None
         self._errors: set[str] | None = None
         """The notes with an error that were there before it has asked."""
@@ -132,7 +135,7 @@ class FeedRows:
         if type(source) is not dict:
             return False
         name = ".".join(str(source[part]) for part in ("schema", "table") if source.get(part))
-        return is_among(name, self._tables)
+        return is_among(name, self._names)
 
     # ---- the connector
 

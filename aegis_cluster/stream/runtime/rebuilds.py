@@ -72,6 +72,7 @@ class Rebuilds:
             await self._find_rows(task, load, subscriber, position)
             position = max(position, task.position)
         if task.rebuild.is_pausing:
+            subscriber._buffer.pause(task.source)  # a catalog may begin a load at any time
             self._tasks.touch(task.source)
         if progress.stale:
             cycle.records += work.delete_stale(task)
@@ -105,8 +106,9 @@ class Rebuilds:
         if known.rows is None:
             may_skip = task.rebuild.may_lag and (may_jump or not is_alone)
             tables = [step.node.spec.table for step in work.loading(task, load)]
+            parts = [part for step in work.loading(task, load) for part in step.parts]
             known.rows = FeedRows(
-                self._engine, self._app.id, task.source, tables, may_skip=may_skip
+                self._engine, self._app.id, task.source, tables, parts, may_skip=may_skip
             )
         if load.since is not None:
             load.until = await known.rows.end(load.since)

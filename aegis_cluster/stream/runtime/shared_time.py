@@ -150,9 +150,20 @@ class EventTime:
             if lag.get(task.source) != 0:
                 self._tasks.touch(task.source)
                 continue
-            if end is not None:
-                task.ends.followed[end] = min(mark, task.context.consistency.ceiling)
-            await self._move_on(task, mark if end is None else NO_TIME)
+            await self._move(task, end, mark)
+
+    async def follow_fastest(self, task: Task) -> None:
+        """Move a task as if all partitions were idle, because they are read to their ends."""
+        standings = self._board.of_others(asyncio.get_running_loop().time()) | self._standings()
+        idle = {source: Standing(it.mark, True) for source, it in standings.items()}
+        for moved, end, mark in list(self._moves(idle, self._tasks.sources())):
+            if moved is task:
+                await self._move(task, end, mark)
+
+    async def _move(self, task: Task, end: int | None, mark: int) -> None:
+        if end is not None:
+            task.ends.followed[end] = min(mark, task.context.consistency.ceiling)
+        await self._move_on(task, mark if end is None else NO_TIME)
 
     def _moves(
         self, standings: Mapping[TopicPartition, Standing], sources: Collection[TopicPartition]

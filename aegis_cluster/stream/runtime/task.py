@@ -30,6 +30,7 @@ from aegis_cluster.stream.operators.source_step import Records, SourceStep, part
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.window_steps import window_step
 from aegis_cluster.stream.operators.write_table_step import WriteTableStep
+from aegis_cluster.stream.other_sources import by_catalog
 from aegis_cluster.stream.record import decoded_headers
 from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.runtime.repartition import (
@@ -62,9 +63,11 @@ from aegis_cluster.wire.values import pack, unpack
 if TYPE_CHECKING:
     from aegis_cluster.client.read.checkpoint import Point
     from aegis_cluster.client.read.typed import Schemas
+    from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.stream.deployments.deployment import Deployment
     from aegis_cluster.stream.stores.state import Store
-    from aegis_cluster.stream.topology import Node, Topology
+    from aegis_cluster.stream.tables.captured import Reading
+    from aegis_cluster.stream.topology import Node, SpecialTopic, Topology
 
 _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     spec.Call: stateless.CallStep,
@@ -127,9 +130,11 @@ class Task:
         self.processed = 0
         self.is_behind_repartition = topic in topology.repartitions
         self.state = state = TaskState(store)
-        self.time = TaskTime(writers, max_ahead_ms, by_clock=_goes_by_clock(topology, topic))
+        self.time = TaskTime(writers, max_ahead_ms, by_clock=topic in topology.by_clock)
         self._log, self._schemas, self._ordered = log, schemas, ordered or {}
         self._wanted = 0
+        self._readers: dict[int, SpecialTopic | None] = {}
+        """Those of the sources, once they follow a catalog."""
         if deployment is not None:
             migrate(state, topology, topic, deployment)
         self.context = Context(topology, self.source, state, self.time, on_error)
@@ -184,6 +189,30 @@ class Task:
         for part in parts:
             consistency.take(part.values, part.offsets[-1] + 1)
             await self._process_sources(part, now_ms, appended_ms)
+
+    async def adopt(
+        self,
+        catalog: Catalog | None,
+        readings: Mapping[int, Reading],
+        since: int,
+        *,
+        has_types: bool = True,
+    ) -> None:
+        """Follow the catalog of the task's feed. readings: of its live tables, by node. since: the
+        offset from which the feed fits it. has_types: whether texts may get their types."""
+        for step in self.captured:
+            if (reading := readings.get(step.node.number)) is not None:
+                await step.adopt(reading, since)
+        parts = {step.node.inputs[0].node: step.parts for step in self.captured}
+        for root in self.roots:
+            assert isinstance(root, SourceStep)
+            if root.reader is not None and root.reader.is_feed:
+                own = parts.get(root.node.number, ())
+                root.reader = by_catalog(root.node.spec.reader, catalog, own, has_types=has_types)
+        self._readers = {root.node.number: getattr(root, "reader", None) for root in self.roots}
+        is_early = any(step.is_early for step in self.captured)
+        read = [name for it in self._readers.values() if it for name in it.parts]
+        self.context.consistency.expect(since if is_early else 0, self.position, read)
 
     async def settle(self) -> None:
         """Send what has waited for a consistent point, without a record."""
@@ -280,13 +309,15 @@ class Task:
             self.time.follow(watermark)
             await self._finish()
 
-    async def close(self, now_ms: int | None = None) -> None:
-        """Send all results that wait for event time, because the input has ended."""
+    async def close(self, now_ms: int | None = None, *, closes_windows: bool = True) -> None:
+        """Send all results that wait for event time, because the input has ended; without
+        `closes_windows`, only those that are due."""
         await self.follow(self.time.watermark, now_ms)
         await self.release(at_once=True)
         for step in self._steps.values():
             await step.finish(self.context.watermark - step.delay)
-            await step.close()
+            if closes_windows:
+                await step.close()
 
     def _bound(self, now_ms: int, stored_ms: int) -> None:
         if self.time.bound(now_ms, stored_ms):
@@ -452,7 +483,9 @@ class Task:
             inputs = [(i, port) for i, port in enumerate(node.inputs) if port.node in steps]
             if not inputs:
                 root = Step if node.inputs else partial(SourceStep, schemas=self._schemas)
-                steps[node.number] = root(node, context)
+                step = steps[node.number] = root(node, context)
+                if isinstance(step, SourceStep):
+                    step.reader = self._readers.get(node.number, step.reader)
                 continue
             is_end = isinstance(node.spec, spec.Repartition)
             is_ordered = is_end and topology.repartition_topic(node) in self._ordered
@@ -468,12 +501,6 @@ class Task:
 
 def _reads_clock(root: Node) -> bool:
     return isinstance(root.spec, spec.Source) and root.spec.timestamp is PROCESSING_TIME
-
-
-def _goes_by_clock(topology: Topology, topic: str) -> bool:
-    """Whether a topic's tasks, or those that write to the topic, use the time of processing."""
-    writers = (_goes_by_clock(topology, other) for other in topology.upstream(topic))
-    return any(map(_reads_clock, topology.roots(topic))) or any(writers)
 
 
 def _delay_after(step: Step, output: int) -> int:

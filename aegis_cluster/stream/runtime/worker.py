@@ -15,6 +15,7 @@ from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
+from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
@@ -118,10 +119,17 @@ class Worker:
         self._member.stop()
         await self.wait()
 
-    async def finish(self) -> Totals:
+    async def finish(self, *, close_windows: bool = True) -> Totals:
         """Process what the sources have now, close all open windows, fire all pending timers, and
-        stop. Every worker of the application has to do this. Raises the errors of `wait`."""
-        self._end = self._end or EndOfInput(self._tasks, self._board)
+        stop. Every worker of the application has to do this. Raises the errors of `wait`.
+
+        close_windows=False: windows and timers that event time has not reached stay in the state,
+        and the next run continues them.
+        """
+        self._end = self._end or EndOfInput(
+            self._tasks, self._board, self._time, closes=close_windows
+        )
+        self._tasks.catalogs.hurry()
         self.resume()
         await self.wait()
         return self.totals
@@ -269,6 +277,8 @@ class Worker:
                 if member.broken is not None:
                     raise member.broken
                 await self._tasks.look_for_lost_rows()
+                if not (self._paused or transactional_positions(subscriber).must_go_back):
+                    await self._tasks.follow_catalogs()
                 is_paused = not await self._table_sinks.write() or self._paused
                 is_joining = bool(self._tasks.layout.ordered) and not is_paused
                 await (asyncio.sleep(POLL_S) if is_paused else self._process(subscriber))
@@ -295,6 +305,7 @@ class Worker:
         if fill:
             reading = read_some(tasks.engine, fill.source, fill.left)
             if read := await self._member.until_stopped(reading):
+                await tasks.catalogs.give(fill)
                 await fill.fill(read[0], read[1], tasks.cycle)
         if self._end and await self._end.advance(subscriber, self._time.present_ms()):
             self._member.stop()

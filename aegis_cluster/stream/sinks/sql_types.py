@@ -6,7 +6,7 @@ column has that guess.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
@@ -20,7 +20,8 @@ from aegis_cluster.databases.catalog import RELATIONS, Catalog, Lost
 from aegis_cluster.databases.errors import Trouble, classify, described, is_drivers
 from aegis_cluster.errors import SourceError
 from aegis_cluster.stream.sinks.table_sink import as_json
-from aegis_cluster.wire.types import text_of
+from aegis_cluster.stream.tables.column_types import AS_TEXT, Field, widest
+from aegis_cluster.wire.types import TypedText, text_of
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
@@ -56,16 +57,23 @@ def fitted(
     sink: TableSink,
     rows: list[dict[str, Any]],
     key: Sequence[str],
+    expected: Mapping[str, Field] = {},
+    more: Sequence[str] = (),
 ) -> list[dict[str, Any]]:
-    """Make sure that a table can store these rows, and return them in forms that it takes."""
-    names, types = [*dict.fromkeys(name for row in (*rows, sink.columns) for name in row)], {}
+    """Make sure that a table can store these rows, and return them in forms that it takes.
+    expected: the captured columns that its own come from. more: columns that no row may have."""
+    names = [*dict.fromkeys(name for row in (*rows, more, sink.columns) for name in row)]
+    types, documents = {}, {name for name, it in expected.items() if widest(it) == "jsonb"}
     if isinstance(target, PostgresTarget):
-        _Table(target, sink, rows).fit(names, key)
+        _Table(target, sink, rows).fit(names, key, expected)
         types = target.types_of(sink.table)
     else:
         target._declared = sink.columns
     target.prepare(sink.table, names, key)
-    return [{n: _converted(n, v, types.get(n, "")) for n, v in row.items()} for row in rows]
+    return [
+        {n: _converted(n, v, types.get(n, ""), n in documents) for n, v in row.items()}
+        for row in rows
+    ]
 
 
 class _Table:
@@ -77,13 +85,14 @@ class _Table:
         self._is_marked = True
         """Whether its columns have comments. Releases up to 0.4 have written none."""
 
-    def fit(self, names: Sequence[str], key: Sequence[str]) -> None:
+    def fit(self, names: Sequence[str], key: Sequence[str], expected: Mapping[str, Field]) -> None:
         target, table = self._target, self._sink.table
-        kinds = {name: {_type_of(row.get(name)) for row in self._rows} - {""} for name in names}
+        kinds = {n: _kinds([row.get(n) for row in self._rows], expected.get(n)) for n in names}
         if not (types := target.types_of(table, is_fresh=True)):
             self._create(kinds, key)
         else:
-            unfit = [c for c, some in kinds.items() if c not in types or some - {types[c]}]
+            given = {c for c in kinds for row in self._rows if row.get(c) is not None}
+            unfit = [c for c in kinds if c not in types or (c in given and kinds[c] - {types[c]})]
             comments = dict(target.ask(_COMMENTS, self._name)) if unfit else {}
             if comments.get("") != OWN:
                 return
@@ -107,9 +116,9 @@ class _Table:
         if old is None:
             self._alter(f"ADD {name} {(new := self._type_for(column, kinds))}")
         elif said == GUESSED + old or (not self._is_marked and old in _guessable()):
-            # A column is text as long as it has had only NULL.
+            # While a column has had only NULL, no value has confirmed its type.
             has_value = f"SELECT 1 FROM {self._name} WHERE {name} IS NOT NULL LIMIT 1"
-            is_unset = old == "text" and not self._target.ask(has_value)
+            is_unset = not self._target.ask(has_value)
             if (new := self._type_for(column, kinds if is_unset else kinds | {old}, old)) == old:
                 return
             self._change_type(column, old, new)
@@ -181,7 +190,30 @@ def _guessable() -> set[str]:
     return {*_TYPES.values(), *zones}
 
 
+def _kinds(values: list[Any], field: Field | None) -> set[str]:
+    """Return the types of a column's values, or that of their captured column where they fit it."""
+    declared = "" if field is None else widest(field)
+    present = [value for value in values if value is not None]
+    if field is None or declared in ("", "jsonb[]"):
+        return set(map(_type_of, present))
+    kinds = {declared if _fits(it, declared, field.is_certain) else _type_of(it) for it in present}
+    is_time = kinds == {"text"} and declared.startswith(("date", "time")) and field.is_certain
+    return kinds | {declared} if is_time or not kinds else kinds
+
+
+def _fits(value: Any, declared: str, is_certain: bool) -> bool:
+    """is_certain: no function has made the value."""
+    if type(value) is int and declared in _NUMBERS - {"bigint"}:
+        return declared == "numeric" or abs(value) < 2**53
+    if declared.endswith("[]") or declared == "jsonb":
+        return is_certain
+    is_text = declared in ("uuid", *AS_TEXT)
+    return is_text and (type(value) is TypedText or (is_certain and type(value) is str))
+
+
 def _type_of(value: Any) -> str:
+    if type(value) is TypedText:
+        return "interval" if value.type == "interval" else "text"
     if type(value) is int and value.bit_length() > 63:
         return "numeric"
     kind = "" if value is None else _TYPES.get(type(value), "jsonb")
@@ -190,12 +222,13 @@ def _type_of(value: Any) -> str:
     return kind
 
 
-def _converted(name: str, value: Any, kind: str) -> Any:
-    """kind: the column's type in PostgreSQL; empty in SQLite."""
+def _converted(name: str, value: Any, kind: str, is_document: bool) -> Any:
+    """kind: the column's type in PostgreSQL; empty in SQLite. is_document: see `as_json`."""
+    value = str(value) if type(value) is TypedText else value
     if value is None or (kind.endswith("[]") and isinstance(value, list)):
         return value
     if type(value) not in _TYPES or kind in ("json", "jsonb"):
-        return JsonText(as_json(value))
+        return JsonText(as_json(value, is_document=is_document))
     if kind in _INTEGERS and isinstance(value, float | Decimal):
         if value != (whole := int(value)):
             raise SourceError(f"Column {name!r} is {kind}, and would round {value}; alter it.")

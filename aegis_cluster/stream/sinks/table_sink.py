@@ -5,19 +5,24 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
 from hashlib import blake2b
 from typing import Any, Final
+
+import msgspec
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.databases.address import ALLOWED, SEARCH_PATH, Address, Place, chosen
 from aegis_cluster.errors import ConfigError, Misuse, UnsupportedPayload
 from aegis_cluster.wire.models.kinds import fields_of, is_model
+from aegis_cluster.wire.payload import base_value
 from aegis_cluster.wire.types import UNCHANGED, text_of, type_of
 from aegis_cluster.wire.values import plain_key
 
 _TYPE: Final = re.compile(r'(?:[\w .\[\]]|"[^"\0]+"|\(\s*\w+\s*(?:,\s*-?\w+\s*)?\))+')
+WINDOW_COLUMNS: Final = ("window_start", "window_end")
+_DOCUMENTS: Final = msgspec.json.Encoder(decimal_format="number", enc_hook=base_value)
 _NAME_BYTES_MAX: Final = 63
 """PostgreSQL cuts longer names."""
 
@@ -32,14 +37,14 @@ class TableSink:
     table: its name. The sink owns it, and replaces its rows after a reset.
 
     key: the key's column, or those of a tuple; by default the fields of `group_by`, the target
-    table's primary key, or `key`.
+    table's primary key, or `key`. Results of windows also get `window_start` and `window_end`.
 
     value: the column for values without fields.
 
     schema: PostgreSQL's; by default the connection's `search_path` decides.
 
     columns: SQL types for the columns that the sink creates, such as `{"total": "numeric(12, 2)"}`.
-    Other columns get their types from their values.
+    Other columns get the types of the captured columns that they come from, or of their values.
 
     keep_rows: begin in a table that has other rows, instead of refusing it. They stay until their
     keys come, or until a reset.
@@ -90,17 +95,27 @@ class TableSink:
         """The default name of its step, which stays when other steps are added."""
         return "sink." + re.sub(r"[^A-Za-z0-9._]", lambda odd: f"-{ord(odd[0]):x}", self.table)
 
+    def _with_windows(self) -> TableSink:
+        """Return the sink for results of windows, whose key has their bounds."""
+        has_start = not self.key or WINDOW_COLUMNS[0] in self.key
+        return (
+            self if has_start else replace(self, key=[*dict.fromkeys((*self.key, *WINDOW_COLUMNS))])
+        )
+
     def _check_name(self, what: str, name: object) -> None:
         is_text = isinstance(name, str) and name.isprintable()
         if not is_text or not 0 < len(str(name).encode()) <= _NAME_BYTES_MAX:
             raise refusal(what, name, f"a name of 1 to {_NAME_BYTES_MAX} bytes")
 
-    def _row(self, key: Any, value: Any) -> dict[str, Any] | None:
-        """Return the columns of a value; None deletes its row. Raises what is wrong with it."""
+    def _row(self, key: Any, value: Any, window: Mapping[str, Any] = {}) -> dict[str, Any] | None:
+        """Return the columns of a value; None deletes its row. window: the columns of its window.
+        Raises what is wrong with it."""
         value = fields_of(value) if is_model(type(value)) else value
         row = value if isinstance(value, dict | None) else {self.value: value}
+        if window:
+            row = {**window, **(row or {})}
         if self.key:
-            key_columns(self.key, key, row)
+            key_columns([name for name in self.key if name not in window], key, row)
         self._check_value([key, row])
         for item in (row or {}).values():
             if not isinstance(item, str | int | float | None) and type_of(item) is None:
@@ -117,8 +132,11 @@ class TableSink:
                 self._check_value(item)
 
 
-def as_json(value: Any) -> str:
-    """Return a nested value as JSON. Raises `TypeError`, `ValueError`."""
+def as_json(value: Any, *, is_document: bool = False) -> str:
+    """Return a nested value as JSON. is_document: it was JSON before, so its decimals are numbers.
+    Raises `TypeError`, `ValueError`."""
+    if is_document:
+        return _DOCUMENTS.encode(value).decode()
 
     def plain(item: Any) -> Any:
         if isinstance(item, set | frozenset):
@@ -128,14 +146,20 @@ def as_json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, allow_nan=False, default=plain)
 
 
+def as_list(part: Any) -> Any:
+    """Return a part of a key. An array is a tuple there."""
+    return [*map(as_list, part)] if isinstance(part, tuple | list) else plain_key(part)
+
+
 def key_columns(names: Sequence[str], key: Any, row: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return a key by column. Raises `Misuse` if it does not fit them, or contradicts its row."""
     parts = key if isinstance(key, tuple) else (key,)
     if len(parts) != len(names):
         raise Misuse(f"The key {key!r:.80} does not fit the columns {list(names)}; correct key=.")
-    columns = dict(zip(names, parts, strict=True))
+    columns = dict(zip(names, map(as_list, parts), strict=True))
     for name, part in columns.items():
-        if row and (own := plain_key(row.get(name, part))) != part and str(own) != str(part):
+        own = as_list(plain_key(row.get(name, part))) if row else part
+        if own != part and str(own) != str(part):
             raise Misuse(
                 f"The row with the key {key!r:.80} has {name} = {own!r:.80}; correct key=, or"
                 " rename the field."

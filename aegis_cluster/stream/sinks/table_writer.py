@@ -24,7 +24,7 @@ from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUn
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
 from aegis_cluster.stream.sinks import sql_types
-from aegis_cluster.stream.sinks.table_sink import key_columns
+from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, key_columns
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mirror.target import Target
@@ -200,8 +200,7 @@ class TableWriter:
             )
         if is_foreign and not step.sink.keep_rows:
             raise foreign_rows(target, table, self._application)
-        if step.sink.key and {*step.sink.key} <= step.sink.columns.keys():
-            sql_types.fitted(target, step.sink, [], step.sink.key)
+        self._create_if_known(step)
         if before is not None:
             LOG.info("%s empties table %s, to compute it again.", self._application, table)
             target.empty([table])
@@ -209,17 +208,41 @@ class TableWriter:
             target.execute(delete, [self._key(step.sink)])
         target.move_offset(self._key(step.sink), HISTORY, history)
 
+    def _create_if_known(self, step: WriteTableStep) -> None:
+        """Create the table before its first row, which may never come."""
+        sink, shape = step.sink, step.shape
+        names = sink.key or self._target.key_of(sink.table) or _default_names(len(shape.key or ()))
+        expected = step.expected(names)
+        is_described = shape.is_whole or shape.value is not None
+        if (
+            is_described
+            and names
+            and all(expected.get(it) and expected[it].connector for it in names)
+        ):
+            sql_types.fitted(self._target, sink, [], names, expected, more=[*expected])
+        elif sink.key and {*sink.key} <= sink.columns.keys():
+            sql_types.fitted(self._target, sink, [], sink.key, expected)
+
+    def _key_names(self, step: WriteTableStep, key: Any) -> Sequence[str]:
+        sink, more = step.sink, WINDOW_COLUMNS if step.is_windowed else ()
+        there = self._target.key_of(sink.table)
+        if step.is_windowed:
+            require_windows(self._target, sink.table, self._application)
+        own = _default_names(len(key)) if isinstance(key, tuple) else ["key"]
+        return sink.key or there or [*own, *more]
+
     def _apply(self, step: WriteTableStep, number: int, data: bytes) -> None:
         if number < self._next:
             return
         target, table, page = self._target, step.sink.table, step.changes_in(data)
-        names = step.sink.key or target.key_of(table) or _default_key(page[0][0])
+        names = self._key_names(step, page[0][0])
+        own = [name for name in names if not (step.is_windowed and name in WINDOW_COLUMNS)]
         rows = []
         for key, row in page:
-            known = {name: row[name] for name in names if row and row.get(name) is not None}
-            columns = key_columns(names, key, known)
+            known = {name: row[name] for name in own if row and row.get(name) is not None}
+            columns = key_columns(own, key, known)
             rows.append(columns | (row or {}) | columns)
-        rows = sql_types.fitted(target, step.sink, rows, names)
+        rows = sql_types.fitted(target, step.sink, rows, names, step.expected(own))
         # Deletes come first, since they may free the values of a unique column.
         for is_delete in (True, False):
             for row, (key, value) in zip(rows, page, strict=True):
@@ -274,6 +297,18 @@ def foreign_rows(target: Target, table: str, application_id: str) -> SourceError
     )
 
 
+def require_windows(target: PostgresTarget | SQLiteTarget, table: str, application_id: str) -> None:
+    """Raise `SourceError` for a table in which the results of windows would replace each other."""
+    key = target.key_of(table)
+    if key and not any(WINDOW_COLUMNS[0] in each for each in target.unique_keys(table)):
+        raise SourceError(
+            f"Table {table} has one row for each ({', '.join(key)}), but each window has its own"
+            f" result. Drop it and run `aegis stream reset {application_id}`, or add"
+            f" {' and '.join(WINDOW_COLUMNS)} to its key. To keep only the last window of each key,"
+            " call to_table() before the sink."
+        )
+
+
 def _writer_of(step: WriteTableStep) -> tuple[str, TopicPartition]:
     return step.node.name, step.context.source
 
@@ -287,5 +322,5 @@ def _call_all(calls: list[Callable[[], None]], transaction: ExitStack) -> None:
         on_error.pop_all()
 
 
-def _default_key(key: Any) -> list[str]:
-    return [f"key_{n + 1}" for n in range(len(key))] if isinstance(key, tuple) else ["key"]
+def _default_names(count: int) -> list[str]:
+    return ["key"] if count == 1 else [f"key_{n + 1}" for n in range(count)]

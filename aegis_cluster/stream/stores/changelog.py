@@ -72,7 +72,8 @@ async def restore(
     """
     deadline, now = cluster.deadline(timeout_s), now_ms()
     info = await cluster.topic(changelog.topic, deadline)
-    if abs(now - store.known_ms) > info.settings.tombstone_retention_ms // 2:
+    is_unsaved = not (store.checkpoint or store.is_empty)  # as the file of an idle task is
+    if is_unsaved or abs(now - store.known_ms) > info.settings.tombstone_retention_ms // 2:
         store.clear(now)
     elif reason := await _mismatch(cluster, info, changelog.partition, store, deadline):
         store.warn(reason)

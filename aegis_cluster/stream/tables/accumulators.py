@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from datetime import timedelta
-from decimal import Context, Decimal
+from decimal import Decimal
 from fractions import Fraction
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, exact_add
+from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, exact_add, mean
 from aegis_cluster.stream.stores.state import after
+from aegis_cluster.stream.tables.declared import interval_sum, is_interval
 from aegis_cluster.stream.tables.ordering import ascending, descending
 from aegis_cluster.wire.payload import base_value
 from aegis_cluster.wire.values import pack_record, unpack
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
 
 _FLOAT_BITS: Final = 1074
 """Every float is a multiple of 2 to the minus this, so integers can hold their exact sum."""
-_MEAN_DIGITS: Final = 28
 
 
 class Accumulator:
@@ -59,6 +59,8 @@ class _Total(Accumulator):
         return [0, {}]
 
     def _term(self, value: Any) -> Any:
+        if is_interval(value):
+            return value
         value = value if type(value) in (int, Decimal) else base_value(value)
         if not isinstance(value, int | float | Decimal | timedelta):
             raise TypeError(f"{value!r:.80} is neither a number nor a duration")
@@ -67,7 +69,7 @@ class _Total(Accumulator):
     def change(self, state: list[Any], term: Any, weight: int, group: bytes, row: bytes) -> None:
         kind, amount = _kind_and_amount(term)
         if weight < 0:
-            amount = amount.copy_negate() if kind == "decimal" else -amount
+            amount = _negated(amount)
         count, total = state[1].pop(kind, (0, 0))
         state[0] += weight
         if count + weight:
@@ -80,7 +82,7 @@ class _Total(Accumulator):
         """Return the sum. divisor: divides a sum with floats before it is rounded."""
         sums = {kind: total for kind, (_, total) in kinds.items()}
         floats, total = sums.pop("float", None), 0
-        if endless := sums.keys() - {"int", "decimal", "duration"}:
+        if endless := sums.keys() - {"int", "decimal", "duration", "interval"}:
             value = sum(map(float, endless))
             return value if any(map(str.islower, endless)) else Decimal(value)
         for amount in sums.values():
@@ -94,6 +96,12 @@ class _Total(Accumulator):
             return math.inf if exact > 0 else -math.inf
 
 
+def _negated(amount: Any) -> Any:
+    if is_interval(amount):
+        return interval_sum(0, amount, -1)
+    return amount.copy_negate() if isinstance(amount, Decimal) else -amount
+
+
 def _kind_and_amount(term: Any) -> tuple[str, Any]:
     """Classify a term. The kind of an infinity or a NaN is its text."""
     if isinstance(term, int):
@@ -102,6 +110,8 @@ def _kind_and_amount(term: Any) -> tuple[str, Any]:
         return ("decimal", term) if term.is_finite() else (str(term), 0)
     if isinstance(term, timedelta):
         return "duration", term
+    if is_interval(term):
+        return "interval", term
     if not math.isfinite(term):
         return str(term), 0
     numerator, denominator = term.as_integer_ratio()
@@ -112,10 +122,7 @@ class _Mean(_Total):
     def result(self, state: list[Any]) -> Any:
         count, kinds = state
         total = self._total(kinds, count) if count else None
-        if isinstance(total, Decimal):
-            digits = max(_MEAN_DIGITS, len(total.as_tuple().digits) + _MEAN_DIGITS // 2)
-            return Context(prec=digits).divide(total, count)
-        return total if total is None or isinstance(total, float) else total / count
+        return total if total is None or isinstance(total, float) else mean(total, count)
 
 
 class _Extreme(Accumulator):

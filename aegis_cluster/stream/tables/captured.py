@@ -1,22 +1,52 @@
-"""Keeps the rows of a captured table by primary key, and turns its feed into changes of rows."""
+"""Keeps the rows of a captured table by primary key, and turns its feed into changes of rows.
+
+Most tables are one table of the feed, whose records have the primary key. Others are *indirect*:
+their rows come from several parts, or their records have the key of a replica identity. Then the
+step also stores each row's *origin*, which is its part and the key of its records.
+"""
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster.errors import ProcessingFailed, SourceError
-from aegis_cluster.stream.stores.state import key_bytes, split_key
-from aegis_cluster.stream.tables.base import QueriedStep, entries
+from aegis_cluster.stream.stores.state import NEVER, key_bytes, split_key
+from aegis_cluster.stream.tables.base import QueriedStep, entries, has_entries
 from aegis_cluster.stream.tables.consistency import is_among
+from aegis_cluster.stream.tables.declared import text_types, with_types
 from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.wire.types import UNCHANGED, Unchanged
-from aegis_cluster.wire.values import pack_record, unpack
+from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
+    from aegis_cluster.schemas.catalog import Catalog, CatalogTable
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.runtime.columns import Columns
+    from aegis_cluster.stream.tables.declared import TextTypes
     from aegis_cluster.stream.topology import Node
+
+
+class Reading(NamedTuple):
+    """How a table is read, by its feed's catalog. parts: the full names that the feed has its rows
+    under; none while it does not exist."""
+
+    parts: tuple[str, ...] = ()
+    key: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()
+    is_indirect: bool = False
+    types: TextTypes = {}  # noqa: RUF012 - it is never changed
+
+    @classmethod
+    def of(cls, catalog: Catalog, table: CatalogTable) -> Reading:
+        parts, key = catalog.parts(table), catalog.key_of(table)
+        return cls(
+            tuple(part.full_name for part in parts),
+            key,
+            tuple(column.name for column in table.columns),
+            parts != [table] or table.record_key != key,
+            text_types(catalog.connector, table.columns),
+        )
 
 
 class CapturedStep(QueriedStep):
@@ -26,6 +56,19 @@ class CapturedStep(QueriedStep):
         super().__init__(node, context)
         self._saved = self._state.get(self._prefix(b"s"))
         self._begin(*(unpack(self._saved) if self._saved else ()))
+        self._origins, self._unplaced = self._prefix(b"o"), self._prefix(b"u")
+        self._has_unplaced = has_entries(self._state, self._unplaced)
+        """Whether rows wait for their keys, which others have or which they lack."""
+        reading, is_early = self._load(self._prefix(b"g")) or (None, False)
+        self._reading: Reading | None = reading and Reading(*reading)
+        self.is_early: bool = is_early
+        """Whether its rows follow a catalog that the feed may not have reached."""
+        self._is_blind = self._saved is not None and reading is None
+        """Whether it has read records without a catalog."""
+        self._columns_since = NEVER
+        """The offset from which the catalog's columns replace those of the newest row."""
+        if is_early:
+            context.consistency.awaited = NEVER
 
     def _begin(
         self,
@@ -48,6 +91,15 @@ class CapturedStep(QueriedStep):
         it again, without its long values."""
         self._problem = problem
 
+    @property
+    def parts(self) -> tuple[str, ...]:
+        """See `Reading`; none without a catalog."""
+        return self._reading.parts if self._reading else ()
+
+    @property
+    def _is_indirect(self) -> bool:
+        return self._reading is not None and self._reading.is_indirect
+
     def flush(self) -> None:
         about = self.table, self.key_names, self._columns, self._is_altered, self._is_mixed
         saved = pack_record([*about, self._deleted, self._problem])
@@ -55,11 +107,14 @@ class CapturedStep(QueriedStep):
             self._saved = saved
             self._state.put(self._prefix(b"s"), saved)
 
+    # ---- changes
+
     async def process(self, batch: Columns, index: int) -> None:
-        self._time = batch.times[-1]
+        self._time, is_indirect = batch.times[-1], self._is_indirect
         for key, change, origin in zip(batch.keys, batch.values, batch.origins, strict=True):
             try:
-                if change["table"] != self.table and not self._accepts(change["table"]):
+                table = change["table"]
+                if (is_indirect or table != self.table) and not self._accepts(table):
                     continue
                 is_truncate = change["op"] == "truncate"
                 upsert = None if is_truncate else self._upsert(key, change)
@@ -67,12 +122,25 @@ class CapturedStep(QueriedStep):
                 self.context.failed(self.node, origin, error)
                 continue
             if is_truncate:
-                await self.truncate()
+                await (self._empty(table) if is_indirect else self.truncate())
+            elif upsert is not None and is_indirect:
+                await self._place(key_bytes(table) + key_bytes(upsert[0]), upsert[1])
             elif upsert is not None:
                 await self._take(0, *upsert)
 
+    async def finish(self, mark: int) -> None:
+        self._is_blind |= self._reading is None and self.context.origin >= 0
+        if self._reading and self.context.consistency.read_to >= self._columns_since:
+            self._columns_since = NEVER
+            self._show_columns([*self._reading.columns])
+            await self._renew_columns()  # before failing rows count
+        await super().finish(mark)
+
     def _accepts(self, table: str) -> bool:
-        if not is_among(table, [self.node.spec.table]):  # the test driver gives it all tables
+        if self._is_indirect:
+            return table in self.parts
+        # The test driver gives it all tables.
+        if not is_among(table, [self.node.spec.table]) or self.parts not in ((), (table,)):
             return False
         if self.table and self.table.lower() != table.lower():
             self._problem = f"is both {self.table} and {table}. Name it with its schema"
@@ -81,9 +149,10 @@ class CapturedStep(QueriedStep):
         return True
 
     def _upsert(self, record_key: str | None, change: dict[str, Any]) -> tuple[Any, Any] | None:
-        """Return the primary key and the whole new row of a change."""
+        """Return the record's key and the whole new row of a change."""
         if record_key is None:
-            self._problem = "has no primary key. Add one, or read it with source()"
+            if not self.parts:  # otherwise it has a key by now, and is read again
+                self._problem = "has no primary key. Add one, or read it with source()"
             return None
         row, in_key = change.get("after"), json.loads(record_key)
         image = row or change.get("before") or {}
@@ -91,46 +160,174 @@ class CapturedStep(QueriedStep):
         key, self.key_names = canonical(values[0] if len(values) == 1 else values), [*in_key]
         moved, self._deleted = self._deleted, None
         if row is None:
-            self._deleted = self._load(self._rows + key_bytes(key))
+            self._deleted = self._row_of(change["table"], key)
             return key, None
         if Unchanged in map(type, row.values()):
-            is_moved = change["op"] == "insert"
-            old = (moved if is_moved else self._load(self._rows + key_bytes(key))) or {}
+            old = (moved if change["op"] == "insert" else self._row_of(change["table"], key)) or {}
             row |= {name: old[name] for name in old if row.get(name) is UNCHANGED}
-        if (columns := [*row]) != self._columns:
-            self._is_altered, self._columns = self._columns is not None, columns
+        if [*row] != self._columns and not self._is_indirect:
+            self._show_columns([*row])
         return key, row
+
+    def _row_of(self, part: str, record_key: Any) -> Any:
+        if not self._is_indirect:
+            return self._load(self._rows + key_bytes(record_key))
+        origin = key_bytes(part) + key_bytes(record_key)
+        name = self._state.get(self._origins + origin)
+        return self._load(self._unplaced + origin if name is None else self._rows + name)
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
         if row is not None and Unchanged in map(type, row.values()):
-            advice = f"Run `aegis cdc snapshot {self.table}`"
+            advice = f"Run `aegis cdc snapshot {self.table or 'PARTITION'}`"
             raise SourceError(f"The feed has never had a long value of this row. {advice}.")
         data = None if row is None else pack_record(row)
         if self._state.replace(self._rows + key_bytes(key), data) != data:
-            self._add(key, row)
+            self._add(key, row if row is None or self._reading is None else self._shown(row))
 
     async def truncate(self) -> None:
         """Delete all rows."""
-        for prefix in (self._failed + b"\0", self._rows):
+        for prefix in (self._failed + b"\0", self._rows, self._origins, self._unplaced):
             for name, _ in entries(self._state, prefix):
                 self._state.delete(prefix + name)
-                self._add(split_key(name)[0], None)
+                if prefix not in (self._origins, self._unplaced):
+                    self._add(split_key(name)[0], None)
                 await self._page()
-        self._begin(key_names=self.key_names)
+        self._begin(key_names=self.key_names, columns=self._columns if self._is_indirect else None)
 
     async def _settle(self) -> None:
-        if self._problem and not self._postpone():
-            spec = self.node.spec
-            text = f"Table {spec.table} of feed {spec.feed} {self._problem}."
+        if self.is_early:
+            self._remember(self._reading, is_early=False)
+        problem = await self._place_all() if self._has_unplaced else ""
+        if (problem := problem or self._problem) and not self._postpone():
+            text = f"Table {self.node.spec.table} of feed {self.node.spec.feed} {problem}."
             raise ProcessingFailed(text, step=self.node.name)
+        await self._renew_columns()
+
+    # ---- columns
+
+    def _show_columns(self, columns: list[str]) -> None:
+        if columns != self._columns:
+            self._is_altered, self._columns = self._columns is not None, columns
+
+    async def _renew_columns(self) -> None:
         if self._is_altered:
             was_mixed, self._is_altered, self._is_mixed = self._is_mixed, False, False
             for name, data in entries(self._state, self._rows):
                 is_older = [*(row := unpack(data))] != self._columns
                 self._is_mixed |= is_older
-                if is_older or was_mixed:
+                if is_older or was_mixed or self._is_indirect:
                     self._add(split_key(name)[0], self._shown(row))
                 await self._page()
 
     def _shown(self, stored: Any) -> Any:
-        return {name: stored.get(name) for name in self._columns or stored}
+        row = stored
+        if self._columns and [*stored] != self._columns:
+            row = {name: stored.get(name) for name in self._columns}
+        return with_types(row, self._reading.types) if self._reading else row
+
+    # ---- the catalog
+
+    async def adopt(self, new: Reading, since: int) -> None:
+        """Follow a catalog from now on. since: the offset from which the feed fits it."""
+        old = self._reading or Reading()
+        if not old.is_indirect:
+            old = old._replace(parts=(self.table,) if self.table else ())
+        new = new._replace(is_indirect=new.is_indirect or old.is_indirect)
+        if self._is_blind and not all(is_among(it, [self.node.spec.table]) for it in new.parts):
+            self.context.rebuild.progress.reload([self.node.name])  # it has passed over their rows
+        self._is_blind, self._columns_since = False, since if new.columns else NEVER
+        if new == self._reading:
+            return
+        # A table that is dropped gets a truncate.
+        has_lost = not {*old.parts} <= {*new.parts} and (new.is_indirect or bool(new.parts))
+        if has_lost and not old.is_indirect:
+            await self.truncate()
+        for part in sorted({*old.parts} - {*new.parts}) if old.is_indirect else ():
+            await self._empty(part)
+        if new.is_indirect and (old.key != new.key or not old.is_indirect):
+            await self._unplace_all()
+        is_early = has_lost or (new.is_indirect and old[:4] != new[:4])
+        self._remember(new, is_early=self.is_early or is_early)
+        if new.is_indirect:
+            self._problem = ""
+            self._show_columns([*new.columns])
+        elif self._problem.startswith("is both"):
+            self._problem = ""
+        if changed := {
+            n for n in {**old.types, **new.types} if old.types.get(n) != new.types.get(n)
+        }:
+            await self._send_texts(changed)
+        await self._send()
+
+    def _remember(self, reading: Reading | None, *, is_early: bool) -> None:
+        self._reading, self.is_early = reading, is_early
+        self._state.put(self._prefix(b"g"), pack([reading and [*reading], is_early]))
+
+    async def _send_texts(self, columns: set[str]) -> None:
+        """Send the rows again whose texts have got other types."""
+        for name, data in entries(self._state, self._rows):
+            row = unpack(data)
+            if any(type(row.get(column)) in (str, list) for column in columns):
+                self._add(split_key(name)[0], self._shown(row))
+            await self._page()
+
+    # ---- indirect tables
+
+    async def _place(self, origin: bytes, row: Any) -> Any:
+        """Store a row under its primary key, or delete it. Two rows may have one key until the next
+        consistent point. Then the later one waits, and its key is returned."""
+        assert self._reading is not None
+        values = [] if row is None else [row.get(name) for name in self._reading.key]
+        key = canonical(values[0] if len(values) == 1 else values)
+        is_whole = bool(values) and None not in values and UNCHANGED not in values
+        name, old = key_bytes(key) if is_whole else None, self._state.get(self._origins + origin)
+        if old is not None and old != name:
+            self._state.delete(self._origins + origin)
+            await self._take(0, split_key(old)[0], None)
+        if self._has_unplaced and self._state.get(self._unplaced + origin) is not None:
+            self._state.delete(self._unplaced + origin)
+        if name is not None and (old == name or self._stored(name) is None):
+            if old != name:
+                self._state.put(self._origins + origin, name)
+            await self._take(0, key, row)
+        elif row is not None:
+            self._state.put(self._unplaced + origin, pack_record(row))
+            self._has_unplaced = True
+            return key
+        return None
+
+    def _stored(self, name: bytes) -> bytes | None:
+        return self._state.get(self._rows + name) or self._state.get(self._failed + b"\0" + name)
+
+    async def _place_all(self) -> str:
+        """Give the waiting rows their keys. Returns the problem of one that cannot have it."""
+        for origin, data in entries(self._state, self._unplaced):
+            key = await self._place(origin, unpack(data))
+            await self._page()
+            if self._state.get(self._unplaced + origin) is not None:
+                return (
+                    f"has a row in {split_key(origin)[0]} whose key {key!r:.80} is null, or is that"
+                    " of another row. Correct it, or read each part as a table of its own"
+                )
+        self._has_unplaced = False
+        return ""
+
+    async def _unplace_all(self) -> None:
+        """Let all rows wait for other keys."""
+        part = key_bytes(self.table)
+        for prefix in [self._origins] if self._is_indirect else [self._failed + b"\0", self._rows]:
+            for rest, value in entries(self._state, prefix):
+                origin, name = (rest, value) if self._is_indirect else (part + rest, rest)
+                if (data := self._stored(name)) is not None:
+                    self._state.put(self._unplaced + origin, data)
+                    self._has_unplaced = True
+                await self._take(0, split_key(name)[0], None)
+                self._state.delete(prefix + rest)
+                await self._page()
+
+    async def _empty(self, part: str) -> None:
+        """Delete the rows of one part."""
+        for prefix in (self._origins, self._unplaced):
+            for rest, _ in entries(self._state, prefix + key_bytes(part)):
+                await self._place(key_bytes(part) + rest, None)
+                await self._page()

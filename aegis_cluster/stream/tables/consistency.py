@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final
 
@@ -51,6 +51,11 @@ class Consistency:
         """Whether this point is passed over, since a later change may mend a row that fails."""
         self.filling: Collection[str] = ()
         """The steps that show nothing yet, because they are being filled."""
+        self.read_to = self.awaited = 0
+        """The offset after the last record; and the first one at which a point counts."""
+        self.is_refused = False
+        """Whether the topology does not fit the feed's catalog, as during a migration."""
+        self._named = [*self.tables]
         self.ceiling = NEVER
         """The watermark that may not be passed while records wait for a snapshot."""
 
@@ -66,12 +71,15 @@ class Consistency:
             return not self.is_postponed
         if self.incomplete is None or self.is_postponed:
             return False
+        if self.is_refused or self.read_to < self.awaited:
+            return False
         return not any(name == "*" or is_among(name, self.tables) for name in self.incomplete)
 
     def take(self, values: Sequence[Any], end: int) -> None:
         """Note the next records of the feed. end: the offset after them."""
         changes = [value for value in values if type(value) is dict]
         self.is_settled = self.is_postponed = False
+        self.read_to = end
         self.has_snapshot_rows = any(change.get("op") == "r" for change in changes)
         if changes:
             self.incomplete = _mark_of(changes[-1])
@@ -90,6 +98,15 @@ class Consistency:
     def forget(self) -> None:
         """Note that the task goes on at another offset."""
         self.incomplete, self.noted, self.is_reading, self.is_settled = None, 0, False, False
+
+    def expect(self, offset: int, position: int, tables: Iterable[str]) -> None:
+        """Follow a new catalog. offset: see `awaited`. position: the task's. tables: those that it
+        reads now."""
+        if self.tables:
+            self.tables = [*dict.fromkeys((*self._named, *tables))]
+            self.awaited, self.read_to, self.is_settled = offset, position, False
+            if self.incomplete is not None:
+                self.is_reading = not self.is_at_point
 
     def flush(self) -> None:
         if self.tables:

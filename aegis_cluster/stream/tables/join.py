@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
+from decimal import Decimal
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.limits import STREAM_PAGE_ROWS
-from aegis_cluster.stream.stores.state import key_bytes, split_key
+from aegis_cluster.stream.stores.state import after, key_bytes, split_key
 from aegis_cluster.stream.tables.base import LiveStep, entries
 from aegis_cluster.stream.tables.ordering import has_null
 from aegis_cluster.wire.values import pack_record, unpack
@@ -15,6 +17,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.topology import Node
+
+LOG = logging.getLogger(__name__)
 
 
 class JoinStep(LiveStep):
@@ -26,6 +30,7 @@ class JoinStep(LiveStep):
         self._is_routed = self._inputs[0].is_routed
         self._is_by_key = self._inputs[0].route is None and not self._is_routed
         self._changed_right: dict[bytes, None] = {}
+        self._is_compared = False
 
     async def process(self, batch: Columns, index: int) -> None:
         await super().process(batch, index)
@@ -72,10 +77,20 @@ class JoinStep(LiveStep):
             return None
         partner, left = (name, b"") if stored is None else _split(stored)
         right = self._load(self._right + partner) if partner else None
+        if right is None and partner and not self._is_compared:
+            self._compare(split_key(partner)[0])
         if right is None and (how == "inner" or not left):
             return None
         row = self.node.spec.function(unpack(left) if left else None, right)
         return await row if type(row) is not dict and isawaitable(row) else row
+
+    def _compare(self, foreign_key: Any) -> None:
+        """Warn if the first key that finds no row has another form than the other table's keys."""
+        for name, _ in self._state.scan(self._right, after(self._right), 1):
+            self._is_compared, key = True, split_key(name.removeprefix(self._right))[0]
+            if not has_null(key) and not _is_alike(key, foreign_key):
+                text = "%s finds no row for %.80r, since the other table has keys such as %.80r."
+                LOG.warning(text, self.node.name, foreign_key, key)
 
     def _add(self, key: Any, row: Any) -> None:
         if not self._is_routed:
@@ -87,6 +102,15 @@ class JoinStep(LiveStep):
 def partner_name(foreign_key: Any) -> bytes:
     """Encode a foreign key. As in SQL, one with a null matches nothing."""
     return b"" if has_null(foreign_key) else key_bytes(foreign_key)
+
+
+def _is_alike(one: Any, other: Any) -> bool:
+    kinds = {type(one), type(other)}
+    if kinds == {tuple}:
+        return len(one) == len(other) and all(map(_is_alike, one, other))
+    if kinds == {str}:  # those of a char(n) end in spaces
+        return len(one) == len(other) or not (one.endswith(" ") or other.endswith(" "))
+    return len(kinds) == 1 or kinds <= {int, float, Decimal}
 
 
 def _split(stored: bytes) -> tuple[bytes, bytes]:

@@ -6,8 +6,9 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import MAX_PREC, Context, Decimal
 from typing import Any, Final
 
-from aegis_cluster.stream.stores.state import time_bytes
+from aegis_cluster.stream.tables.declared import sorted_as
 from aegis_cluster.wire.payload import base_value
+from aegis_cluster.wire.types import TypedText
 from aegis_cluster.wire.values import plain_key
 
 _EXACT: Final = Context(prec=MAX_PREC)
@@ -45,6 +46,13 @@ def ascending(value: Any) -> bytes:
     """
     if isinstance(value, int | float | Decimal):
         return _number(Decimal(value))
+    if type(value) is TypedText:
+        order = sorted_as(value)
+        return (
+            b"\x20" + _number(Decimal(order))
+            if isinstance(order, int | Decimal)
+            else ascending(order)
+        )
     value = plain_key(base_value(value))
     if isinstance(value, str):
         return b"\x30" + _terminated(value.encode("utf-8", "surrogatepass"))
@@ -66,7 +74,7 @@ def _number(number: Decimal) -> bytes:
     if not number:
         return b"\x13"
     digits = f"{number.copy_abs():e}".partition("e")[0].replace(".", "").rstrip("0")
-    size = time_bytes(number.adjusted()) + digits.encode() + b"\0"
+    size = (number.adjusted() + _INTEGER_MAX).to_bytes(8) + digits.encode() + b"\0"
     return b"\x14" + size if number > 0 else b"\x12" + size.translate(_COMPLEMENT)
 
 

@@ -33,7 +33,7 @@ class OutputStep(LiveStep):
         """Waiting rows that are not in the store. Most are sent before they have to be."""
         self._has_stored = has_entries(self._state, self._waiting)
         self._is_checked = False
-        readers = (other for other in context.topology.nodes if Port(node.number) in other.inputs)
+        readers = context.topology.fed_by(Port(node.number))
         self._is_for_topic = {type(reader.spec) for reader in readers} == {Sink}
         self._owners = self._prefix(b"k")
         self._is_final = is_final(context.topology, node)

@@ -19,6 +19,7 @@ class _Copy:
     def __init__(self, topology: Topology) -> None:
         self._id, self._repartitions = topology.application_id, len(topology.repartitions)
         self.nodes: list[Node] = []
+        self._topics: list[set[str]] = []
         self.numbers: dict[int, int] = {}
         """For each old node, the new one that has its results."""
 
@@ -45,15 +46,12 @@ class _Copy:
 
     def topics(self, ports: Collection[Port]) -> set[str]:
         """Return the topics in whose tasks these outputs are; "" for any repartition topic."""
-        found: set[str] = set()
-        for node in {port.node: self.nodes[port.node] for port in ports}.values():
-            if isinstance(node.spec, spec.Source):
-                found.update(node.spec.topics)
+        for node in self.nodes[len(self._topics) :]:
+            if isinstance(node.spec, spec.Source | spec.Repartition):
+                self._topics.append({*getattr(node.spec, "topics", [""])})
             else:
-                found |= (
-                    {""} if isinstance(node.spec, spec.Repartition) else self.topics(node.inputs)
-                )
-        return found
+                self._topics.append({it for port in node.inputs for it in self._topics[port.node]})
+        return {topic for port in ports for topic in self._topics[port.node]}
 
 
 # ---- live tables in several tasks
@@ -167,6 +165,12 @@ def _captured(topology: Topology, lookup: Node) -> list[specs.CapturedTable]:
 
 def _upstream(topology: Topology, port: Port) -> list[Node]:
     """Return the nodes from which an output gets its records."""
-    node = topology.nodes[port.node]
-    ports = [node.inputs[port.output]] if isinstance(node.spec, spec.Repartition) else node.inputs
-    return [node, *(other for each in ports for other in _upstream(topology, each))]
+    found, waiting = {port: topology.nodes[port.node]}, [port]
+    while waiting:
+        node = found[port := waiting.pop()]
+        is_passing = isinstance(node.spec, spec.Repartition)
+        for each in [node.inputs[port.output]] if is_passing else node.inputs:
+            if each not in found:
+                found[each] = topology.nodes[each.node]
+                waiting.append(each)
+    return [*found.values()]

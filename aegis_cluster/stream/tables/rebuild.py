@@ -16,9 +16,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.stream.tables.specs import TableOutput, is_derived
-from aegis_cluster.stream.topology import TableLookup
-
 if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state import TaskState
     from aegis_cluster.stream.topology import Node, Topology
@@ -81,7 +78,7 @@ class Rebuild:
     def __init__(self, topology: Topology, state: TaskState) -> None:
         self.progress = Progress.of(state)
         self.is_suspended = False
-        self.may_lag = may_lag(topology)
+        self.may_lag = topology.may_lag
 
     @property
     def is_active(self) -> bool:
@@ -113,13 +110,6 @@ class Rebuild:
         return self.may_lag or self.progress.is_repeat or not self.has_all_rows
 
 
-def may_lag(topology: Topology) -> bool:
-    """Whether tables may fall behind. A stream that joins one would get outdated rows."""
-    later = topology.behind(node for node in topology.nodes if isinstance(node.spec, TableOutput))
-    return not any(isinstance(node.spec, TableLookup) for node in later)
-
-
 def is_final(topology: Topology, output: Node) -> bool:
     """Whether no live table or join waits for the rows of an output."""
-    later = (node.spec for node in topology.behind([output]))
-    return not any(is_derived(spec) or isinstance(spec, TableLookup) for spec in later)
+    return output.number not in topology.awaited

@@ -52,28 +52,32 @@ class TableSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CapturedTable(TableSpec):
-    """Keeps the rows of a database's table, by primary key."""
+    """Keeps the rows of a database's table, by primary key. missing_ok: see `table`."""
 
     is_automatic: ClassVar[bool] = False
     feed: str
     table: str
+    missing_ok: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LiveJoin(TableSpec):
-    """Joins each row of input 0 with the row of input 1 whose key is its route, or its own key."""
+    """Joins each row of input 0 with the row of input 1 whose key is its route, or its own key.
+    by: the fields and functions of that route."""
 
     is_automatic: ClassVar[bool] = False
     function: Callable[[Any, Any], Any]
     how: str
+    by: tuple[Any, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupBy(TableSpec):
-    """Aggregates the rows that have the same route."""
+    """Aggregates the rows that have the same route. by: its fields and functions."""
 
     is_automatic: ClassVar[bool] = False
     aggregate: Aggregator
+    by: tuple[Any, ...] = ()
 
 
 class TableOutput(TableSpec):

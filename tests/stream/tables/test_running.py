@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import re
 
 import pytest
 
+from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import ConfigError, ProcessingFailed
+from aegis_cluster.errors import ConfigError, Misuse, ProcessingFailed
 from aegis_cluster.stream import Count, Sum, TableSink, changes
 from aegis_cluster.stream.runtime import active_tasks
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
@@ -63,9 +63,7 @@ def revenue(rows, name="sums"):
     return rows.group_by("country").aggregate(Sum("total"), name=name)
 
 
-def test_a_deployment_sends_only_how_its_result_differs(shop, caplog):
-    caplog.set_level("WARNING", "aegis_cluster")
-
+def test_a_deployment_sends_only_how_its_result_differs(shop):
     def version(name="sums", *, is_filtered=True, **settings):
         rows = joined(shop.app(**settings))
         sums = revenue(rows.filter(lambda row: row["country"]) if is_filtered else rows, name)
@@ -83,8 +81,40 @@ def test_a_deployment_sends_only_how_its_result_differs(shop, caplog):
     ]
     rows = read_tables(f"sqlite:{shop.directory}/report.db")["sums"]
     assert dict(row.values() for row in rows) == shown(shop) == {"Chile": 90, "Ghana": 100}
-    shop.process(version("known").table(changes("shop", "userz")).sink("more"))
-    assert re.findall(r"has no row of a table '(\w+)'", caplog.text) == ["userz"]
+
+
+def test_a_table_has_to_exist_unless_a_later_migration_creates_it(shop):
+    def app(**options):
+        return shop.app().table(changes("shop", "gifts"), **options).sink("out")
+
+    capture(shop)
+    shop.refusal(app(), "there are: orders, users, wishes. If a later", ConfigError)
+    running = shop.start(app(missing_ok=True))
+    capture(shop, "CREATE TABLE gifts (id INTEGER PRIMARY KEY)", "INSERT INTO gifts VALUES (1)")
+    shop.until("it shows", lambda: shown(shop) == {"1": {"id": 1}})
+    shop.run(running.stop())
+    running = shop.start(app())
+    capture(shop, "ALTER TABLE gifts RENAME TO presents")
+    with pytest.raises(ConfigError, match="has no table 'gifts'"):
+        shop.run(running.wait())
+    assert shown(shop) == {"1": {"id": 1}}
+
+
+def test_sql_knows_the_tables_and_columns_of_its_feed(tmp_path):
+    async def work():
+        async with (
+            StreamingEngine.open(tmp_path / "log") as engine,
+            CDCEngine(engine, SQLiteSource(tmp_path / "shop.db")) as cdc,
+        ):
+            await cdc._is_idle({})
+            query = "SELECT count(after.wish) AS n FROM shop WHERE source.table = '{}'"
+            assert (await engine.sql(query.format("empty"))).to_pylist() == [{"n": 0}]
+            with pytest.raises(Misuse, match="no table 'emty'; did you mean 'empty'"):
+                await engine.sql(query.format("emty"))
+
+    tables = "CREATE TABLE t (id)", "INSERT INTO t VALUES (1)", "CREATE TABLE empty (wish)"
+    run(f"sqlite:{tmp_path}/shop.db", *tables)
+    asyncio.run(work())
 
 
 @pytest.mark.parametrize("workers", [1, 2])

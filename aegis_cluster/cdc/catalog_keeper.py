@@ -1,0 +1,101 @@
+"""Stores the catalog of a connector's database, before the feed gets rows that need it.
+
+A source reads its database's catalog as it is now, while its stream may be behind. So a new catalog
+is noted twice in the writer's name: at once, and at the next checkpoint with the offset from which
+the feed's rows are known to fit it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from aegis_cluster.cdc.control_topic import newest, store
+from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.names import spelled
+from aegis_cluster.cdc.verify.checkpoints import feed_ends
+from aegis_cluster.errors import Forbidden, MessageTooLarge
+from aegis_cluster.schemas.catalog import Column
+from aegis_cluster.schemas.feed_catalog import CATALOG
+from aegis_cluster.wire.feed_writers import CatalogNote
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.feed_log import FeedLog
+    from aegis_cluster.cdc.table_settings import TableSettings
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog, CatalogTable
+
+
+class CatalogKeeper:
+    """Keeps a feed's catalog equal to the source's, while one connector holds the feed."""
+
+    def __init__(
+        self, engine: StreamingEngine, feed: FeedLog, warn: Callable[[str, str | None], None]
+    ) -> None:
+        self._engine, self._feed, self._warn = engine, feed, warn
+        self._noted: Catalog | None = None
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether every partition knows from where its catalog holds."""
+        return all(note is None or note.since is not None for note in self._feed.catalogs)
+
+    async def note(self, catalog: Catalog | None) -> None:
+        """Make a catalog the feed's, unless it is already."""
+        if catalog is None or catalog is self._noted:
+            return
+        name = f"{self._feed.info.name}/{catalog.digest}"
+        try:
+            stored = await newest(self._engine, CATALOG, self._feed.info.name)
+            if name not in stored:
+                await store(self._engine, CATALOG, name, catalog.stored())
+        except (Forbidden, MessageTooLarge) as error:
+            self._warn(CATALOG, f"It has no catalog, so live tables go by its rows alone. {error}")
+            await self._write([None] * len(self._feed.catalogs))
+        else:
+            self._warn(CATALOG, None)
+            ends = await feed_ends(self._engine, self._feed.info.name)
+            new = CatalogNote(catalog.digest, None if any(ends) else 0)
+            notes = self._feed.catalogs
+            await self._write([old if old and old.digest == new.digest else new for old in notes])
+            for other in sorted(stored.keys() - {name}):
+                await store(self._engine, CATALOG, other, None)
+        self._noted = catalog
+
+    async def settle(self, catalog: Catalog | None) -> None:
+        """Note that the feed has all that was committed when the source read this catalog."""
+        if catalog is not None and catalog is self._noted and not self.is_settled:
+            ends = await feed_ends(self._engine, self._feed.info.name)
+            await self._write([CatalogNote(catalog.digest, end) for end in ends])
+
+    async def _write(self, notes: Sequence[CatalogNote | None]) -> None:
+        for partition, note in enumerate(notes[: len(self._feed.catalogs)]):
+            await self._feed.note_catalog(partition, note, self._engine.deadline(None))
+
+
+def as_in_feed(catalog: Catalog, settings: TableSettings) -> Catalog:
+    """Return a catalog without what the settings leave out or mask."""
+    database = next((source.database for source in settings.tables), "")
+    tables = (
+        _as_in_feed(it, ChangeSource(database, it.schema, it.name, catalog.connector), settings)
+        for it in catalog.tables
+    )
+    return replace(catalog, tables=tuple(tables))
+
+
+def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettings) -> CatalogTable:
+    if settings.is_copy(source):
+        return replace(table, columns=(), obstacle="looks like the copy of a masked table")
+    if (config := settings.of(source)) is None:
+        return table
+    columns = {spelled(source, column.name): column for column in table.columns}
+    masked = {spelled(source, name) for name in config.masks}
+    names = [spelled(source, name) for name in config.columns or columns]
+    kept = (
+        Column(columns[name].name) if name in masked else columns[name]
+        for name in dict.fromkeys(names)
+        if name in columns
+    )
+    return replace(table, columns=tuple(kept))

@@ -1,0 +1,60 @@
+"""Describes the tables of a SQLite database for the feed's catalog."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.cdc.names import without_case
+from aegis_cluster.schemas.catalog import IS_VIEW, SQLITE, Catalog, CatalogTable, Column, Reference
+
+if TYPE_CHECKING:
+    import sqlite3
+
+    from aegis_cluster.cdc.sqlite.schema import TableSchema
+
+_OTHERS: Final = {"view": IS_VIEW, "virtual": "is virtual, so it is not captured"}
+
+
+def described(
+    connection: sqlite3.Connection, there: Sequence[TableSchema], obstacles: Mapping[str, str]
+) -> Catalog:
+    """Return the catalog. obstacles: those of the tables that are not captured, by name."""
+    by_name = {without_case(table.name): table for table in there}
+    tables = [
+        CatalogTable("", table.name, obstacle=obstacles[table.name])
+        if table.name in obstacles
+        else _described(connection, table, by_name)
+        for table in there
+    ]
+    listed = connection.execute("SELECT name, type FROM pragma_table_list WHERE schema = 'main'")
+    tables += (
+        CatalogTable("", name, obstacle=_OTHERS[kind])
+        for name, kind in sorted(listed)
+        if kind in _OTHERS
+    )
+    return Catalog(SQLITE, tuple(tables))
+
+
+def _described(
+    connection: sqlite3.Connection, table: TableSchema, by_name: Mapping[str, TableSchema]
+) -> CatalogTable:
+    types = dict(connection.execute("SELECT name, type FROM pragma_table_xinfo(?)", [table.name]))
+    columns = tuple(Column(name, types[name]) for name in table.columns)
+    key = table.key or (table.rowid or "",)
+    references = tuple(_references(connection, table, by_name))
+    return CatalogTable("", table.name, columns, key, key, references=references)
+
+
+def _references(
+    connection: sqlite3.Connection, table: TableSchema, by_name: Mapping[str, TableSchema]
+) -> Iterator[Reference]:
+    select = 'SELECT id, "table", "from", "to" FROM pragma_foreign_key_list(?) ORDER BY id, seq'
+    rows = connection.execute(select, [table.name]).fetchall()
+    for (_, name), parts in groupby(rows, lambda row: row[:2]):
+        if other := by_name.get(without_case(name)):
+            _, _, own, targets = zip(*parts, strict=True)
+            spelled = {without_case(column): column for column in other.columns}
+            named = tuple(spelled.get(without_case(it), it) for it in targets if it is not None)
+            yield Reference(own, other.name, named or other.key)

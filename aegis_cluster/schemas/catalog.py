@@ -1,0 +1,146 @@
+"""Describes the tables of a captured database: their partitions, keys and column types.
+
+A connector stores this *catalog* for its feed, and `feed_catalog` reads it. It has the tables of
+now, also those that the feed lacks, and their columns as the feed's rows have them.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import zlib
+from functools import cached_property
+from hashlib import blake2b
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+POSTGRES, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
+NOT_CHOSEN: Final = "is not among the connector's `tables`, or is excluded"
+IS_VIEW: Final = "is a view, whose changes no database reports; read its tables instead"
+_BYTES_MAX: Final = 256 << 20
+_DETAILS: Final = re.compile(r"\(.*\)|\[\]| unsigned| zerofill")
+
+
+class Column(Struct, frozen=True, omit_defaults=True):
+    """A column.
+
+    type: as its database writes it, such as `numeric(10,2)` or `text[]`; for a domain, the type
+    below it; `enum` for any enumeration; empty if it has none, or is masked. members: those of an
+    enumeration, in order. collation: empty if texts sort by their code points.
+    """
+
+    name: str
+    type: str = ""
+    members: tuple[str, ...] = ()
+    collation: str = ""
+
+    @property
+    def base(self) -> str:
+        """Its type without sizes; for an array, that of the items."""
+        name = _DETAILS.sub("", self.type).lower()
+        return "interval" if name.startswith("interval") else name.rpartition(".")[2]
+
+    @property
+    def is_array(self) -> bool:
+        return self.type.endswith("[]")
+
+
+class Reference(Struct, frozen=True):
+    """A foreign key: these columns have the values of `targets` in the table of this full name."""
+
+    columns: tuple[str, ...]
+    table: str
+    targets: tuple[str, ...]
+
+
+class CatalogTable(Struct, frozen=True, omit_defaults=True):
+    """A table.
+
+    key: its primary key, or what the database takes for one. record_key: the columns in the keys of
+    its records, which a replica identity may choose. parents: the full names of the tables whose
+    queries return its rows, as a partition or by inheritance. is_partitioned: only its partitions
+    have rows. obstacle: the end of a sentence that says why the feed lacks its rows.
+    """
+
+    schema: str
+    name: str
+    columns: tuple[Column, ...] = ()
+    key: tuple[str, ...] = ()
+    record_key: tuple[str, ...] = ()
+    parents: tuple[str, ...] = ()
+    references: tuple[Reference, ...] = ()
+    is_partitioned: bool = False
+    obstacle: str = ""
+
+    @property
+    def full_name(self) -> str:
+        return f"{self.schema}.{self.name}" if self.schema else self.name
+
+    def column(self, name: str) -> Column | None:
+        return next((column for column in self.columns if column.name == name), None)
+
+
+class Catalog(Struct, frozen=True, dict=True):
+    """The tables of one database. connector: `POSTGRES`, `MYSQL` or `SQLITE`."""
+
+    connector: str
+    tables: tuple[CatalogTable, ...] = ()
+
+    def named(self, name: str) -> list[CatalogTable]:
+        """Return the tables that a name may mean, with or without its schema. Of several, those
+        that the feed has count."""
+        fold = bytes.lower if self.connector == SQLITE else bytes  # it folds only A to Z
+        found = [
+            table
+            for table in self.tables
+            if fold(name.encode()) in (fold(table.name.encode()), fold(table.full_name.encode()))
+        ]
+        return [table for table in found if self._is_captured(table)] or found
+
+    def _is_captured(self, table: CatalogTable) -> bool:
+        return not any(part.obstacle for part in self.parts(table))
+
+    def parts(self, table: CatalogTable) -> list[CatalogTable]:
+        """Return the tables under whose names the feed has the rows that a query of this one
+        returns: itself, its partitions and its heirs."""
+        found: dict[str, CatalogTable] = {}
+        waiting = [table]
+        while waiting:
+            if (part := waiting.pop()).full_name not in found:
+                found[part.full_name] = part
+                waiting += self._children.get(part.full_name, ())
+        return [part for _, part in sorted(found.items()) if not part.is_partitioned]
+
+    def key_of(self, table: CatalogTable) -> tuple[str, ...]:
+        """Return a table's key, or else the one that all its parts have."""
+        keys = {part.key for part in self.parts(table)}
+        return table.key or (keys.pop() if len(keys) == 1 else ())
+
+    @cached_property
+    def _children(self) -> dict[str, list[CatalogTable]]:
+        children: dict[str, list[CatalogTable]] = {}
+        for table in self.tables:
+            for parent in table.parents:
+                children.setdefault(parent, []).append(table)
+        return children
+
+    # ---- its stored form
+
+    @cached_property
+    def digest(self) -> str:
+        return blake2b(msgspec.json.encode(self), digest_size=6).hexdigest()
+
+    def stored(self) -> dict[str, str]:
+        """Return the payload of its message. Partitions repeat their columns, so it is packed."""
+        return {"zlib": base64.b64encode(zlib.compress(msgspec.json.encode(self))).decode()}
+
+    @classmethod
+    def from_stored(cls, payload: Any) -> Catalog | None:
+        """Return None for anything that `stored` has not made."""
+        try:
+            data = zlib.decompressobj().decompress(base64.b64decode(payload["zlib"]), _BYTES_MAX)
+            return msgspec.json.decode(data, type=cls)
+        except (LookupError, TypeError, ValueError, zlib.error):
+            return None

@@ -1,0 +1,209 @@
+"""Checks a topology against the catalogs of its feeds, and gives these to its tasks.
+
+The rule it protects: a task has a catalog that is at least as new as the records which it gets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary
+
+from aegis_cluster import versions
+from aegis_cluster.acl.feed_topics import control_topic_of
+from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.errors import AegisError, ConfigError, TopicNotFound
+from aegis_cluster.schemas.catalog import POSTGRES
+from aegis_cluster.schemas.feed_catalog import CatalogReader
+from aegis_cluster.stream.stores.state import NEVER
+from aegis_cluster.stream.tables.captured import Reading
+from aegis_cluster.stream.tables.declared import MOMENT
+from aegis_cluster.stream.tables.shapes import Refusal, Shapes
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog
+    from aegis_cluster.stream.runtime.task import Task
+    from aegis_cluster.stream.topology import Topology
+
+LOG = logging.getLogger(__name__)
+ASK_EVERY_S: Final = 0.5
+ASK_TIMEOUT_S: Final = 2.0
+NOTICED_S: Final = 1.0
+NOTICED_IN_POSTGRES_S: Final = 6.5
+"""The time after which a running connector has stored a migration. PostgreSQL logs none."""
+MIGRATION_S: Final = 15.0
+"""How long a worker waits for the rest of a migration that has taken away what it reads."""
+
+
+async def check_catalogs(engine: StreamingEngine, topology: Topology) -> list[str]:
+    """Return warnings about a topology. Raises `ConfigError` if it does not fit its catalogs."""
+    catalogs, begun = Catalogs(engine, topology), engine.cluster.now()
+    while True:
+        with suppress(TopicNotFound):  # which `laid_out` explains
+            await catalogs.look()
+        refusals = catalogs.refusals
+        if not refusals:
+            return catalogs.warnings
+        if engine.cluster.now() - begun >= min(map(catalogs.patience_s, refusals)):
+            raise _refused(refusals)
+        await asyncio.sleep(ASK_EVERY_S)
+
+
+def _refused(refusals: Iterable[Refusal]) -> ConfigError:
+    return ConfigError(" ".join(dict.fromkeys(it.text for it in refusals)), key="table")
+
+
+class Catalogs:
+    """The newest catalogs of a topology's feeds, and what follows from them."""
+
+    def __init__(self, engine: StreamingEngine, topology: Topology) -> None:
+        self._engine, self._cluster, self._topology = engine, engine.cluster, topology
+        readers = (node.spec.reader for node in topology.nodes if not node.inputs)
+        feeds = sorted({reader.topic for reader in readers if reader and reader.is_feed})
+        self._readers = {feed: CatalogReader(engine.cluster, feed) for feed in feeds}
+        self._catalogs: dict[str, Catalog] = {}
+        self._shapes = Shapes(topology, {}, {})
+        self._readings: dict[int, Reading] = {}
+        self._is_finalized = False
+        self._given: WeakKeyDictionary[Task, object] = WeakKeyDictionary()
+        self._ask_at = 0.0
+        self._refused_at: float | None = None
+        self._told: set[str] | None = None
+
+    @property
+    def refusals(self) -> list[Refusal]:
+        return self._shapes.refusals
+
+    @property
+    def warnings(self) -> list[str]:
+        hidden = [
+            f"The catalog of feed {feed} cannot be read, so names, keys and types are not checked,"
+            " and a partitioned table is empty. Allow this user to read"
+            f" {control_topic_of(feed)}; if that was deleted, restart the connector."
+            for feed, reader in self._readers.items()
+            if reader.is_hidden
+        ]
+        return [*hidden, *dict.fromkeys(self._shapes.warnings)]
+
+    def patience_s(self, refusal: Refusal) -> float:
+        """Return how long a refusal may be due to a migration that is not in the catalog yet."""
+        if refusal.feed not in self._catalogs:
+            return 0.0
+        is_polled = self._catalogs[refusal.feed].connector == POSTGRES
+        return NOTICED_IN_POSTGRES_S if is_polled else NOTICED_S
+
+    @property
+    def _is_released(self) -> bool:
+        return versions.may_write(versions.DECLARED_TABLES, self._cluster.metadata.release)
+
+    async def look(self) -> None:
+        for feed in self._readers:
+            await self._read(feed, 0, self._engine.deadline(None))
+
+    async def _read(self, feed: str, partition: int, deadline: float) -> int | None:
+        """Return the offset from which a partition fits the catalog; None if it has none."""
+        found = await self._readers[feed].read(deadline, partition)
+        known = self._catalogs.get(feed)
+        if found is None:
+            if self._catalogs.pop(feed, None):
+                await self._derive(deadline)
+            return None
+        if found.catalog is not known or self._is_released != self._is_finalized:
+            self._catalogs[feed] = found.catalog
+            await self._derive(deadline)
+        return NEVER if found.since is None else found.since
+
+    async def _derive(self, deadline: float) -> None:
+        topics, nodes = self._cluster.metadata.topics, self._topology.nodes
+        partitions = {feed: len(topics[feed].partitions) for feed in self._catalogs.keys() & topics}
+        self._shapes = Shapes(self._topology, self._catalogs, partitions)
+        self._readings = {
+            number: Reading.of(self._catalogs[nodes[number].spec.feed], table)
+            if table
+            else Reading()
+            for number, table in self._shapes.tables.items()
+        }
+        self._is_finalized = self._is_released
+        if not self._is_finalized and any(map(_needs_release, self._readings.values())):
+            self._is_finalized = await self._cluster.may_write(versions.DECLARED_TABLES, deadline)
+        for number, reading in () if self._is_finalized else self._readings.items():
+            if reading.is_indirect:
+                name = nodes[number].spec.table
+                what = f"Live tables with partitions, heirs or a replica identity, such as {name},"
+                raise versions.not_finalized(what, self._cluster.metadata.release)
+            self._readings[number] = reading._replace(types={})
+
+    # ---- in a worker
+
+    def hurry(self) -> None:
+        """Let the next `tend` ask."""
+        self._ask_at = 0.0
+
+    async def tend(self, tasks: Iterable[Task]) -> list[Task]:
+        """Follow migrations that no record shows. Returns the tasks that have changed. Raises
+        `ConfigError` once the topology has not fitted its catalogs for some time."""
+        if not self._readers:
+            return []
+        now, tasks, changed = self._cluster.now(), [*tasks], []
+        if is_time := now >= self._ask_at:
+            self._ask_at = now + ASK_EVERY_S
+            for feed in sorted(self._readers.keys() - {task.source.topic for task in tasks}):
+                with _until_next_round():
+                    await self._read(feed, 0, self._cluster.deadline(ASK_TIMEOUT_S))
+        for task in tasks:
+            if is_time or task not in self._given:
+                with _until_next_round():
+                    changed += [task] * await self.give(task, ASK_TIMEOUT_S)
+        if is_time:
+            self._judge(now)
+        return changed
+
+    def _judge(self, now: float) -> None:
+        name, warnings = self._topology.application_id, self.warnings
+        for warning in () if self._told is None else sorted({*warnings} - self._told):
+            LOG.warning("%s: %s", name, warning)  # the start has told the first ones
+        self._told = {*warnings}
+        if not (refusals := self.refusals):
+            self._refused_at = None
+        elif self._refused_at is None:
+            self._refused_at = now
+            LOG.warning("%s holds results back. %s", name, _refused(refusals))
+        elif now - self._refused_at >= MIGRATION_S:
+            raise _refused(refusals)
+
+    async def give(self, task: Task, timeout_s: float | None = None) -> bool:
+        """Bring a task up to date; call it between the reading and the processing of records.
+        Returns whether the task has changed."""
+        feed, since = task.source.topic, None
+        if feed in self._readers:
+            since = await self._read(feed, task.source.partition, self._engine.deadline(timeout_s))
+        if not self._readers or self._given.get(task) == (self._shapes, since):
+            return False
+        self._given[task] = self._shapes, since
+        for sink in task.table_sinks:
+            sink.shape = self._shapes.of_input(sink.node)
+        if feed not in self._readers:
+            return False
+        task.context.consistency.is_refused = bool(task.captured and self.refusals)
+        catalog = self._catalogs.get(feed)
+        await task.adopt(catalog, self._readings, since or 0, has_types=self._is_finalized)
+        return bool(task.captured) and task.has_done_something
+
+
+@contextmanager
+def _until_next_round() -> Iterator[None]:
+    try:
+        yield
+    except AegisError as error:
+        if not (is_passing(error) or isinstance(error, TopicNotFound)):
+            raise
+
+
+def _needs_release(reading: Reading) -> bool:
+    """Whether results are likely to be wrong without the new forms of state."""
+    return reading.is_indirect or any(kind != MOMENT for kind, _ in reading.types.values())

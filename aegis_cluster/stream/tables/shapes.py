@@ -1,0 +1,253 @@
+"""Follows the columns and keys of captured tables through a topology, by their feeds' catalogs.
+
+What a function makes of a row is not known. Behind one, a field that has the name of a column is
+only *likely* to be that column. So certain mistakes are refused, and likely ones get warnings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from aegis_cluster.basics.hints import listed
+from aegis_cluster.schemas.catalog import POSTGRES, SQLITE, Column
+from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
+from aegis_cluster.stream.tables import column_types, specs
+from aegis_cluster.stream.tables.column_types import Field
+from aegis_cluster.stream.topology import Port, Repartition, WriteTable
+
+if TYPE_CHECKING:
+    from aegis_cluster.schemas.catalog import Catalog, CatalogTable
+    from aegis_cluster.stream.topology import Node, Topology
+
+A_FUNCTION: Final = "a function"
+"""The name of a field that a function computes."""
+
+
+class Shape(NamedTuple):
+    """What is known of a table. is_whole: its rows have no other fields. key: None: unknown.
+    value: that of a table whose rows are single values. source: the table whose keys it has."""
+
+    fields: Mapping[str, Field] = {}
+    is_whole: bool = False
+    key: tuple[Field, ...] | None = None
+    value: Field | None = None
+    source: CatalogTable | None = None
+
+    def after_function(self) -> Shape:
+        fields = {name: it._replace(is_certain=False) for name, it in self.fields.items()}
+        return Shape(fields, False, self.key, None, self.source)
+
+
+class Refusal(NamedTuple):
+    """Why a topology cannot run. feed: the one that lacks a name, which its connector may not have
+    seen yet; empty for other reasons."""
+
+    text: str
+    feed: str = ""
+
+
+class Shapes:
+    """The shapes of all live tables of a topology, and what is wrong with it.
+
+    catalogs: by feed; those without one are left out. partitions: of each feed.
+    tables: for each `CapturedTable` of a feed with a catalog, its table; None if it does not exist.
+    """
+
+    def __init__(
+        self, topology: Topology, catalogs: Mapping[str, Catalog], partitions: Mapping[str, int]
+    ) -> None:
+        self._topology, self._catalogs, self._partitions = topology, catalogs, partitions
+        self._shapes: dict[Port, Shape] = {}
+        self._feeds: dict[int, str] = {}
+        """For each node, the feed of its first input."""
+        self.tables: dict[int, CatalogTable | None] = {}
+        self.refusals: list[Refusal] = []
+        self.warnings: list[str] = []
+        for node in topology.nodes:
+            first = self._feeds.get(node.inputs[0].node, "") if node.inputs else ""
+            self._feeds[node.number] = getattr(node.spec, "feed", first)
+            for output, shape in enumerate(self._outputs(node)):
+                self._shapes[Port(node.number, output)] = shape
+
+    def of_input(self, node: Node, side: int = 0) -> Shape:
+        """Return the shape of the rows that a step gets, after its filters and maps."""
+        shape = self._shapes.get(node.inputs[side], Shape())
+        is_live = isinstance(node.spec, specs.TableSpec)
+        if is_live and not all(it.is_filter for it in node.spec.inputs[side].transforms):
+            return shape.after_function()
+        return shape
+
+    def _outputs(self, node: Node) -> list[Shape]:
+        match node.spec:
+            case specs.CapturedTable():
+                return [self._captured(node)]
+            case specs.LiveJoin():
+                return [self._joined(node, self.of_input(node), self.of_input(node, 1))]
+            case specs.GroupBy():
+                return [self._grouped(node, self.of_input(node))]
+            case specs.TableOutput() | specs.Route() | specs.Collect() | WriteTable():
+                return [self.of_input(node)]
+            case Repartition():
+                return [self.of_input(node, side) for side in range(len(node.inputs))]
+        return []
+
+    # ---- tables
+
+    def _captured(self, node: Node) -> Shape:
+        feed, name, may_lack = node.spec.feed, node.spec.table, node.spec.missing_ok
+        if (catalog := self._catalogs.get(feed)) is None:
+            return Shape()
+        if len(found := catalog.named(name)) < 2:
+            self.tables[node.number] = found[0] if found else None
+        if not found:
+            there = (it.full_name if "." in name else it.name for it in catalog.tables)
+            text = (
+                f"Feed {feed} has no table {name!r}; {listed(name, there)} If a later migration"
+                " creates it, read it with table(…, missing_ok=True)."
+            )
+            self.refusals += [] if may_lack else [Refusal(text, feed)]
+            return Shape()
+        if problem := next(self._problems(feed, catalog, found), None):
+            self.refusals.append(Refusal(f"Table {name} of feed {feed} {problem}.", feed))
+            return Shape()
+        table = found[0]
+        fields = {it.name: Field(it, catalog.connector, table.full_name) for it in table.columns}
+        key = tuple(fields.get(name, Field(Column(name))) for name in catalog.key_of(table))
+        return Shape(fields, not may_lack, key, source=table)
+
+    def _problems(self, feed: str, catalog: Catalog, found: list[CatalogTable]) -> Iterator[str]:
+        table, *others = found
+        if others:
+            yield f"is both {table.full_name} and {others[0].full_name}. Name it with its schema"
+        key = catalog.key_of(table)
+        for part in catalog.parts(table):
+            subject = "" if part is table else f"has rows in {part.full_name}, which "
+            if part.obstacle:
+                yield subject + part.obstacle
+            elif not part.record_key:
+                yield (
+                    f"{subject}has no primary key, or a DEFERRABLE one. Add one, or read it with"
+                    " source()"
+                )
+            elif key and part.record_key != key and self._partitions.get(feed, 1) > 1:
+                yield (
+                    f"{subject}sends changes by ({', '.join(part.record_key)}), and not by the key"
+                    f" ({', '.join(key)}), so they have no order in several partitions. Give it"
+                    " that primary key and REPLICA IDENTITY DEFAULT, or the feed one partition"
+                )
+        if not key:
+            yield "has no primary key, and its parts have no common one. Add one"
+        sent = {column.name for column in table.columns}
+        if any(it.record_key != key for it in catalog.parts(table)) and not {*key} <= sent:
+            yield f"is captured without its key ({', '.join(key)}). List it in `columns`"
+
+    def _field(self, node: Node, shape: Shape, by: Any, *, in_key: bool = True) -> Field:
+        """Return the field that an argument names, and refuse one that no row has."""
+        if not isinstance(by, str):
+            return Field(Column(A_FUNCTION))
+        is_known = shape.is_whole or shape.value is not None
+        key = (shape.key or ()) if in_key and not shape.source else ()
+        fields = {it.column.name: it._replace(is_certain=it.is_certain and is_known) for it in key}
+        fields |= shape.fields
+        if by not in fields and shape.is_whole:
+            text = f"{node.name} reads {by!r}, which its rows do not have; {listed(by, fields)}"
+            self.refusals.append(Refusal(text, self._feeds[node.number]))
+        return fields.get(by, Field(Column(by)))
+
+    # ---- joins
+
+    def _joined(self, node: Node, left: Shape, right: Shape) -> Shape:
+        on = tuple(self._field(node, left, by) for by in node.spec.by) or left.key
+        if on is not None and right.key is not None:
+            self._check_join(node, on, right, right.key)
+        shared = left.fields.keys() & right.fields.keys()
+        unclear = {n for n in shared if left.fields[n].column.type != right.fields[n].column.type}
+        fields = {n: it for n, it in {**right.fields, **left.fields}.items() if n not in unclear}
+        return left._replace(fields=fields).after_function()
+
+    def _check_join(
+        self, node: Node, on: Sequence[Field], right: Shape, key: Sequence[Field]
+    ) -> None:
+        owner = f" of {right.source.full_name}" if right.source else ""
+        text = f"{node.name} joins ({_in_words(on)}) with the key ({_in_words(key)}){owner}"
+        names, key_names = ([it.column.name for it in some] for some in (on, key))
+        is_reordered = names != key_names and sorted(names) == sorted(key_names)
+        order = f" Write on={key_names}, in the key's order." if is_reordered else ""
+        if len(on) != len(key):
+            single = [some[0] for some in (on, key) if len(some) == 1]
+            if not any(it.may_be_tuple for it in single):
+                text += ", which has another number of columns."
+                self._report(text, is_certain=all(it.is_certain for it in single))
+            return
+        for own, other in zip(on, key, strict=True):
+            if reason := column_types.mismatch(own, other):
+                advice = order or " Join by the key, and convert values in a function for on=."
+                is_certain = own.is_certain and other.is_certain
+                self._report(f"{text}: {reason}.{advice}", is_certain=is_certain)
+                return
+        if targets := self._targets(node, on, right.source, key_names):
+            advice = order or " A join finds rows only by their key; group_by() gives them another."
+            text += f", but its foreign key refers to ({', '.join(targets)}).{advice}"
+            self._report(text, is_certain=all(it.is_certain for it in on))
+        elif right.source and on[0].table not in ("", right.source.full_name) and node.spec.by:
+            if order:
+                self.warnings.append(f"{text}, so its rows may not match.{order}")
+            elif others := [n for n in names if n not in key_names and right.source.column(n)]:
+                self.warnings.append(f"{text}, not with its column {others[0]}, which is no key.")
+
+    def _targets(
+        self, node: Node, on: Sequence[Field], other: CatalogTable | None, key: list[str]
+    ) -> list[str]:
+        """Return the columns to which these fields refer in another table, unless it is its key."""
+        catalog = self._catalogs.get(self._feeds[node.number])
+        tables = catalog.named(on[0].table) if catalog else []
+        names = [it.column.name for it in on]
+        found = [
+            [reference.targets[reference.columns.index(name)] for name in names]
+            for table in tables
+            for reference in table.references
+            if other and reference.table == other.full_name != table.full_name
+            if sorted(reference.columns) == sorted(names) and len(reference.targets) == len(names)
+        ]
+        return [] if key in found or not found else found[0]
+
+    def _report(self, text: str, *, is_certain: bool) -> None:
+        if is_certain:
+            self.refusals.append(Refusal(text))
+        else:
+            self.warnings.append(f"Unless a function changes these fields, no rows match: {text}")
+
+    # ---- groups
+
+    def _grouped(self, node: Node, rows: Shape) -> Shape:
+        key = tuple(self._field(node, rows, by) for by in node.spec.by)
+        aggregate = node.spec.aggregate
+        if not isinstance(aggregate, Together):
+            return Shape(key=key, value=self._result(node, rows, "value", aggregate))
+        fields = {name: self._result(node, rows, name, it) for name, it in aggregate.parts.items()}
+        return Shape(fields, True, key)
+
+    def _result(self, node: Node, rows: Shape, name: str, aggregate: Any) -> Field:
+        kind = type(aggregate)
+        if kind not in (Count, Sum, Avg, Min, Max):
+            return Field(Column(name))
+        read = rows.value if aggregate._by is None else None
+        read = read or self._field(node, rows, aggregate._by, in_key=False)
+        if kind is Count:
+            return Field(Column(name, "bigint"), POSTGRES)
+        column = read.column
+        if kind in (Min, Max) and column.collation and read.connector != SQLITE:
+            self.warnings.append(
+                f"{node.name}: {kind.__name__}({column.name!r}) compares texts by their code"
+                f" points, and the database by the collation {column.collation}."
+            )
+        declared = column.type
+        if kind in (Sum, Avg):
+            declared = column_types.of_total(read, is_mean=kind is Avg)
+        connector = read.connector if kind in (Min, Max) else POSTGRES
+        return Field(Column(name, declared, column.members), connector, "", read.is_certain)
+
+
+def _in_words(fields: Sequence[Field]) -> str:
+    return ", ".join(map(str, fields))
