@@ -206,7 +206,7 @@ class FeedRows:
                 raise Forbidden(
                     f"{self._app} needs a snapshot, since feed {feed} no longer has all rows, and"
                     f" may not ask its connector. An administrator allows that with `aegis acl add"
-                    f" --user {user} --topic {topic} --operation read --operation write`.",
+                    f" --user {user} --topic {topic} --allow read,write`.",
                     **error.details,
                 ) from None
         return True

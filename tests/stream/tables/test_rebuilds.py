@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 
+from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import OffsetOutOfRange, SourceError, TopologyChanged
+from aegis_cluster.errors import Forbidden, OffsetOutOfRange, SourceError, TopologyChanged
 from aegis_cluster.stream import Count, Sum, TableSink, changes
 from aegis_cluster.stream.runtime import commit_cycle, feed_rows, rebuild_work
 from aegis_cluster.stream.tables import base
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import opened_shop
 from tests.stream.tables.test_running import capture, joined, shown
+from tests.stream.test_reset import enforce
 
 pytestmark = [pytest.mark.simulation, pytest.mark.sampled, pytest.mark.usefixtures("quiet")]
 REVENUE = {"Chile": 100, "Ghana": 100, "Nepal": 100}
@@ -44,14 +46,13 @@ def shop(tmp_path, monkeypatch):
 def connector(shop, **options):
     """Runs in a program of its own, so that workers have to reach it through the cluster."""
 
-    async def serve(engine):
-        source = SQLiteSource(shop.directory / "shop.db")
-        async with CDCEngine(engine, source, topic=TopicConfig(1), **options):
-            await is_done.wait()
-
     async def connected():
-        async with type(shop.engine).connect(shop.bootstrap) as engine:
-            await serve(engine)
+        source = SQLiteSource(shop.directory / "shop.db")
+        async with (
+            StreamingEngine.connect(shop.bootstrap) as engine,
+            CDCEngine(engine, source, topic=TopicConfig(1), **options),
+        ):
+            await is_done.wait()
 
     is_done, program = asyncio.Event(), shop.world.program("connector")
     task = program.start(connected())
@@ -206,7 +207,7 @@ def test_a_long_history_is_passed_over_only_if_a_connector_runs(shop, monkeypatc
     capture(shop, *["UPDATE orders SET total = total + 1"] * 10)
     for is_running, read in [(False, 333), (True, 33), (False, 33)]:
         shop.aegis("stream reset app --yes")
-        with connector(shop) if is_running else contextmanager(lambda: (yield))():
+        with connector(shop) if is_running else nullcontext():
             assert shop.run(shop.start(report(shop)).finish()).read == read
         assert table(shop) == dict.fromkeys(REVENUE, 200)
 
@@ -222,6 +223,35 @@ def test_a_table_without_snapshots_stops_the_processor(shop):
         finish(shop, report(shop))
     with connector(shop):
         assert finish(shop, report(shop)) == sorted(REVENUE.items())
+
+
+@pytest.mark.release
+def test_a_processor_is_told_which_acl_lets_it_ask(shop):
+    async def process(engine):
+        await (await report(shop).start(engine)).finish()
+
+    capture(shop)
+    shop.expire("shop")
+    shop.aegis("acl add --user connector --connector shop")
+    enforce(shop, "--processor app --topic shop --output out")
+    with connector(shop):
+        with pytest.raises(Forbidden, match="may not ask its connector") as caught:
+            shop.as_user("app", process)
+        shop.aegis(str(caught.value).split("`")[1].removeprefix("aegis "))
+        shop.as_user("app", process)
+    assert shown(shop) == REVENUE
+
+
+@pytest.mark.release
+def test_the_snapshot_for_one_application_changes_nothing_for_another(shop):
+    capture(shop)
+    with connector(shop):
+        running = shop.start(report(shop))
+        shop.until("it is right", lambda: shown(shop) == REVENUE)
+        shop.expire("shop")
+        shop.run(shop.start(joined(shop.app("other")).sink("more")).finish())
+        shop.run(running.finish())
+    assert (len(shop.records("out")), len(shop.records("more"))) == (3, 30)
 
 
 @pytest.mark.release
