@@ -12,11 +12,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.client.connection.cluster import CONNECT_S
+from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, TopicNotFound, Unavailable
 from aegis_cluster.ids import LogId, NodeId, is_internal_topic
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, read_only
@@ -114,10 +116,15 @@ class Leaders:
         deadline = self._cluster.now() + patience_s
         pauses = Pauses(ELECTION_PAUSES, deadline)
         while True:
-            topics, leads = await self._look_here(names)
-            for answer in await asyncio.gather(*self._ask_replicas(topics, leads)):
-                leads |= {} if answer is None else self._learn(answer)
+            topics, own = await self._look_here(names)
+            leads = self._learn(own) if own else {}
             logs = [partition.log_id for info in topics for partition in info.partitions]
+            asks = self._asks_for_replicas(topics, leads)
+            answers = await asyncio.gather(*map(self._ask, asks, asks.values()))
+            for answer in filter(None, answers):
+                leads |= self._learn(answer)
+            if not own and not any(answers):
+                leads = await self._await_late_answers(asks, logs)
             # Another look may have learned of a later term while this one waited.
             leads = {log: self._known[log] for log in logs if log in leads and log in self._known}
             if len(leads) == len(logs) or self._cluster.now() >= deadline:
@@ -209,20 +216,20 @@ class Leaders:
 
     async def _look_here(
         self, names: Sequence[str] | None
-    ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
-        """Ask the own node, or any other if that one does not answer."""
+    ) -> tuple[list[TopicInfo], Metadata | None]:
+        """Return the topics and the own node's answer. Without one, any node tells the topics."""
         metadata = self._cluster.metadata
         request = metadata.request(names)
         answer = await self._ask(self._gateway.brokers.endpoint, request)
         if answer is None or not metadata.merge(answer, request.topics):
             await self._cluster.refresh(names, self._cluster.now() + METADATA_S)
         self._doubted.difference_update(metadata.topics if names is None else names)
-        return self._described(names), {} if answer is None else self._learn(answer)
+        return self._described(names), answer
 
-    def _ask_replicas(
+    def _asks_for_replicas(
         self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]
-    ) -> list[Awaitable[Metadata | None]]:
-        """Ask the shards that have a replica of a partition whose leader is still unknown."""
+    ) -> dict[str, AskMetadata]:
+        """Return a request for each shard with a replica whose leader is still unknown."""
         metadata = self._cluster.metadata
         wanted: defaultdict[str, set[str]] = defaultdict(set)
         for info in topics:
@@ -233,10 +240,30 @@ class Leaders:
                     if node is not None and not self._gateway.brokers.is_down(node.node):
                         endpoint = metadata.routes.control(node, node.shard_of(partition.log_id))
                         wanted[endpoint].add(info.name)
-        return [
-            self._ask(endpoint, metadata.request(sorted(names)))
-            for endpoint, names in wanted.items()
-        ]
+        return {endpoint: metadata.request(sorted(names)) for endpoint, names in wanted.items()}
+
+    async def _await_late_answers(
+        self, asks: dict[str, AskMetadata], logs: Sequence[LogId]
+    ) -> dict[LogId, Lead]:
+        """Ask again, and wait longer. If no shard has answered in time, this machine or all of them
+        are overloaded, and clients that hear of no leader would stop writing and connect anew."""
+        leads: dict[LogId, Lead] = {}
+        deadline = self._cluster.now() + METADATA_S
+
+        async def ask(endpoint: str) -> Metadata | AegisError:
+            try:
+                answer = await self._cluster.ask(
+                    endpoint, asks[endpoint], deadline, connect_s=METADATA_S
+                )
+            except AegisError as error:
+                return error
+            leads.update(self._learn(answer))
+            if all(log in leads for log in logs):
+                return answer
+            return NotReady(f"The shard at {endpoint} does not know all leaders.")
+
+        await first_answer([partial(ask, endpoint) for endpoint in asks], 0)
+        return leads
 
     async def _ask(self, endpoint: str, request: AskMetadata) -> Metadata | None:
         names = request.topics

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from aegis_cluster.kafka.in_sync import FRESH_S, STATUS_WAIT_S
+from aegis_cluster.kafka.leaders import LEADERS_ANSWER_S
 from aegis_cluster.kafka.messages.cluster import MetadataRequest
 from aegis_cluster.testing import simulated
+from aegis_cluster.testing.simulator.network import CLIENTS_FROM
 from tests.kafka.requests import batch, create, metadata, produce, produced
 from tests.kafka.test_simulated import ask, serve
 
@@ -71,6 +74,33 @@ def test_a_node_that_hangs_does_not_hold_up_metadata():
         await asyncio.sleep(3 * FRESH_S)
         one, took_s = await described(EVERYTHING)
         assert (set(one.isr_nodes), took_s < 2 * STATUS_WAIT_S) == ({1, 2, 3} - {hanging}, True)
+
+    with simulated(1) as world:
+        world.start(serve(world.bootstrap), "gateway")
+        world.run(main(world))
+
+
+def delay_clients(network, seconds):
+    carry, faults = network.carry, network.faults
+    slow = replace(faults, latency_us=round(seconds * 1_000_000))
+
+    def delayed(connection, *message, **direction):
+        network.faults = slow if connection.source.machine >= CLIENTS_FROM else faults
+        carry(connection, *message, **direction)
+
+    network.carry = delayed
+
+
+@pytest.mark.slow
+def test_nodes_that_all_answer_late_still_name_the_leader():
+    """A client that is told of no leader stops writing, and connects anew, which adds load."""
+
+    async def main(world):
+        await a_follower()
+        leader = (await described(metadata("kept")))[0].leader_id
+        delay_clients(world.network, LEADERS_ANSWER_S)
+        for _ in range(5):
+            assert (await described(metadata("kept")))[0].leader_id == leader
 
     with simulated(1) as world:
         world.start(serve(world.bootstrap), "gateway")
