@@ -16,12 +16,13 @@ from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from chaos.keys import link_keys
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
     from pathlib import Path
 
     from aegis_cluster.node.local_cluster.node_files import LocalNode
 
 POLL_S: Final = 0.1
+REPLICAS: Final = 3
 STATUS_S: Final = 3.0
 """The time that nodes have to answer."""
 
@@ -73,8 +74,9 @@ class Watched:
         return found or asyncio.run(self._strangers())
 
     async def _strangers(self) -> list[str]:
-        """Find groups whose voters are not exactly the present members. After a disk was wiped, its
-        node is a new member; until it replaces the old one, the group can lose fewer nodes."""
+        """Find groups with a voter that is no present member, or with too few. After a disk was
+        wiped, its node is a new member; until it replaces the old one, the group can lose fewer
+        nodes."""
         keys = link_keys()
         try:
             shards = [
@@ -91,7 +93,7 @@ class Watched:
             f"{replica['topic']}/{replica['partition']} has other voters than the present nodes"
             for shard in shards
             for replica in shard["replicas"]
-            if replica["role"] == "leader" and set(replica["incarnations"]) != members
+            if replica["role"] == "leader" and not _are_enough(replica["incarnations"], members)
         ]
 
     def wait_whole(
@@ -116,6 +118,10 @@ def wait_for(
             tell(f"not whole: {told}")
         time.sleep(POLL_S)
     return found
+
+
+def _are_enough(voters: Sequence[str], members: set[str]) -> bool:
+    return members.issuperset(voters) and len(voters) >= min(REPLICAS, len(members))
 
 
 def _topics(view: dict[str, Any] | None, topic: str | None) -> list[dict[str, Any]]:
