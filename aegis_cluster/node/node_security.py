@@ -31,8 +31,7 @@ OPERATOR_NAME: Final = "operator.key"
 
 
 def secrets_of(config: NodeConfig) -> list[str]:
-    """Return the node's secrets, the newest first; none if it has key files or no keys. Raises
-    `ConfigError`."""
+    """Return the node's secrets; none if it has key files or no keys. Raises `ConfigError`."""
     return read_secrets(config.secret, config.secret_file)
 
 

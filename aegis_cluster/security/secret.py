@@ -3,9 +3,10 @@
 The idea: whoever has the secret computes the same key pairs: that of the nodes, of their gateways,
 of the administrator, and the one by which clients recognise a node. Nothing has to be handed out.
 
-During a rotation there are two secrets, the new one first. A node accepts both, tries both when it
-connects, and listens with the last, which the nodes that are not restarted yet know too. A rotated
-secret carries the seed of the key that clients recognise, so that credentials stay valid.
+During a rotation there are two secrets. A node accepts both, tries both when it connects, and
+listens with the first. A socket listens with one key only, so the new secret comes first only once
+all nodes know it. A rotated secret carries the seed of the key that clients recognise, so that
+credentials stay valid.
 
 The rule it protects: no secret and no credential appears in an error, a log or a command line.
 """
@@ -47,7 +48,8 @@ _KEY_BYTES: Final = 32
 _ROTATED: Final = re.compile(r".+~(?P<seed>[0-9a-f]{64})")
 _CREDENTIAL_PREFIX: Final = "aegis1"
 _OTHER_SECRET: Final = (
-    "Give both sides the same secret. During a rotation, nodes need two: the new one, then the old."
+    "Give both sides the same secret. To rotate it, restart all nodes with OLD,NEW, then with"
+    " NEW,OLD, and then with NEW."
 )
 _NOT_ISSUED: Final = (
     "The credential is of another cluster, or of a secret that was replaced. Get a new one with"
@@ -117,7 +119,7 @@ def read_secrets(text: str | None, file: Path | None) -> list[str]:
     if not 1 <= len(secrets) <= SECRETS_MAX or min(map(len, secrets)) < SECRET_CHARS_MIN:
         raise ConfigError(
             f"{what} must have {SECRET_CHARS_MIN} or more characters, without commas and spaces."
-            " During a rotation, a comma and the old one follow. `aegis keys secret` makes one."
+            " During a rotation, a comma and a second one follow. `aegis keys secret` makes one."
         )
     return secrets
 
@@ -128,9 +130,9 @@ class SecretKeys(NodeKeys):
     def __init__(self, secrets: Sequence[str], operator: PublicKey | None = None) -> None:
         self._derived = derived = [derive(secret) for secret in secrets]
         super().__init__(
-            derived[-1].node, peers=KeyList(None), clients=KeyList(None), operator=operator
+            derived[0].node, peers=KeyList(None), clients=KeyList(None), operator=operator
         )
-        self.for_clients = derived[-1].server
+        self.for_clients = derived[0].server
         self.links = _links([each.node for each in derived], [each.node for each in derived])
 
     def peer(self, key: PublicKey) -> str | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise, permutations
+
 import pytest
 
 from aegis_cluster.client.admin.readiness import Blame, Shortfall
@@ -58,6 +60,17 @@ def test_a_rotation_changes_all_keys_but_the_one_that_applications_know():
     assert before.server == after.server
     for use in ("node", "admin", "gateway"):
         assert getattr(before, use).public != getattr(after, use).public
+
+
+@pytest.mark.parametrize("keeps_credentials", [True, False])
+def test_nodes_at_neighbouring_steps_of_a_rotation_connect_both_ways(keeps_credentials):
+    old = secret.new_secret()
+    new = secret.new_secret(old if keeps_credentials else None)
+    steps = [secret.SecretKeys(given) for given in ([old], [old, new], [new, old], [new])]
+    for neighbours in pairwise(steps):
+        for dialling, listening in permutations(neighbours):
+            assert listening.own.public in dialling.links.servers
+            assert any(listening.peer(pair.public) for pair in dialling.links.pairs)
 
 
 @pytest.mark.parametrize("text", ["tiny-one", "has white space in its middle"])
