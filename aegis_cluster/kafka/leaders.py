@@ -116,15 +116,9 @@ class Leaders:
         deadline = self._cluster.now() + patience_s
         pauses = Pauses(ELECTION_PAUSES, deadline)
         while True:
-            topics, own = await self._look_here(names)
-            leads = self._learn(own) if own else {}
+            topics, leads = await self._look_here(names)
+            await self._ask_replicas(topics, leads)
             logs = [partition.log_id for info in topics for partition in info.partitions]
-            asks = self._asks_for_replicas(topics, leads)
-            answers = await asyncio.gather(*map(self._ask, asks, asks.values()))
-            for answer in filter(None, answers):
-                leads |= self._learn(answer)
-            if not own and not any(answers):
-                leads = await self._await_late_answers(asks, logs)
             # Another look may have learned of a later term while this one waited.
             leads = {log: self._known[log] for log in logs if log in leads and log in self._known}
             if len(leads) == len(logs) or self._cluster.now() >= deadline:
@@ -216,22 +210,55 @@ class Leaders:
 
     async def _look_here(
         self, names: Sequence[str] | None
-    ) -> tuple[list[TopicInfo], Metadata | None]:
-        """Return the topics and the own node's answer. Without one, any node tells the topics."""
+    ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
+        """Ask the own node, or any other if that one does not answer."""
         metadata = self._cluster.metadata
         request = metadata.request(names)
         answer = await self._ask(self._gateway.brokers.endpoint, request)
         if answer is None or not metadata.merge(answer, request.topics):
             await self._cluster.refresh(names, self._cluster.now() + METADATA_S)
         self._doubted.difference_update(metadata.topics if names is None else names)
-        return self._described(names), answer
+        return self._described(names), {} if answer is None else self._learn(answer)
 
-    def _asks_for_replicas(
+    async def _ask_replicas(self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]) -> None:
+        """Add to `leads` what the replicas of the other partitions know.
+
+        Those that are connected get more time if no replica of a partition has answered. Under
+        overload, clients would otherwise hear of no leader, stop writing, and connect anew.
+        """
+        wanted = self._replicas_of(topics, leads)
+        unheard = {log for logs in wanted.values() for log in logs}
+
+        def request(endpoint: str) -> AskMetadata:
+            return self._cluster.metadata.request(sorted(set(wanted[endpoint].values())))
+
+        def note(endpoint: str, answer: Metadata) -> None:
+            leads.update(self._learn(answer))
+            unheard.difference_update(wanted[endpoint], leads)
+
+        async def ask_again(endpoint: str) -> Metadata | AegisError:
+            try:
+                answer = await self._cluster.ask(endpoint, request(endpoint), deadline)
+            except AegisError as error:
+                return error
+            note(endpoint, answer)
+            return NotReady("Other replicas have yet to answer.") if unheard else answer
+
+        answers = await asyncio.gather(*(self._ask(it, request(it)) for it in wanted))
+        for endpoint, answer in zip(wanted, answers, strict=True):
+            if answer is not None:
+                note(endpoint, answer)
+        deadline = self._cluster.now() + METADATA_S
+        late = (endpoint for endpoint, logs in wanted.items() if not unheard.isdisjoint(logs))
+        connected = (endpoint for endpoint in late if self._cluster.link(endpoint).is_ready)
+        await first_answer([partial(ask_again, endpoint) for endpoint in connected], 0)
+
+    def _replicas_of(
         self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]
-    ) -> dict[str, AskMetadata]:
-        """Return a request for each shard with a replica whose leader is still unknown."""
+    ) -> dict[str, dict[LogId, str]]:
+        """Return for each shard its replicas whose leader is still unknown, with their topics."""
         metadata = self._cluster.metadata
-        wanted: defaultdict[str, set[str]] = defaultdict(set)
+        wanted: defaultdict[str, dict[LogId, str]] = defaultdict(dict)
         for info in topics:
             for partition in info.partitions:
                 is_led = partition.log_id in leads
@@ -239,31 +266,8 @@ class Leaders:
                     node = metadata.nodes.get(number)
                     if node is not None and not self._gateway.brokers.is_down(node.node):
                         endpoint = metadata.routes.control(node, node.shard_of(partition.log_id))
-                        wanted[endpoint].add(info.name)
-        return {endpoint: metadata.request(sorted(names)) for endpoint, names in wanted.items()}
-
-    async def _await_late_answers(
-        self, asks: dict[str, AskMetadata], logs: Sequence[LogId]
-    ) -> dict[LogId, Lead]:
-        """Ask again, and wait longer. If no shard has answered in time, this machine or all of them
-        are overloaded, and clients that hear of no leader would stop writing and connect anew."""
-        leads: dict[LogId, Lead] = {}
-        deadline = self._cluster.now() + METADATA_S
-
-        async def ask(endpoint: str) -> Metadata | AegisError:
-            try:
-                answer = await self._cluster.ask(
-                    endpoint, asks[endpoint], deadline, connect_s=METADATA_S
-                )
-            except AegisError as error:
-                return error
-            leads.update(self._learn(answer))
-            if all(log in leads for log in logs):
-                return answer
-            return NotReady(f"The shard at {endpoint} does not know all leaders.")
-
-        await first_answer([partial(ask, endpoint) for endpoint in asks], 0)
-        return leads
+                        wanted[endpoint][partition.log_id] = info.name
+        return wanted
 
     async def _ask(self, endpoint: str, request: AskMetadata) -> Metadata | None:
         names = request.topics

@@ -80,27 +80,35 @@ def test_a_node_that_hangs_does_not_hold_up_metadata():
         world.run(main(world))
 
 
-def delay_clients(network, seconds):
+def delay_clients(network, nodes, seconds):
     carry, faults = network.carry, network.faults
     slow = replace(faults, latency_us=round(seconds * 1_000_000))
 
     def delayed(connection, *message, **direction):
-        network.faults = slow if connection.source.machine >= CLIENTS_FROM else faults
+        is_slow = connection.source.machine >= CLIENTS_FROM and connection.target.machine in nodes
+        network.faults = slow if is_slow else faults
         carry(connection, *message, **direction)
 
     network.carry = delayed
 
 
 @pytest.mark.slow
-def test_nodes_that_all_answer_late_still_name_the_leader():
+@pytest.mark.parametrize(("late", "replicas"), [({1, 2, 3}, 3), ({2, 3}, 1)])
+def test_replicas_that_answer_late_still_name_their_leaders(late, replicas):
     """A client that is told of no leader stops writing, and connects anew, which adds load."""
 
+    async def leaders():
+        (topic,) = (await ask(metadata("kept"), lambda _: True)).topics
+        return [partition.leader_id for partition in topic.partitions]
+
     async def main(world):
-        await a_follower()
-        leader = (await described(metadata("kept")))[0].leader_id
-        delay_clients(world.network, LEADERS_ANSWER_S)
-        for _ in range(5):
-            assert (await described(metadata("kept")))[0].leader_id == leader
+        await ask(create("kept", 3, replicas), lambda answer: not answer.topics[0].error_code)
+        await asyncio.sleep(5)
+        before = await leaders()
+        assert -1 not in before
+        delay_clients(world.network, late, 1.5 * LEADERS_ANSWER_S)
+        for _ in range(10):
+            assert await leaders() == before
 
     with simulated(1) as world:
         world.start(serve(world.bootstrap), "gateway")
