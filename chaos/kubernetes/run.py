@@ -179,10 +179,13 @@ class Run:
         }
         own = {"AEGIS_CREDENTIAL": self._credential}
         outer = ",".join(f"{OUTER_ADDRESS}:{31090 + number}" for number in range(3))
+        # librdkafka's threads spin while they wait for answers after a change of leader. Three of
+        # them would weigh more than all pods together, and starve those that they wait for.
+        polite = ("nice", "-n", "10")
         for client, bootstrap, name, settings, prefix in (
             ("native", f"tcp://{SERVICE}:7101", "native", own, ()),
-            ("librdkafka", f"{SERVICE}:9092", "kafka", login, ()),
-            ("librdkafka", outer, "outside", login, ("ip", "netns", "exec", OUTSIDE)),
+            ("librdkafka", f"{SERVICE}:9092", "kafka", login, polite),
+            ("librdkafka", outer, "outside", login, (*polite, "ip", "netns", "exec", OUTSIDE)),
         ):
             producer = NumberedProducer(
                 client, bootstrap, TOPIC, name, pause_ms=50, settings=settings, prefix=prefix
