@@ -27,7 +27,11 @@ def test_one_cluster_forms_and_keeps_its_writes(seed):
     ("mistake", "rollbacks", "finding"),
     [
         (mistakes.the_first_peer_founds_at_its_start, 0, "founded unasked"),
+        (mistakes.the_first_peer_founds_again_on_a_new_disk, 0, "second cluster"),
         (mistakes.an_old_disk_is_trusted, 1, "state machine safety"),
+        (mistakes.init_goes_on_without_a_silent_peer, 0, "do not form their cluster"),
+        (mistakes.a_witness_forgets_at_its_restart, 1, "state machine safety"),
+        (mistakes.ready_means_only_that_a_node_answers, 1, "status says ready"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
