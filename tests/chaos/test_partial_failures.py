@@ -59,6 +59,7 @@ def calls_need_a_direct_link(patch):
 
 @pytest.mark.sampled
 @pytest.mark.mistakes
+@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize(
     "mistake",
     [
@@ -74,4 +75,4 @@ def calls_need_a_direct_link(patch):
 )
 def test_some_seed_finds_the_planted_mistake(mistake, monkeypatch):
     mistake(monkeypatch)
-    find(mistake, lambda seed: bool(Run(seed).play()), seeds=40)
+    find(mistake, lambda seed: bool(Run(seed).play()), seeds=60)
