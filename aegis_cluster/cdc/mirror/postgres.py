@@ -43,12 +43,18 @@ WITH RECURSIVE types AS (
 )
 SELECT attname, coalesce(name, format_type(atttypid, atttypmod)), attidentity = 'a',
     EXISTS (SELECT 1 FROM pg_index
-        WHERE indrelid = attrelid AND indisunique AND attnum = ANY (indkey))
+        WHERE indrelid = attrelid AND indisunique AND attnum = ANY (indkey)),
+    pg_attribute.xmin::text::int8
     FROM pg_attribute LEFT JOIN texts USING (attname)
     WHERE attrelid = to_regclass({HOLE}) AND attnum > 0 AND NOT attisdropped
 """
 """Selects the type to which each column's values are cast. Types of texts and bit strings have no
 length here, since a cast would cut longer values, which an insert refuses."""
+_VERSIONS: Final = f"""
+SELECT (SELECT sum(xmin::text::int8) FROM pg_attribute
+    WHERE attrelid = to_regclass(name) AND attnum > 0 AND NOT attisdropped)
+FROM unnest({HOLE}::text[]) name
+"""
 _KEY: Final = f"""
 SELECT ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid,
         unnest(indkey) WITH ORDINALITY AS part (number, place)
@@ -94,11 +100,12 @@ SELECT DISTINCT feed = '{_FOLLOWS_PATH}' || writer FROM {{}}, (SELECT {HOLE}::te
 
 class _Columns(NamedTuple):
     """A table's columns: their types, the unique ones, and the identity columns that are GENERATED
-    ALWAYS."""
+    ALWAYS. version: changes when one is altered."""
 
     types: dict[str, str]
     unique: frozenset[str]
     counted: frozenset[str]
+    version: int
 
 
 class PostgresTarget(Addressed, Target):
@@ -131,6 +138,8 @@ class PostgresTarget(Addressed, Target):
         """The feeds and applications whose offsets were looked for on this connection."""
         self._names: dict[str, str] = {}
         self._known: dict[str, _Columns] = {}
+        self._prepared: set[str] = set()
+        """The tables that the open transaction writes to."""
         self._waiting: list[bytes] = []
         """Statements that wait to be sent together."""
 
@@ -272,12 +281,12 @@ class PostgresTarget(Addressed, Target):
         return self._names[table]
 
     def _run(self, sql: str, values: Sequence[Any]) -> Any:
-        self._send()
-        cursor = self._database.cursor()
-        cursor.execute(
-            sql.replace("%", "%%").replace(HOLE, "%s") if values else sql, values or None
+        """Send a statement behind those that wait, and return its cursor."""
+        text = sql.replace("%", "%%").replace(HOLE, "%s")
+        self._waiting.append(
+            self._database.cursor().mogrify(text, values) if values else sql.encode()
         )
-        return cursor
+        return self._send()
 
     def ask(self, sql: str, *values: Any) -> list[Any]:
         """See `Target`."""
@@ -291,22 +300,33 @@ class PostgresTarget(Addressed, Target):
     def transaction(self, feed: str) -> Iterator[None]:
         """See `Target`."""
         self._waiting.clear()
+        self._prepared.clear()
         try:
             with self._database.explaining(), self._database.transaction():
                 self._formatter = self._database.connection.cursor()
-                self.execute(_LOCK, [f"aegis cdc mirror {feed}"])
+                self.write(_LOCK, [f"aegis cdc mirror {feed}"])
                 if feed not in self._writers:
                     self._find_offsets(feed)
                     self._create_offsets(feed)
                     self._writers.add(feed)
                 yield
-                self._send()
+                self._finish()
         except BaseException as error:
-            for known in (self._writers, self._names, self._waiting):
+            for known in (self._writers, self._names, self._known, self._waiting):
                 known.clear()
             if sqlstate_of(error.__cause__ or error) == "23503" and not feed.startswith("sink:"):
                 raise SourceError(f"{error} {_FOREIGN_KEYS}") from error.__cause__
             raise
+
+    def _finish(self) -> None:
+        """Send the last statements. Their casts may have rounded values if a column has another
+        type by now, which is certain only under the locks that the writes take."""
+        tables = sorted(self._prepared)
+        versions = self.ask(_VERSIONS, [*map(self.named, tables)]) if tables else []
+        for table, (version,) in zip(tables, versions, strict=True):
+            if version != self._known[table].version:
+                raise SourceUnavailable(f"{self.named(table)} was altered; it is written again.")
+        self._send()
 
     def unfit_column(self, table: str, row: Mapping[str, Any]) -> str | None:
         """Return the column whose type rejects its value, which PostgreSQL's errors do not say."""
@@ -350,9 +370,10 @@ class PostgresTarget(Addressed, Target):
         if is_fresh or table not in self._known:
             rows = self.ask(_COLUMNS, self.named(table), self.named(table))
             self._known[table] = _Columns(
-                {name: kind for name, kind, _, _ in rows},
-                frozenset(name for name, _, _, is_unique in rows if is_unique),
-                frozenset(name for name, _, is_counted, _ in rows if is_counted),
+                {name: kind for name, kind, *_ in rows},
+                frozenset(name for name, _, _, is_unique, _ in rows if is_unique),
+                frozenset(name for name, _, is_counted, *_ in rows if is_counted),
+                sum(version for *_, version in rows),
             )
         return self._known[table].types
 
@@ -374,6 +395,7 @@ class PostgresTarget(Addressed, Target):
             raise SourceError(
                 f"The target's {self.named(table)} has no primary key on {', '.join(key)}; add it."
             )
+        self._prepared.add(table)
 
     def empty(self, tables: Sequence[str]) -> None:
         """See `Target`. References are checked at the end of this single statement."""
@@ -400,11 +422,10 @@ class PostgresTarget(Addressed, Target):
         if len(self._waiting) >= STATEMENTS_MAX or len(statement) >= STATEMENT_BYTES_MAX:
             self._send()
 
-    def _send(self) -> None:
-        """Send all waiting statements in one message."""
+    def _send(self) -> Any:
+        """Send all waiting statements in one message. Returns the cursor of the last, if any."""
         waiting, self._waiting = self._waiting, []
-        if waiting:
-            self._database.execute(b";".join(waiting))
+        return self._database.execute(b";".join(waiting)) if waiting else None
 
 
 def _for_postgres(value: Any, kind: str) -> Any:
