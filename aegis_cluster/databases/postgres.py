@@ -140,16 +140,17 @@ class Postgres:
         cursor.execute(sql, values or None)
         return cursor
 
-    def begin(self, *, writes: bool = True) -> None:
-        """Begin a transaction. A standby has old positions, so a writer does not even read it."""
+    def begin(self, first: str = "", *, writes: bool = True) -> None:
+        """Begin a transaction. A standby has old positions, so a writer does not even read it.
+        first: a statement to send along, which saves a round trip."""
         if self.connection is None:
             self.connection, self._plain = self.connect(), library().extensions.cursor
             self._opened.callback(self.connection.close)
             self._opened.enter_context(self._watch.over(self.connection))
-        if self._start(_BEGIN) and writes:
+        if self._start(f"{_BEGIN}; {first}") and writes:
             if not self.execute(_LEFT_READ_ONLY).rowcount:
                 raise SourceUnavailable(f"PostgreSQL {self.name} is a standby, or read-only.")
-            self._start(f"ROLLBACK; {_BEGIN} READ WRITE")
+            self._start(f"ROLLBACK; {_BEGIN} READ WRITE; {first}")
 
     def _start(self, begin: str) -> bool:
         """Run the statements that begin a transaction. Returns whether it is read-only."""

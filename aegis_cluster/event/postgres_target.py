@@ -174,10 +174,10 @@ class PostgresTarget(OwnTarget):
                     with database.transaction():
                         self._prepare()  # a restore may have removed the table
                 if not database.connection.get_transaction_status():
-                    database.begin()
+                    database.begin("" if is_held else first)
                 self._in_transaction = True
-                if start := ("SAVEPOINT aegis_held;" if is_held else "") + first:
-                    self._execute(start)
+                if is_held:
+                    self._execute(f"SAVEPOINT aegis_held; {first}")
                 yield
                 close = "CLOSE aegis_guard;" if first else ""
                 self._execute(close + ("RELEASE aegis_held" if is_held else "COMMIT"))
@@ -223,6 +223,15 @@ class PostgresTarget(OwnTarget):
             rows = list(database.execute(sql, parameters).fetchall())
             database.execute("ROLLBACK")  # or a pooler would close its connection to the server
             return rows
+
+    def breaks_constraint(self) -> bool:
+        """Whether a deferred constraint would reject the open transaction as it is now."""
+        try:
+            with undone(self._database.execute):
+                self._execute("SET CONSTRAINTS ALL IMMEDIATE")
+        except Lost:
+            return True
+        return False
 
     def stamp(self) -> object:
         with self._session():

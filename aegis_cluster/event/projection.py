@@ -610,6 +610,39 @@ class ProjectionRunner:
         Returns False, and does nothing, if the projection is not at `begin`. Raises `Misuse` if
         another revision has rebuilt it.
         """
+        try:
+            is_next = self._commit(events, begin, end)
+        except Exception as error:
+            is_row = is_drivers(error) and classify(error) is Trouble.ROW
+            if not is_row or hasattr(error, "__notes__"):  # `_fail` has named its event
+                raise
+            if (blamed := self._blamed(events, begin)) is not None:
+                self._fail(blamed, error)
+                raise _Again from None
+            if self._is_at(begin):
+                raise
+            return False
+        if is_next:
+            self._checkpoint = end
+            self.applied += len(events)
+        return is_next
+
+    def _blamed(self, events: list[Event], begin: Checkpoint) -> Event | None:
+        """Return the event from which on a deferred constraint stays broken."""
+        if self._postgres is None:
+            return None
+        blamed: Event | None = None
+        with suppress(_Again), self._target.transaction() as db:
+            for event in events if self._is_at(begin) else ():
+                self._apply_alone(event, db)
+                if not self._postgres.breaks_constraint():
+                    blamed = None
+                elif blamed is None:
+                    blamed = event
+            raise _Again  # which undoes them
+        return blamed
+
+    def _commit(self, events: list[Event], begin: Checkpoint, end: Checkpoint) -> bool:
         projection, target = self._projection, self._target
         with target.transaction() as db:
             if not self._is_at(begin):
@@ -627,8 +660,6 @@ class ProjectionRunner:
             if self._failed and self._on_error == "dead_letter":
                 self._note_unsent([*self._unsent(), *self._failed.values()])
             target.note_progress(projection.name, projection.revision, str(end))
-        self._checkpoint = end
-        self.applied += len(events)
         return True
 
     def _apply_alone(self, event: Event, db: Any) -> None:

@@ -100,6 +100,37 @@ def test_failing_events_are_named_skipped_or_sent_once(store_run, target):
     store_run(work)
 
 
+@needs_postgres()
+@pytest.mark.timeout(300)
+def test_an_event_that_fails_only_at_the_commit_is_named_and_skipped(store_run):
+    class Chain(Projection):
+        name = "chain"
+
+        def create(self, db):
+            db.execute(
+                "CREATE TABLE chain (n int UNIQUE, next int REFERENCES chain (n)"
+                " INITIALLY DEFERRED)"
+            )
+
+        def apply(self, event, db):
+            db.execute("INSERT INTO chain VALUES (%s, %s)", event.data)
+
+    async def numbers(store, dsn, **options):
+        async with ProjectionRunner(store, Chain(), dsn, **options) as running:
+            await running.catch_up()
+            return [n for (n,) in running.query("SELECT n FROM chain ORDER BY 1")]
+
+    async def work(store):
+        links = [[0, 1], [1, None], [2, 99], [3, 4], [4, None], [5, 98], [6, 0]]
+        await store.append("a", [Event("Linked", link) for link in links])
+        with postgres() as server:
+            with pytest.raises(Exception, match=r"(?s)foreign key.*failed at version 2 of"):
+                await numbers(store, server.dsn)
+            assert await numbers(store, server.dsn, on_error="skip") == [0, 1, 3, 4, 6]
+
+    store_run(work)
+
+
 def test_a_dead_letter_survives_a_crash_and_has_no_personal_data(store_run, tmp_path, monkeypatch):
     keys, path = SubjectKeys(tmp_path / "keys"), tmp_path / "views.db"
 
