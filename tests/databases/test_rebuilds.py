@@ -63,7 +63,23 @@ ATTACHED = {
     " CREATE STATISTICS both_of ON n, owner FROM items",
     "comments": "COMMENT ON TABLE items IS 'a'; COMMENT ON COLUMN items.n IS 'b';"
     " COMMENT ON CONSTRAINT items_pkey ON items IS 'c'",
+    "writable view": "CREATE VIEW other.lines WITH"
+    " (security_invoker) AS SELECT line, item FROM log WHERE line > 0 WITH CHECK OPTION;"
+    " ALTER VIEW other.lines ALTER item SET DEFAULT 1; COMMENT ON COLUMN other.lines.item IS 'd'",
+    "unchecked": "ALTER TABLE log ADD CONSTRAINT late CHECK (line > 0) NOT VALID,"
+    " ADD EXCLUDE (line WITH =) DEFERRABLE",
+    "idle trigger": "CREATE CONSTRAINT TRIGGER idle AFTER DELETE ON log INITIALLY DEFERRED FOR EACH"
+    " ROW EXECUTE FUNCTION suppress_redundant_updates_trigger();"
+    " ALTER TABLE log DISABLE TRIGGER idle",
+    "sequence": "ALTER SEQUENCE log_line_seq CACHE 1 MAXVALUE 1000;"
+    " COMMENT ON SEQUENCE log_line_seq IS 'e'",
+    "identity": "CREATE UNIQUE INDEX by_line ON log (line);"
+    " ALTER TABLE log REPLICA IDENTITY USING INDEX by_line",
+    "published schema": "RESET ROLE; CREATE PUBLICATION adds FOR TABLES IN SCHEMA public"
+    " WITH (publish = 'insert')",
     # Tables cannot be replaced under these.
+    "policy of another": "CREATE TABLE other.notes (id int); CREATE POLICY known ON other.notes"
+    " USING (id IN (SELECT id FROM items))",
     "publication": "RESET ROLE; CREATE PUBLICATION copies FOR TABLE items, log",
     "column": "ALTER TABLE items ADD remark text; UPDATE items SET remark = 'mine'",
     "function": "CREATE FUNCTION twice(items) RETURNS int RETURN $1.n * 2",
@@ -71,7 +87,8 @@ ATTACHED = {
     " GRANT INSERT ON items TO eve",
 }  # fmt: skip
 ORDER = ["type", *(name for name in ATTACHED if name != "type")]
-IN_THE_WAY = {"publication", "column", "function", "grant of a grant"}
+IN_THE_WAY = {"policy of another", "publication", "column", "function", "grant of a grant"}
+VIEWS = {"views", "materialized view", "writable view"}
 
 
 class Items(Projection):
@@ -134,13 +151,17 @@ async def judge(store, server, attached, how, *, cascade="", user="app", is_old=
     except Misuse as error:
         refusal = error
     is_referred = how == "in place" and "foreign key" in attached
-    # Release 0.4 has not noted what `create` made, so nobody knows who has changed a type.
-    is_unclear = is_old and "type" in attached
-    may_refuse = how != "same" and (IN_THE_WAY & {*attached} or is_referred or is_unclear)
+    # Release 0.4 has not noted what `create` made. So nobody knows who has changed a type, or,
+    # without a new `create` beside them and a `drop` that works, which tables are its own.
+    is_blocked = how == "in place" and not cascade and VIEWS & {*attached}
+    is_unclear = is_old and ("type" in attached or is_blocked)
+    may_refuse = is_unclear or (how != "same" and (IN_THE_WAY & {*attached} or is_referred))
     assert may_refuse or refusal is None, (refusal, context)
     assert second.applied == (0 if refusal else 3), context
     if second.applied and how == "new column":
         sql(admin, "ALTER TABLE items DROP added")
+    if second.applied and is_old and "no index" in attached:  # the revision may have added it
+        sql(admin, "DROP INDEX own_index")
     assert schema_dump(server, name) == before, context
     assert sql(admin, "TABLE totals") == [(6 if second.applied else 3,)], context
     assert sql(admin, "SELECT line, item FROM log ORDER BY 1") == [(1, 1), (2, 2), (3, 3)], context
@@ -164,7 +185,7 @@ def test_all_that_can_be_attached_is_kept(store_run, server, how):
 @on_postgres
 @pytest.mark.timeout(300)
 @pytest.mark.sampled
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(36))
 def test_the_schema_is_the_same_for_drawn_combinations(store_run, server, seed):
     rng = random.Random(seed)
 

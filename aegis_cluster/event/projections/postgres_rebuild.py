@@ -223,7 +223,8 @@ class Rebuild:
         return True
 
     def _is_partition(self, name: str) -> bool:
-        query = "SELECT FROM pg_class WHERE (tableoid, oid) = (%s, %s) AND relispartition"
+        """A table that inherits from another counts as one."""
+        query = f"SELECT FROM pg_inherits WHERE ({RELATIONS}, inhrelid) = (%s, %s)"
         return bool(self._execute(query, self._there[name]).rowcount)
 
     # ---- replacing objects
@@ -283,6 +284,11 @@ class Rebuild:
         if not self._is_revised(key, new):
             return live.get(key) or (new[key] if is_column else None)
         if key in live and live[key].digest not in (self._old.get(key), _digest(new, key)):
+            if self._old.get(key) == _UNKNOWN:
+                raise Lost(
+                    f"{label(key)} differs from `create`, and an earlier release has not noted"
+                    " which of the two has changed"
+                )
             raise Lost(f"{label(key)} was changed both in the database and in `create`")
         return new.get(key)
 
