@@ -42,6 +42,8 @@ class Postgres:
     def __init__(self, server, stack, *, is_pooled):
         self.server, self.stack, self.name = server, stack, f"shop_{next(NUMBERS)}"
         sql(server.dsn, f"CREATE DATABASE {self.name} OWNER app")
+        # Or each later standby would have to copy it.
+        stack.callback(sql, server.dsn, f"DROP DATABASE {self.name} WITH (FORCE)")
         self.endpoint = stack.enter_context(closing(Endpoint(server)))
         place = f"host=127.0.0.1&port={self.endpoint.port}"
         if is_pooled:
@@ -378,6 +380,37 @@ def test_the_column_of_an_unfit_value_is_named(play, db, kind):
     async def situation(writer):
         await writer.send([3], "too long")
         assert "column v (character varying(5))" in await refusal(writer, db.url)
+
+    play(situation)
+
+
+@on("direct")
+def test_a_column_that_is_altered_meanwhile_rounds_nothing(play, db):
+    db.run("DROP TABLE items", "CREATE TABLE items (n int PRIMARY KEY, v text)")
+
+    async def situation(writer):
+        async with writer.running(db.url):
+            await has(writer, db, 2)
+            db.run("ALTER TABLE items ALTER v TYPE int USING 0")
+            await writer.send([2], 2)
+            await has(writer, db, 3)
+            db.run("ALTER TABLE items ALTER v TYPE numeric(12, 2)")
+            await writer.send([3], 2.5)
+            await has(writer, db, 4)
+
+    play(situation)
+    assert db.run("SELECT v FROM items WHERE n = 3") == [(Decimal("2.50"),)]
+
+
+@on("pooled")
+def test_a_pool_that_another_client_has_left_read_only_is_written_to(play, db, kind):
+    if WRITERS[kind] is BySql:
+        does_not_apply("it waits, as the program's own connection would")
+    sql(db.url, "SET default_transaction_read_only = on")
+
+    async def situation(writer):
+        async with writer.running(db.url):
+            await has(writer, db, 2)
 
     play(situation)
 
