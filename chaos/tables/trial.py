@@ -66,7 +66,7 @@ class Trial:
             rng = Random(f"{self._seed} {number} {number >= PIPELINES - revision}")
             table, sql = queries.drawn(rng, tables, 1 + number)
             if self.partitions > 1:  # an output cannot move from the feed's tasks to others
-                table = table.join(table, lambda row, _: row)
+                table = table.join(table, lambda row, _: row, how="left")
             drawn[f"drawn-{number}"] = queries.Query(table, sql)
         if self.schema:
             drawn["typed"] = self.schema.query(Random(self._seed), tables)
