@@ -21,6 +21,7 @@ from aegis_cluster.config import (
 )
 from aegis_cluster.errors import GroupNotEmpty, TopologyChanged
 from aegis_cluster.stream import StreamProcessor, changes, reset_application
+from aegis_cluster.stream.deployments.application import Application
 from chaos.cdc.databases import connect, kind_of
 from chaos.tables import queries, schemas, writes
 
@@ -166,8 +167,13 @@ class Trial:
     # ---- its verdict
 
     async def await_equal(self, engine: StreamingEngine) -> None:
-        deadline = engine.cluster.now() + PATIENCE_S
+        """Wait for the last answers, as long as the workers get on in the feed."""
+        deadline, before = 0.0, None
         while behind := await self.differences(engine):
+            positions = await Application(engine, "live").positions()
+            read = {source: at.offset for source, at in positions.items() if source.topic == FEED}
+            if read != before:
+                deadline, before = engine.cluster.now() + PATIENCE_S, read
             assert engine.cluster.now() < deadline, behind
             await asyncio.sleep(0.5)
 
