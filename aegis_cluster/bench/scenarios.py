@@ -46,6 +46,7 @@ from aegis_cluster.bench.figures import (
     RSS_MB,
     SETTLED_S,
     SHARE,
+    START_S,
     STOP_LONGER_S,
     Goal,
     Scenario,
@@ -195,7 +196,7 @@ SCENARIOS: Final = (
         ),
     }, apart=True),
     Scenario("stream_start", "a processor with 100 repartition topics", topologies.start, {
-        FSYNC: (Goal(topologies.START_S, None, 30.0),),
+        FSYNC: (Goal(START_S, None, 30.0),),
     }, apart=True),
     *GROWTH,
 )

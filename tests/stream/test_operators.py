@@ -446,7 +446,7 @@ def test_a_record_that_fails_in_one_window_is_left_out_of_all() -> None:
     windowed = app.source("in").window(Hopping(MINUTE, every=MINUTE / 2))
     windowed.aggregate({"n": Count(), "max": Max()}).sink("out")
     driver = TopologyTestDriver(app)
-    for value, second in ((1, 0), ("text", 40), (2, 70)):  # text and numbers have no order
+    for value, second in ((1, 0), ({"a": 1}, 40), (2, 70)):  # a dict has no order
         driver.pipe("in", value, key="k", timestamp=second)
     driver.advance(200)
     assert values(driver) == [{"n": 1, "max": value} for value in (1, 1, 2, 2)]
