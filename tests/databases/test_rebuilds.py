@@ -88,6 +88,7 @@ ATTACHED = {
 }  # fmt: skip
 ORDER = ["type", *(name for name in ATTACHED if name != "type")]
 IN_THE_WAY = {"policy of another", "publication", "column", "function", "grant of a grant"}
+CHANGES_OF_CREATE = {"no index", "sequence"}
 VIEWS = {"views", "materialized view", "writable view"}
 
 
@@ -155,7 +156,9 @@ async def judge(store, server, attached, how, *, cascade="", user="app", is_old=
     # without a new `create` beside them and a `drop` that works, which tables are its own.
     is_blocked = how == "in place" and not cascade and VIEWS & {*attached}
     is_unclear = is_old and ("type" in attached or is_blocked)
-    may_refuse = is_unclear or (how != "same" and (IN_THE_WAY & {*attached} or is_referred))
+    # For the same reason, a user's change of what `create` has made looks like the revision's.
+    is_replaced = how != "same" or (is_old and CHANGES_OF_CREATE & {*attached})
+    may_refuse = is_unclear or (is_replaced and (IN_THE_WAY & {*attached} or is_referred))
     assert may_refuse or refusal is None, (refusal, context)
     assert second.applied == (0 if refusal else 3), context
     if second.applied and how == "new column":
