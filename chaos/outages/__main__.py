@@ -59,6 +59,7 @@ def main() -> int:
     problems = run.problems + (run.table.above(options.limit) if options.limit else [])
     tell("\n".join(problems) or "Nothing is lost or doubled, no process has died, and all went on.")
     if not problems and not options.keep:
+        nodes.network.close()
         shutil.rmtree(directory)
     return int(bool(problems))
 

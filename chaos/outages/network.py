@@ -73,6 +73,10 @@ class Network:
         )
         _run(*self.on(_ROUTER), "nft", "-f", "-", given=f"flush ruleset\n{table}\n")
 
+    def close(self) -> None:
+        """Unmount the namespaces, so that their files can be removed."""
+        _run("umount", *map(str, self._directory.iterdir()))
+
     def _file(self, host: int) -> Path:
         return self._directory / str(host)
 
