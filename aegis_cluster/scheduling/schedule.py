@@ -27,7 +27,7 @@ from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedV
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 from aegis_cluster.scheduling.store import ScheduleStore
-from aegis_cluster.scheduling.ticks import Policy, ScheduleState, Timing, advance
+from aegis_cluster.scheduling.ticks import NICKNAMES, Policy, ScheduleState, Timing, advance
 from aegis_cluster.topic_roles import SCHEDULES_PREFIX
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def _check_timing(timing: Timing) -> None:
         why = str(error).lower() if isinstance(error, CronSimError) else "it matches no time"
         raise ConfigError(
             f"cron = {timing.cron!r:.100}: {why}. Give minute, hour, day, month and weekday, such"
-            ' as "30 2 * * MON-FRI".',
+            f' as "30 2 * * MON-FRI", or one of {", ".join(NICKNAMES)}.',
             key="cron",
         ) from error
 

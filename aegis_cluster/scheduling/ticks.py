@@ -16,12 +16,15 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 TICKS_AT_ONCE: Final = 200
+DEPLOYMENT_MS: Final = 15 * 60_000
 NICKNAMES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
     "@weekly": "0 0 * * 0",
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
 }
 
 
@@ -41,7 +44,8 @@ class Timing(Struct, frozen=True):
         if self.cron is None:
             yield from count(time_ms - time_ms % self.every_ms + self.every_ms, self.every_ms)
             return
-        for tick in map(to_ms, CronSim(NICKNAMES.get(self.cron, self.cron), self.local(time_ms))):
+        fields = NICKNAMES.get(self.cron.strip().lower(), self.cron)
+        for tick in map(to_ms, CronSim(fields, self.local(time_ms))):
             if tick > time_ms:  # within a repeated hour, the library begins in its first pass
                 yield (time_ms := tick)
 
@@ -95,8 +99,7 @@ def advance(
         return Advance([], ScheduleState(timing, policy, now_ms, next(timing.after(now_ms))))
     through_ms = state.through_ms
     if timing != state.timing:
-        # A new timing has missed nothing while the earlier one was being served.
-        through_ms = max(through_ms, min(started_ms, state.next_ms - 1))
+        through_ms = max(through_ms, _start_of_changed(timing, state.next_ms, started_ms))
     skipped = None if policy.missed == "all" else _last_skipped(timing, policy, through_ms, now_ms)
     through_ms = skipped or through_ms
     ticks = list(islice(timing.between(through_ms, now_ms), TICKS_AT_ONCE))
@@ -104,6 +107,15 @@ def advance(
     past = max(ticks, default=state.last_ms), skipped or state.skipped_ms
     next_ms = next(timing.after(through_ms))
     return Advance(ticks, ScheduleState(timing, policy, through_ms, next_ms, *past))
+
+
+def _start_of_changed(timing: Timing, due_ms: int, started_ms: int) -> int:
+    """A new timing has missed nothing, except a tick that both have and that has fallen into the
+    deployment. due_ms: the next tick of the earlier timing."""
+    is_recent = started_ms - due_ms <= DEPLOYMENT_MS
+    if is_recent and list(islice(timing.between(due_ms - 1, started_ms), 2)) == [due_ms]:
+        return due_ms - 1
+    return started_ms
 
 
 def _last_skipped(timing: Timing, policy: Policy, through_ms: int, now_ms: int) -> int | None:
