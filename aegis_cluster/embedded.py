@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import os
 import threading
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from aegis_cluster.basics.loop_thread import in_thread, started_in_thread
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.errors import AegisError, Refused, StorageFailed
+from aegis_cluster.node.directory.identity import has_data
 from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.gateways import KAFKA_MODULE, Gateway
 from aegis_cluster.node.in_process import CONTROL_ENDPOINT, DATA_ENDPOINT, REMOVED, InProcessNode
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 
 _DROPPED_S: Final = 60.0
 """Seconds to wait until an engine that nothing refers to has closed its directory."""
+
+log = logging.getLogger(__name__)
 
 _OPEN: Final[dict[str, EmbeddedNode]] = {}
 """The nodes of this process, by their directories."""
@@ -92,6 +96,8 @@ class EmbeddedNode:
             if self._gateway is not None and self.kafka is not None:
                 self.kafka = self._gateway.start(Gateway("kafka", KAFKA_MODULE, self.kafka))
             self._node.start()
+            if self._node.is_new:
+                tell_new_directory(self._directory, self.path)
             if self._gateway is not None:
                 self._gateway.wait()
         except BaseException:
@@ -120,6 +126,13 @@ class EmbeddedNode:
             routes=OneNodeRoutes(CONTROL_ENDPOINT, DATA_ENDPOINT),
         )
 
+    async def rejoin(self) -> None:
+        """Do nothing: a node that has failed is only replaced together with its engine."""
+
+    def needs_successor(self) -> bool:
+        """Whether another engine would find data at the path."""
+        return has_data(self.path)
+
     async def close(self) -> None:
         """Close the node's files, after the client's own links."""
         if self._cluster is not None and not self._asyncio.is_closed():
@@ -147,6 +160,17 @@ class EmbeddedNode:
     def _failed(self, error: BaseException) -> None:
         if self._cluster is not None:
             self._cluster.fail(node_failure(self._directory, error))
+
+
+def tell_new_directory(given: Path, path: str) -> None:
+    """A relative path names another directory in a program that was started elsewhere."""
+    if os.path.isabs(os.path.expanduser(given)):
+        log.info("%s is a new, empty directory.", path)
+    else:
+        log.warning(
+            "%s is a new, empty directory. If you meant an existing one, give its absolute path.",
+            path,
+        )
 
 
 def node_failure(directory: Path | str, error: BaseException) -> AegisError:

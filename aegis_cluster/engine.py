@@ -308,6 +308,15 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         with contextlib.suppress(AegisError):
             await cluster.connect(cluster.deadline(min(self.request_timeout, GLANCE_S)))
 
+    async def _rejoin(self) -> None:
+        """Try to use a shared directory again after its failure."""
+        if self._node is not None:
+            await self._node.rejoin()
+
+    def _needs_successor(self) -> bool:
+        """Whether it has failed for good, while another engine would find data at its path."""
+        return self.session.has_failed and self._node is not None and self._node.needs_successor()
+
     async def _connect(self) -> None:
         cluster = self._client()
 

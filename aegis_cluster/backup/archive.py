@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import owners, system
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.storage.files.reserve import NO_ROOM
 
@@ -104,6 +104,7 @@ class Directory:
             _make_folder(path.parent)
             try:
                 with open(aside, "xb", opener=_open_private) as file:
+                    owners.give(aside)
                     file.write(data)
                     file.flush()
                     system.sync_file(file.fileno())
@@ -142,7 +143,7 @@ def _open_private(path: str, flags: int) -> int:
 def _make_folder(path: Path) -> None:
     if not path.is_dir():
         _make_folder(path.parent)
-        path.mkdir(mode=0o700, exist_ok=True)
+        owners.make_folders(path, 0o700)
         _sync_folder(path.parent)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from concurrent.futures import thread as pools
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -139,3 +140,17 @@ class LoopThread:
                 self.loop.run_until_complete(self.loop.shutdown_default_executor())
         finally:
             self.loop.close()
+
+
+def _forget_inherited_pools() -> None:
+    """At its end, Python joins the threads of all pools, also those that a fork in C has left in
+    the parent. The pools of an engine have daemons, like the thread that starts them."""
+    if system.is_forked_in_c():
+        known: Any = pools._threads_queues
+        for thread in [thread for thread in known if thread.daemon]:
+            del known[thread]
+
+
+with suppress(RuntimeError):  # the interpreter ends already
+    # The last one is called first, so this precedes the step of the pools.
+    threading._register_atexit(_forget_inherited_pools)  # type: ignore[attr-defined]

@@ -14,7 +14,7 @@ import logging
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
@@ -32,6 +32,7 @@ class _Ends:
 
     def __init__(self) -> None:
         self.at_exit: dict[Callable[[], object], None] = {}
+        self.postponed: dict[Callable[[], object], None] = {}
         self.at_signal: list[Callable[[], object]] = []
         self.stops: list[Callable[[], object]] = []
         self.watchers: set[int] = set()
@@ -48,8 +49,15 @@ def at_exit(step: Callable[[], object]) -> None:
     atexit.register(step)
 
 
+def postpone(step: Callable[[], object]) -> None:
+    """Run a step of `at_exit` after all that were registered since this module was imported."""
+    cancel(step)
+    _ENDS.postponed[step] = None
+
+
 def cancel(step: Callable[[], object]) -> None:
     """Undo `at_exit`."""
+    _ENDS.postponed.pop(step, None)
     _ENDS.at_exit.pop(step, None)
     atexit.unregister(step)
 
@@ -137,7 +145,12 @@ def _worker_ends() -> None:
         return
     # The worker would do this next: wait for its other threads, which may still use an engine.
     getattr(threading, "_shutdown", lambda: None)()
-    for step in reversed(list(_ENDS.at_exit)):
+    _run_steps(_ENDS.at_exit)
+    _run_steps(_ENDS.postponed)
+
+
+def _run_steps(steps: Iterable[Callable[[], object]]) -> None:
+    for step in reversed(list(steps)):
         cancel(step)
         try:
             step()
@@ -154,3 +167,4 @@ def _forked() -> None:
 
 
 system.after_fork(_forked)
+atexit.register(_run_steps, _ENDS.postponed)

@@ -15,12 +15,13 @@ import os
 import select
 import signal
 import socket
+import stat
 import struct
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
@@ -386,12 +387,31 @@ def is_root() -> bool:
     return hasattr(os, "geteuid") and os.geteuid() == 0
 
 
-def give_like(model: str, folder: Path) -> None:
-    """As root, give a folder and its files to the owner of `model`, who could not use them."""
-    if is_root() and (owner := os.stat(model)).st_uid:
-        for path in (*folder.iterdir(), folder):
-            with suppress(OSError):
-                os.lchown(path, owner.st_uid, owner.st_gid)
+def effective_user() -> int:
+    """The number of the user who owns the files that this process creates."""
+    return os.geteuid() if hasattr(os, "geteuid") else 0
+
+
+def user_name(user: int) -> str:
+    """The name of a user, or its number if it has none."""
+    with suppress(KeyError, AttributeError):
+        return str(_pwd.getpwuid(user).pw_name)
+    return str(user)
+
+
+def give_entry(folder: str, name: str, like: os.stat_result | None = None) -> None:
+    """Give root's entry of a folder to the owner of `like`, by default that of the folder. No link
+    can make it give away a file that is elsewhere. Raises `OSError`."""
+    descriptor = open_directory(folder)
+    try:
+        owner = like or os.fstat(descriptor)
+        if not owner.st_uid or owner.st_mode & stat.S_ISVTX:  # such a folder is everybody's
+            return
+        entry = os.lstat(name, dir_fd=descriptor)
+        if not entry.st_uid and (entry.st_nlink == 1 or stat.S_ISDIR(entry.st_mode)):
+            os.chown(name, owner.st_uid, owner.st_gid, dir_fd=descriptor, follow_symlinks=False)
+    finally:
+        os.close(descriptor)
 
 
 def give_to(user: str, path: Path) -> None:
@@ -431,10 +451,43 @@ def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[]
         before = signal.signal(number, pass_on)
 
 
+class _Forks:
+    steps: Final[list[Callable[[], object]]] = []
+    """What a forked process has to do first."""
+    process = os.getpid()
+    """The process that has last done that."""
+    announced = os.getpid()
+    """The last process of which Python knows."""
+
+
 def after_fork(in_child: Callable[[], object]) -> None:
-    """Have a function called in every process that is forked from this one."""
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=in_child)
+    """Have a function called in every process that is forked from this one; see `notice_fork`."""
+    _Forks.steps.append(in_child)
+
+
+def notice_fork() -> None:
+    """Call the functions of `after_fork`, if that is due. Python does so at a fork, but a server
+    that forks in C may not tell it, like uWSGI. So each engine calls this before it opens."""
+    if _Forks.process != os.getpid():
+        _Forks.process = os.getpid()
+        with ExitStack() as steps:  # one that fails leaves out no other
+            for step in reversed(_Forks.steps):
+                steps.callback(step)
+
+
+def is_forked_in_c() -> bool:
+    """Whether this process was forked without Python's knowledge, which then takes the threads of
+    the parent for alive."""
+    return _Forks.announced != os.getpid()
+
+
+def _forked() -> None:
+    _Forks.announced = os.getpid()
+    notice_fork()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forked)
 
 
 def start_detached(

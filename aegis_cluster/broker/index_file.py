@@ -11,6 +11,7 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Final
 
+from aegis_cluster.basics import owners
 from aegis_cluster.limits import MIB
 
 _TROUBLE: Final = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_READONLY")
@@ -105,11 +106,13 @@ class IndexFile:
             if _OPENED_BY.get(self._path, os.getpid()) != os.getpid():
                 self.delete()  # SQLite would go on with the parent's outdated view of this file
             _OPENED_BY[self._path] = os.getpid()
-            os.makedirs(os.path.dirname(self._path), exist_ok=True)
+            owners.make_folders(os.path.dirname(self._path))
         # Only one thread uses it at a time, but another one may close it.
         connection = sqlite3.connect(
             self._path or ":memory:", check_same_thread=False, isolation_level=None
         )
+        if self._path is not None:
+            owners.give(self._path)  # SQLite gives its other files to the owner of this one
         try:
             connection.executescript(_PRAGMAS + self._pragmas)
             (version,) = connection.execute("PRAGMA user_version").fetchone()

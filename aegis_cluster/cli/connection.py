@@ -184,6 +184,8 @@ def connection_variables(bootstrap: str | None) -> dict[str, str]:
     """The variables of the environment that stand for the running command's address and keys."""
     given = click.get_current_context().meta.get(_SECURITY, {})
     variables = {f"AEGIS_{name.upper().replace('.', '__')}": str(given[name]) for name in given}
+    if (directory := _directory_in(bootstrap)) is not None:  # a task may change its directory
+        bootstrap = os.path.abspath(directory)
     return variables | ({BOOTSTRAP_VARIABLE: bootstrap} if bootstrap else {})
 
 

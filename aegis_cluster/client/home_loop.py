@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
 from typing import Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.errors import Misuse
 
@@ -28,6 +29,7 @@ class HomeLoop:
     ) -> None:
         """close: closes the engine; called at the end of the event loop, unless `leave` was called
         before. is_sending: tells whether messages wait for their outcome."""
+        system.notice_fork()
         self._stands: AsyncGenerator[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._process = os.getpid()

@@ -31,7 +31,7 @@ from typing import (
 )
 
 from aegis_cluster.basics import greenlets, system
-from aegis_cluster.client.portal_loop import PortalLoop
+from aegis_cluster.client.portal_loop import PortalLoop, Repair
 from aegis_cluster.client.session import CALLER, IS_FAILING
 from aegis_cluster.errors import Misuse
 
@@ -89,6 +89,20 @@ class Portal:
     def owns(self, close_engine: Callable[[], Awaitable[object]]) -> None:
         """Have the engine closed when nothing refers to this portal, and when the process ends."""
         self._loop.owns(close_engine)
+
+    def close_last(self) -> None:
+        """Keep the engine open for all `atexit` functions of the application."""
+        self._loop.close_last()
+
+    def repairs(
+        self, is_needed: Callable[[], bool], attempt: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Let each call try to repair an engine that has failed."""
+        self._loop.repair = Repair(is_needed, attempt)
+
+    @property
+    def is_closed(self) -> bool:
+        return self._loop.is_closed
 
     def keep(self) -> None:
         """Keep the engine open for background work, until `release`."""
@@ -153,6 +167,8 @@ class Portal:
                         " `asyncio.to_thread`, or make the handler a plain function."
                     )
                 raise Misuse("The engine is closed.")
+            if (repair := self._loop.repair) is not None and repair.is_needed():
+                work = repair.before(work)
             context = copy_context()
             context.run(CALLER.set, threading.current_thread())
             context.run(IS_FAILING.set, sys.exception() is not None)

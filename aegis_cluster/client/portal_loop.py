@@ -11,11 +11,11 @@ import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from aegis_cluster.basics import process_end
+from aegis_cluster.basics import process_end, system
 from aegis_cluster.basics.loop_thread import LoopThread
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S
@@ -23,14 +23,30 @@ from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S
 if TYPE_CHECKING:
     Close = Callable[[], Awaitable[object]]
 
+T = TypeVar("T")
+
 log = logging.getLogger(__name__)
+
+
+class Repair(NamedTuple):
+    """How an engine gets over a failure, before its next call."""
+
+    is_needed: Callable[[], bool]
+    attempt: Callable[[], Awaitable[object]]
+
+    async def before(self, work: Coroutine[Any, Any, T]) -> T:
+        with closing(work):
+            await self.attempt()
+            return await work
 
 
 class PortalLoop:
     """The event loop that the portals of one engine share. It refers to none of them."""
 
     def __init__(self) -> None:
+        system.notice_fork()
         self.thread = LoopThread(name="aegis-sync")
+        self.repair: Repair | None = None
         self.is_closed = False
         self.submitting = threading.Lock()
         """Held while a coroutine is submitted, so that none is submitted after the end."""
@@ -44,6 +60,9 @@ class PortalLoop:
         self._close_engine = close_engine
         process_end.at_exit(self._at_exit)
         process_end.watch(self)
+
+    def close_last(self) -> None:
+        process_end.postpone(self._at_exit)
 
     @property
     def is_inherited(self) -> bool:

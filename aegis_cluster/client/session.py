@@ -177,6 +177,11 @@ class Session:
         return self._cluster is not None
 
     @property
+    def has_failed(self) -> bool:
+        """Whether its embedded node has failed. Any thread may ask."""
+        return (cluster := self._cluster) is not None and cluster.failure is not None
+
+    @property
     def cluster(self) -> ClusterClient:
         """The client of the engine's event loop. Raises `Misuse` if the engine is not open, and the
         error of an embedded node that has failed."""

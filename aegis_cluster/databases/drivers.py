@@ -9,7 +9,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import owners, system
 from aegis_cluster.databases import postgres, watch
 from aegis_cluster.databases.address import Address, Place
 from aegis_cluster.databases.errors import is_unavailable
@@ -35,7 +35,7 @@ class Connector:
             database = postgres.Postgres(address, "aegis sink", {})
             self._connect, self._settings = database.connect, database.settings
         elif address is not None:
-            self._connect = partial(sqlite3.connect, address.place)
+            self._connect = partial(_connect_to_file, address.place)
         self._watch = watch.Watch(self._connect)
         self._is_postgres = self._by_sql = False
         self.is_file = False
@@ -108,3 +108,8 @@ class Connector:
             self.execute("ROLLBACK")
         else:
             self.connection.rollback()
+
+
+def _connect_to_file(path: str) -> sqlite3.Connection:
+    with owners.creating(path):
+        return sqlite3.connect(path)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from aegis_cluster.basics import owners
 from aegis_cluster.databases.errors import explained
 from aegis_cluster.errors import SourceUnavailable
 
@@ -22,7 +23,8 @@ class SQLite:
 
     def open(self) -> Any:
         self.close()
-        self.connection = sqlite3.connect(self.name, isolation_level=None, **self._options)
+        with owners.creating(self.name):
+            self.connection = sqlite3.connect(self.name, isolation_level=None, **self._options)
         self.connection.execute("PRAGMA fullfsync = ON")  # on macOS, past the drive's cache
         self._file = self._file_there()
         return self.connection

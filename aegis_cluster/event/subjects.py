@@ -14,6 +14,7 @@ import sqlite3
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import owners
 from aegis_cluster.basics.extras import install
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.errors import SubjectErased as SubjectErased
@@ -59,8 +60,8 @@ class SubjectKeys:
             raise Misuse(f"Keys of subjects need cryptography: {install('crypto')}.") from None
         self._cipher = AESGCM
         self._lock = threading.Lock()
-        descriptor = os.open(path, os.O_CREAT | os.O_RDWR, 0o600)
-        os.close(descriptor)
+        with owners.creating(path):
+            os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))
         self._db = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         self._db.execute("PRAGMA secure_delete = ON")
         self._db.execute("PRAGMA synchronous = FULL")

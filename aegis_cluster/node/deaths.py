@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from aegis_cluster.basics import owners
 from aegis_cluster.basics.control_group import ControlGroup
 from aegis_cluster.node.supervision import exit_reason
 
@@ -79,6 +80,7 @@ class Deaths:
         with self._lock, suppress(OSError):  # on a full disk, the log has to do
             new = self._directory / NEW_DEATHS_NAME
             new.write_bytes(msgspec.json.encode([*recent_deaths(self._directory), death][-KEPT:]))
+            owners.give(new)
             new.replace(self._directory / DEATHS_NAME)
 
 

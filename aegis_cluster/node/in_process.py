@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import zmq
 
 from aegis_cluster import versions
+from aegis_cluster.basics import owners
 from aegis_cluster.broker.loop import READ, monotonic_ms
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
@@ -35,6 +36,7 @@ from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.node.directory.address_file import has_other_nodes
 from aegis_cluster.node.directory.copies import file_of, settle
 from aegis_cluster.node.directory.identity import (
+    OF_VOLUME,
     SHARED_NAME,
     Founder,
     Identity,
@@ -44,6 +46,7 @@ from aegis_cluster.node.directory.identity import (
     read_identity,
     write_identity,
 )
+from aegis_cluster.node.directory.ownership import is_guest, require_own_files
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.embedded_gateways import ONLY_NODE
 from aegis_cluster.node.lease_file import LeaseFile
@@ -95,6 +98,8 @@ class InProcessNode:
         """
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._directory = absolute(directory)
+        self.is_new = False
+        """Whether `start` has found the directory without data."""
         self._clients_remain = clients_remain
         self._durability = durability
         self._on_failed = on_failed
@@ -113,7 +118,8 @@ class InProcessNode:
         belongs to a node of a larger cluster; `Corruption`; `StorageFailed`.
         """
         try:
-            config, identity = self._take_directory()
+            gives_files = is_guest(str(self._directory))
+            config, identity = self._take_directory(gives_files=gives_files)
             prepare_node_dir(RealDisk(), str(config.data), config.shards)
             self._thread = threading.Thread(
                 target=self._run, args=(config, identity), name="aegis-shard", daemon=True
@@ -122,8 +128,10 @@ class InProcessNode:
             self._started.wait()
             if self._failure is not None and self._loop is None:
                 raise self._failure
-        except BaseException:
+        except BaseException as error:
             self.close()
+            if isinstance(error, OSError | StorageFailed) or isinstance(error.__cause__, OSError):
+                require_own_files(str(self._directory))
             raise
 
     def close(self) -> None:
@@ -158,7 +166,7 @@ class InProcessNode:
 
     # ---- the directory
 
-    def _take_directory(self) -> tuple[NodeConfig, Identity]:
+    def _take_directory(self, *, gives_files: bool) -> tuple[NodeConfig, Identity]:
         disk = RealDisk()
         directory = str(self._directory)
         try:
@@ -180,8 +188,10 @@ class InProcessNode:
             ) from error
         identity = read_identity(disk, directory)
         if identity is None:
-            identity = new_identity()
+            identity, self.is_new = new_identity(), True
             write_identity(disk, directory, identity)
+        elif gives_files:  # those that an earlier release has left
+            owners.give_all(directory, but=OF_VOLUME)
         if not identity.is_only_founder or has_other_nodes(self._directory):
             raise _belongs_to_others(self._directory, identity.node)
         address = NodeAddress(identity.founders[0].host, identity.founders[0].base_port)

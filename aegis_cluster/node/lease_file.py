@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from aegis_cluster.basics import owners
 from aegis_cluster.basics.steady_clock import steady_s
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.node.view.leases import HELD, REFUSED, LeaseTable
@@ -64,8 +65,10 @@ class LeaseFile:
     def _save(self) -> None:
         new = self._path.with_suffix(".new")
         try:
-            new.parent.mkdir(0o700, exist_ok=True)
-            new.write_bytes(msgspec.json.encode(self._table))
+            with owners.creating(new.parent):
+                new.parent.mkdir(0o700, exist_ok=True)
+            with owners.creating(new):
+                new.write_bytes(msgspec.json.encode(self._table))
             new.replace(self._path)
         except OSError as error:
             raise NotReady(f"The leases cannot be stored in {new}: {error.strerror}.") from error

@@ -22,6 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from aegis_cluster import limits
+from aegis_cluster.basics import owners
 from aegis_cluster.basics.json_log import json_line, stamp
 from aegis_cluster.basics.printable import visible
 
@@ -163,6 +164,7 @@ class NodeLog:
     def _open(self) -> BinaryIO:
         # Unbuffered, so that a written line is in the file even if this process is killed.
         file = self.path.open("ab", buffering=0)
+        owners.give(self.path)
         if self._takes_stderr:
             os.dup2(file.fileno(), _STDERR)
         return file

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakSet
@@ -28,7 +29,8 @@ def disconnect_all() -> None:
 class LazyEngine(StreamingEngine):
     """A blocking engine for a whole process, which connects at its first use: `engine =
     LazyEngine()`. The arguments are those of `connect`; they and `AEGIS_BOOTSTRAP` are read then.
-    After `close`, the next call connects again.
+    After `close`, the next call connects again. After a failure of its directory, each call tries
+    to open that again, but never begins an empty one.
     """
 
     def __init__(self, bootstrap: Location | None = None, **options: Any) -> None:
@@ -46,12 +48,31 @@ class LazyEngine(StreamingEngine):
 
     @property
     def _portal(self) -> Portal:
-        if self._present is NO_PORTAL:
+        if not self._is_usable():
             with Blocking._renewing:
-                if self._present is NO_PORTAL:
-                    inner = self._inner
-                    self._opened_by(inner.start if inner.is_embedded else inner._connect_again)
-        return super()._portal
+                if not self._is_usable():
+                    self._open()
+        return self._present
+
+    def _is_usable(self) -> bool:
+        portal = self._present
+        if portal is NO_PORTAL or portal.is_inherited:
+            return False
+        if portal.is_closed:  # the process ends, and only an `atexit` function may open it again
+            return threading.current_thread() is not threading.main_thread()
+        return not self._inner._needs_successor()
+
+    def _open(self) -> None:
+        is_renewed = self._present is not NO_PORTAL
+        if is_renewed:
+            successor = self._inner._unopened()
+            super().close(timeout=0)
+            self._inner = successor
+        inner = self._inner
+        waits = inner.is_embedded and not is_renewed
+        self._opened_by(inner.start if waits else inner._connect_again)
+        self._present.repairs(lambda: inner.session.has_failed, inner._rejoin)
+        self._present.close_last()
 
     def __enter__(self) -> Self:
         return self

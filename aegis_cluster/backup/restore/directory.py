@@ -21,7 +21,7 @@ from aegis_cluster.backup.restore.logs import NewCluster, SavedCluster
 from aegis_cluster.backup.restore.replicas import NewNode
 from aegis_cluster.backup.restore.security import SavedSecurity, security_of
 from aegis_cluster.backup.restore.staging import DOWNLOADS, require_empty, staged
-from aegis_cluster.basics import system
+from aegis_cluster.basics import owners, system
 from aegis_cluster.config import NodeConfig
 from aegis_cluster.errors import DiskFull, NotEnoughReplicas, StorageFailed
 from aegis_cluster.ids import origin_of
@@ -99,6 +99,7 @@ def restore_directory(
                         restored._replace(has_keys=secure),
                     )
                     _write_node_files(disk, Path(folder), wanted, restored.security)
+                    owners.give_all(folder)
     except OSError as error:
         raise StorageFailed(
             f"The restore has stopped, because {error.filename or path} cannot be written:"

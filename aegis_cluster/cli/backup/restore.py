@@ -20,6 +20,7 @@ from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.manifest import digest_of, number_of
 from aegis_cluster.backup.object_store import ObjectStore
 from aegis_cluster.backup.reader import Backup, newest
+from aegis_cluster.basics import owners
 from aegis_cluster.cli.backup.progress import progress
 from aegis_cluster.cli.connection import Output, bootstrap_option, connect, prints, timeout_option
 from aegis_cluster.cli.output.tables import size
@@ -248,7 +249,7 @@ def _cached(backup: Backup, topic: str, size_bytes: int) -> Iterator[Source]:
     is_usable = False
     if isinstance(backup.archive, ObjectStore):
         with suppress(OSError):
-            cache.mkdir(mode=0o700, parents=True, exist_ok=True)
+            owners.make_folders(cache, 0o700)
             is_usable = folder.exists() or shutil.disk_usage(cache).free > 2 * size_bytes
     if not is_usable:
         yield backup.archive

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster import sync
-from aegis_cluster.basics import process_end
+from aegis_cluster.basics import process_end, task_process
 from aegis_cluster.basics.backoff import Restarts
 from aegis_cluster.basics.process_tree import kill_with_descendants
 from aegis_cluster.basics.tasks import meanwhile
@@ -48,6 +48,7 @@ log = logging.getLogger("aegis_cluster.worker")
 
 
 def run_child(target: str, bootstrap: str | None, timeout: float) -> None:
+    task_process.dedicate_to_tasks()
     reporter = Reporter(Scoreboard.inherited())
     prepare_logging(reporter.settings.log_level, reporter.settings.log_format)
     WATCHER.set(reporter)

@@ -239,11 +239,16 @@ class ClusterClient:
         return f" There is no connection to {', '.join(names)}." if names else ""
 
     def fail(self, failure: AegisError) -> None:
-        """End all waiting calls and refuse later ones, because the cluster has failed
-        permanently."""
+        """End all waiting calls and refuse later ones, because the node has failed."""
         self.failure = failure
         for link in self._links.values():
             link.fail(failure)
+
+    def recover(self) -> None:
+        """Undo `fail`, because a shared directory can be used again."""
+        self.failure = None
+        for link in self._links.values():
+            link.recover()
 
     async def close(self) -> None:
         """Close all links. No new one can be opened after this."""

@@ -371,6 +371,11 @@ class Link:
         self._fail_pending()
         self._news.set()
 
+    def recover(self) -> None:
+        """Undo `fail`, and connect again."""
+        self.refusal = None
+        self._lost()
+
     def close(self) -> None:
         self._closed = True
         if self._timer is not None:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics import task_process
 from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.retries import RESTART
@@ -159,6 +160,7 @@ class SubscriptionSession:
         """Whether `close` writes the dead letters that are due. No other consumer may be left."""
 
     def start(self) -> None:
+        task_process.consumer_opened(self)
         self._polling = self._tasks.start(self._keep_on(self._poll))
         self._looking = self._tasks.start(self._look_after())
         self._sending = self._tasks.start(self.settling.run())
@@ -304,6 +306,7 @@ class SubscriptionSession:
             await self._tasks.wait()
             return
         self._closed = True
+        task_process.consumer_closed(self)
         self._news.set()
         try:
             if not isinstance(self._failure, FINAL):

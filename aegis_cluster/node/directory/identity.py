@@ -211,6 +211,11 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
     )
 
 
+def has_data(directory: str | Path) -> bool:
+    """Whether opening a directory would continue with data, instead of beginning without any."""
+    return os.path.exists(f"{directory}/{IDENTITY_NAME}")
+
+
 def cluster_id_in(data: Path) -> str:
     """Return the id of the cluster that a node's data belongs to, or "" if we cannot read it."""
     with contextlib.suppress(AegisError, OSError):

@@ -9,6 +9,7 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import owners
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ def note_removed(data: Path, why: str) -> None:
     again."""
     with suppress(OSError):
         (data / REMOVED_NAME).write_text(f"{why}\n", encoding="utf-8")
+        owners.give(data / REMOVED_NAME)
 
 
 def is_removed(data: Path) -> bool:

@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from aegis_cluster.basics import owners
 from aegis_cluster.config import load_node_config
 from aegis_cluster.errors import AegisError
 from aegis_cluster.node.processes import ProcessMark, is_alive, user_of_file
@@ -54,6 +55,7 @@ def write_run_file(directory: Path, mark: ProcessMark, *, boot_id: str) -> None:
     writer = "node" if boot_id else "starter"
     temporary = directory / f"{RUN_NAME}.{writer}.tmp"
     temporary.write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n")
+    owners.give(temporary)
     temporary.replace(directory / RUN_NAME)
 
 

@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 from aegis_cluster import limits, versions
-from aegis_cluster.basics import children, system
+from aegis_cluster.basics import children, owners, system
 from aegis_cluster.cluster.internal_logs import USUAL_MAX
 from aegis_cluster.config import without_node_settings
 from aegis_cluster.errors import (
@@ -152,7 +152,7 @@ class LocalCluster:
         if wanted.http:
             require_http_libraries()
         folder = self._directory / NODES_DIRECTORY
-        folder.mkdir(parents=True, exist_ok=True)
+        owners.make_folders(folder)
         with alone_in(folder):
             try:
                 wanted = self._with_free_ports(wanted)
@@ -180,6 +180,7 @@ class LocalCluster:
                 self._stop(nodes, hand_over=False)
                 dead = nodes
             self._write([change for change in changes if change.node in dead])
+            owners.give_all(folder)
             is_new = not any(cluster_id_in(node.config.data) for node in nodes)
             format_nodes(RealDisk(), [node.config for node in nodes], str(folder / PLAN_NAME))
             try:

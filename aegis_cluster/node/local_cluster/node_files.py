@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
-from aegis_cluster.basics import system
+from aegis_cluster.basics import owners, system
 from aegis_cluster.config import (
     BASE_PORT_MIN,
     PORT_MAX,
@@ -286,7 +286,7 @@ def write_nodes(directory: Path, wanted: Wanted) -> None:
         data = json.dumps(_as_setting(directory, node.data), ensure_ascii=False)
         text = _CONTENT.format(node=node, peers=peers, data=data)
         changes.append(_change(LocalNode(folder / f"{node.name}.toml", node), text, wanted, nodes))
-    folder.mkdir(parents=True, exist_ok=True)
+    owners.make_folders(folder)
     prepare(changes)
     write(changes)
 
@@ -357,6 +357,7 @@ def write(changes: Sequence[Change]) -> None:
         file = change.node.file.resolve()
         temporary = file.with_suffix(".tmp")
         temporary.write_text(change.text, encoding="utf-8")
+        owners.give(temporary)
         if file.exists():
             shutil.copymode(file, temporary)
         written.append((temporary, file))

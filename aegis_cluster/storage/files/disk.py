@@ -17,10 +17,11 @@ import logging
 import os
 import shutil
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, Protocol, TypeAlias
 from weakref import WeakSet
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import owners, system
 from aegis_cluster.errors import NotReady
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -234,6 +235,7 @@ class RealLock:
     def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor = descriptor
         self._path = path
+        self._process = os.getpid()
         _LOCKS.add(self)
 
     @classmethod
@@ -259,6 +261,9 @@ class RealLock:
     def release(self) -> None:
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
+            if self._process == os.getpid():  # a child that was forked in C shares the descriptor
+                with suppress(OSError):
+                    system.unlock(descriptor)
             os.close(descriptor)
 
 
@@ -282,7 +287,7 @@ class RealDisk:
         return RealFile(_descriptor(path, flags))
 
     def make_dir(self, path: str) -> None:
-        os.makedirs(path, exist_ok=True)
+        owners.make_folders(path)
 
     def list_dir(self, path: str) -> list[str]:
         return sorted(os.listdir(path))
@@ -321,6 +326,13 @@ class RealDisk:
 
 
 def _descriptor(path: str, flags: int) -> int:
+    if not flags & os.O_CREAT:
+        return _opened(path, flags)
+    with owners.creating(path):
+        return _opened(path, flags)
+
+
+def _opened(path: str, flags: int) -> int:
     """Open a file. At the process's limit of open files, raise the limit and try again."""
     try:
         return os.open(path, flags, _FILE_MODE)

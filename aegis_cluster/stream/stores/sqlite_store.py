@@ -19,7 +19,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.basics import owners, system
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.limits import STREAM_STORE_BYTES_CACHED, STREAM_STORE_ROWS_WAITING
 from aegis_cluster.stream.errors import StateDamaged
@@ -50,8 +50,9 @@ class StateFolder:
         """Lock a directory under `parent`. Raises `StorageFailed` if all are in use."""
         for number in range(_FOLDERS_MAX):
             self.path = parent / f"worker-{number}"
-            self.path.mkdir(parents=True, exist_ok=True)
+            owners.make_folders(self.path)
             self._file = os.fdopen(os.open(self.path / "lock", os.O_RDWR | os.O_CREAT, 0o600))
+            owners.give(self.path / "lock")
             with suppress(OSError):
                 if system.try_lock(self._file.fileno()):
                     break
@@ -69,6 +70,7 @@ class StateFolder:
                 return identity
         name = f"/{uuid.uuid4().hex}"  # see `acl.sets.WORKER_IDS`
         file.write_text(name, encoding="ascii")
+        owners.give(file)
         return name
 
     def close(self) -> None:
@@ -91,7 +93,7 @@ class SqliteStore:
         self._in_transaction = False
         self.checkpoint = self.known_ms = self.fingerprint = 0
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)
+            owners.make_folders(path.parent)
             self._open(f"{identity} {system.boot_id() or _THIS_RUN}")
         except (OSError, sqlite3.Error) as error:
             raise StorageFailed(
@@ -122,6 +124,7 @@ class SqliteStore:
         # One thread at a time uses the connection: that of the event loop, or a helper thread
         # during a restore.
         self._database = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
+        owners.give(self._path)
         try:
             for pragma in (
                 "journal_mode = WAL",

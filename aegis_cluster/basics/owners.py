@@ -1,0 +1,77 @@
+"""Keeps root, as under `sudo` or `docker exec`, from locking an application out of its files.
+
+The rule it protects: what root creates in another user's folder belongs to that user, from the
+moment after its creation. So it also holds if root's process is killed.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Container, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, TypeAlias
+
+from aegis_cluster.basics import system
+
+AnyPath: TypeAlias = "str | os.PathLike[str]"
+
+_MODELS: Final[dict[str, os.stat_result]] = {}
+"""By folder, the file whose owner counts instead of the folder's."""
+
+
+def owner_of(folder: AnyPath, model: str) -> int:
+    """Return the user whose data a folder holds: the owner of its file `model`, or else its own.
+
+    The folder of a mounted volume is often root's. From now on, `give` follows this result.
+    """
+    path = os.path.abspath(folder)
+    _MODELS.pop(path, None)
+    with suppress(OSError):
+        if (facts := os.lstat(os.path.join(path, model))).st_uid:
+            _MODELS[path] = facts
+            return facts.st_uid
+    return os.stat(path).st_uid
+
+
+def give(path: AnyPath) -> None:
+    """As root, give a new file or folder to the owner of the folder in which it is."""
+    if system.is_root():
+        folder, name = os.path.split(os.path.abspath(path))
+        with suppress(OSError):  # some file systems have no owners
+            system.give_entry(folder, name, _MODELS.get(folder))
+
+
+def give_all(folder: AnyPath, but: Container[str] = ()) -> None:
+    """As root, `give` everything below a folder, except for these names."""
+    if not system.is_root():
+        return
+    with suppress(OSError):
+        facts = os.stat(folder)
+        is_roots = not facts.st_uid and os.path.abspath(folder) not in _MODELS
+        if is_roots or facts.st_mode & stat.S_ISVTX:
+            return
+        for parent, folders, files in os.walk(folder):
+            folders[:] = [name for name in folders if name not in but]
+            for name in (*folders, *files):
+                give(os.path.join(parent, name))
+
+
+@contextmanager
+def creating(path: AnyPath) -> Iterator[None]:
+    """`give` a file if the block creates it."""
+    is_new = system.is_root() and not os.path.lexists(path)
+    try:
+        yield
+    finally:
+        if is_new:
+            give(path)
+
+
+def make_folders(path: AnyPath, mode: int = 0o777) -> None:
+    """Create a folder and its parents, unless they exist, and `give` each. Raises `OSError`."""
+    path = os.path.abspath(path)
+    if not os.path.lexists(parent := os.path.dirname(path)):
+        make_folders(parent)
+    with creating(path):
+        os.makedirs(path, mode, exist_ok=True)
