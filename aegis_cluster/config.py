@@ -202,7 +202,7 @@ def load_streaming_config(
     ignored, so that a caller can pass its options as they are. Raises `ConfigError`.
     """
     layers: dict[str, _Written] = {}
-    if file is not None or DEFAULT_FILE.exists():
+    if file is not None or os.path.exists(DEFAULT_FILE):  # also where sudo forbids a look
         layers |= _with_paths_of(file or DEFAULT_FILE, _written_in_file(file or DEFAULT_FILE))
     environ = os.environ if environ is None else environ
     given = {

@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.health import Health
+    from aegis_cluster.client.leases import PendingLease
     from aegis_cluster.client.location import Location
     from aegis_cluster.client.topic_description import TopicDescription
     from aegis_cluster.config import HostPort, StreamingConfig
@@ -459,6 +460,33 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             )
         await note_finished(self.cluster, manifest, patience_s)
         return await asyncio.to_thread(summary_of, manifest)
+
+    def lease(
+        self,
+        name: str,
+        *,
+        ttl: Seconds = "10s",
+        holder: str | None = None,
+        wait: bool = False,
+        timeout: Timeout = None,
+    ) -> PendingLease:
+        """A lock for work that only one process should do: `async with engine.lease("report") as
+        lease:`. The block renews it, and its end releases it.
+
+        ttl: the time after which it ends without a renewal, 5 s to 5 minutes.
+        holder: a name for `aegis cluster status`.
+        wait: wait for the end of another process's lease, as long as `timeout` allows.
+
+        Acquiring it raises `LeaseHeld`, which names the holder, and `Unavailable` or
+        `OutcomeUnknown` if no node can decide in time.
+        """
+        from aegis_cluster.client.leases import Leases, PendingLease
+
+        patience = self.request_timeout if timeout is None else timeout
+        acquire = Leases(self.cluster).acquire
+        return PendingLease(
+            partial(acquire, name, ttl=ttl, holder=holder, wait=wait, timeout=patience)
+        )
 
     def channel(self, topic: str, *, type: TypeOf[ModelT] = NO_TYPE) -> Channel[ModelT]:
         """The calls of this engine for one topic, without its name as the first argument.

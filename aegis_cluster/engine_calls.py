@@ -90,13 +90,13 @@ class EngineCalls:
         return self.session.request_timeout
 
     @request_timeout.setter
-    def request_timeout(self, seconds: float) -> None:
-        self.session.request_timeout = seconds
+    def request_timeout(self, seconds: Seconds) -> None:
+        self.session.request_timeout = arguments.seconds(seconds, "request_timeout")
 
     @property
     def cluster(self) -> ClusterClient:
-        """The client for the cluster, which `Leases` takes. Raises `Misuse` if the engine is not
-        open."""
+        """The client for the cluster, for the parts of this package. Raises `Misuse` if the engine
+        is not open."""
         return self.session.cluster
 
     def deadline(self, timeout: Timeout) -> float:

@@ -99,7 +99,7 @@ class TestStreaming:
             ('[streaming.consumer]\nauto_commit = "yes"\n', 'is "yes"; allowed: true or false'),
             ("[streaming.consumer]\nmax_poll_records = true\n", "is true; allowed: a whole number"),
             ("[streaming.consumer]\nmax_poll_records = 0\n", "from 1 to 100000"),
-            ("[streaming.consumer]\nsession_timeout = 30\n", 'a duration such as "5ms"'),
+            ("[streaming.consumer]\nsession_timeout = 30000\n", 'a duration such as "5ms"'),
             ("[streaming]\nconsumer = 5\n", "`streaming.consumer` = 5 is not a setting"),
             ("[streaming]\ndefault_retention = 'x'\n", 'or "unlimited"'),
             ("[streaming]\ndefault_retention = '1M'\n", '"1M" may be minutes or months'),

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Awaitable, Iterable
+from datetime import timedelta
 from typing import Any, Final, TypeVar
 
-from aegis_cluster.basics.quantities import parse_duration
+from aegis_cluster.basics.quantities import TwoReadings, is_number, parse_duration
 from aegis_cluster.basics.suggestions import is_series, many_instead
 from aegis_cluster.errors import Misuse
 
@@ -93,12 +94,16 @@ def whole(value: Any, what: str, *, least: int) -> int:
 
 
 def seconds(value: Any, what: str = "timeout") -> float:
-    """Convert a number, "30s" or a `timedelta` to seconds, a year at most. A negative timeout has
-    passed already. Raises `Misuse`."""
-    if isinstance(value, _NUMBERS) and not isinstance(value, bool) and value == value:
+    """Convert `Seconds` to a number, a year at most. A negative timeout has passed already. Raises
+    `Misuse`."""
+    if type(value) in _NUMBERS and value == value:  # the usual case, in every call
         return min(value, SECONDS_MAX)
+    if isinstance(value, timedelta):
+        return min(value.total_seconds(), SECONDS_MAX)
     try:
-        return min(parse_duration(value) / 1000, SECONDS_MAX)
+        return min(float(value) if is_number(value) else parse_duration(value) / 1000, SECONDS_MAX)
+    except TwoReadings as error:
+        raise Misuse(f"{what}: {error}.") from None
     except ValueError:
         hint = 'give seconds, as a number, or a duration such as "30s"'
         raise Misuse(f"{what} is {_given(value)}; {hint}.") from None

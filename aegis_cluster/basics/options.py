@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import (
-    DURATION_ALLOWED,
+    SECONDS_ALLOWED,
     SIZE_ALLOWED,
-    parse_duration,
+    duration_ms,
+    duration_text,
+    number_from_text,
     parse_size,
 )
 from aegis_cluster.errors import ConfigError, Misuse
@@ -142,20 +144,8 @@ def size(low: int, high: int) -> Kind:
 
 def duration(low_ms: int, high_ms: int) -> Kind:
     """Milliseconds from `low_ms` to `high_ms`, both included."""
-    bounds = f"{DURATION_ALLOWED}, from {low_ms} ms to {high_ms} ms"
-    return Kind(bounds, _within(parse_duration, low_ms, high_ms))
-
-
-def seconds(low_ms: int, high_ms: int) -> Kind:
-    """The same as `duration`, but a plain number is allowed, too, and means seconds."""
-
-    def parse(value: object) -> int:
-        if isinstance(value, int | float) and not isinstance(value, bool):
-            return round(value * 1000)
-        return parse_duration(value)
-
-    bounds = f"seconds, or {DURATION_ALLOWED}, from {low_ms} ms to {high_ms} ms"
-    return Kind(bounds, _within(parse, low_ms, high_ms))
+    bounds = f"{SECONDS_ALLOWED}, from {duration_text(low_ms)} to {duration_text(high_ms)}"
+    return Kind(bounds, _within(duration_ms, low_ms, high_ms), number_from_text)
 
 
 def or_unlimited(kind: Kind) -> Kind:
@@ -163,6 +153,7 @@ def or_unlimited(kind: Kind) -> Kind:
     return Kind(
         f'{kind.allowed}, or "{UNLIMITED}"',
         lambda value: None if value == UNLIMITED else kind.parse(value),
+        kind.from_text,
     )
 
 
@@ -228,4 +219,4 @@ def some_text(value: object) -> str:
 BOOLEAN: Final = Kind("true or false", _boolean, _boolean_from_text)
 TEXT: Final = Kind("text, in quotes", some_text)
 ANY_SIZE: Final = Kind(SIZE_ALLOWED, parse_size)
-ANY_DURATION: Final = Kind(DURATION_ALLOWED, parse_duration)
+ANY_DURATION: Final = Kind(SECONDS_ALLOWED, duration_ms, number_from_text)

@@ -1,7 +1,8 @@
 """Conversion of written sizes and durations to bytes and milliseconds, and back.
 
-The rule it protects: a text with two possible meanings is refused. One is a duration without a
-unit, which may be seconds or milliseconds; another is a capital M, which may be minutes or months.
+Every duration follows one rule, which is `duration_ms`: a number of seconds, text with a unit, or a
+`timedelta`. A text with two possible meanings is refused, such as a capital M, which may be minutes
+or months.
 
 Sizes are binary in every spelling ("1MB" = "1MiB" = 1,048,576 bytes), as in Kafka and PostgreSQL.
 So "1MB" is exactly the default limit of a message.
@@ -11,12 +12,13 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
-from typing import Final, TypeAlias
+from numbers import Real
+from typing import Final, TypeAlias, TypeGuard
 
-Span: TypeAlias = "str | timedelta"
-"""A duration in an option: "30s", or a `timedelta`."""
 Seconds: TypeAlias = "float | str | timedelta"
-"""A time in a call: 30, "30s", or a `timedelta`."""
+"""A duration: 30, "30s", or a `timedelta`."""
+Span: TypeAlias = "str | timedelta"
+"""A duration in the place of a moment, where a number could mean either."""
 Timeout: TypeAlias = "Seconds | None"
 """The longest time that a call may take; None: its default."""
 Size: TypeAlias = "int | str"
@@ -24,6 +26,7 @@ Size: TypeAlias = "int | str"
 
 SIZE_ALLOWED: Final = 'a size such as "512KB", "1MB" or "2GB" (1 KB = 1024 bytes)'
 DURATION_ALLOWED: Final = 'a duration such as "5ms", "30s", "10m", "12h" or "7d"'
+SECONDS_ALLOWED: Final = f"{DURATION_ALLOWED}, or a number of seconds"
 
 _SIZE_UNITS: Final = {"": 1, "b": 1} | {
     spelling: 1024**power
@@ -63,12 +66,32 @@ def parse_size(value: object) -> int:
     return _checked(_times(match, unit), value, SIZE_ALLOWED)
 
 
+def is_number(value: object) -> TypeGuard[float]:
+    """Whether this is a real number, also one of NumPy. A bool and NaN are none."""
+    return isinstance(value, Real) and not isinstance(value, bool) and value == value
+
+
+def duration_ms(value: object) -> int:
+    """Convert `Seconds` to the nearest millisecond. Raises the errors of `parse_duration`."""
+    if not is_number(value):
+        return parse_duration(value)
+    if not 0 <= value <= _QUANTITY_MAX // 1000:
+        raise ValueError(f"{shown(value)} is not {SECONDS_ALLOWED} from 0 on")
+    return round(float(value) * 1000)
+
+
+def number_from_text(text: str) -> float | str:
+    """Read the number in a command's option or a variable, where all is text. Other text stays."""
+    return float(text) if re.fullmatch(rf"\s*{_NUMBER}\s*", text) else text
+
+
 def parse_duration(value: object) -> int:
-    """Convert "30s", "7 days", "1h30m" or a `timedelta` to milliseconds. Raises ValueError for
-    anything else, including a plain number, and `TwoReadings` for "6M"."""
+    """Convert a `Span`, such as "30s", "7 days" or "1h30m", to milliseconds. A `timedelta` is
+    rounded. Raises ValueError for anything else, and `TwoReadings` for "6M"."""
     if isinstance(value, timedelta):
-        length_ms, rest = divmod(value, timedelta(milliseconds=1))
-        return _checked(None if rest or length_ms < 0 else length_ms, value, DURATION_ALLOWED)
+        if value < timedelta(0):
+            raise ValueError(f"{shown(value)} is not {DURATION_ALLOWED}, but negative")
+        return round(value / timedelta(milliseconds=1))
     if isinstance(value, str) and (match := _MONTHS_OR_MINUTES.fullmatch(value)):
         raise TwoReadings(
             f'{shown(value)} may be minutes or months; write "{match[1]}min", or the months in days'
@@ -107,11 +130,11 @@ def size_text(size: int) -> str:
     return f"{size // 1024**power}{'BKMGT'[power]}{'B' if power else ''}"
 
 
-def duration_text(duration_ms: int) -> str:
+def duration_text(length_ms: int) -> str:
     """Write a duration as exact text that `parse_duration` reads: "7d", "1h30m"."""
     parts = []
     for length, names in _DURATIONS_MS[1:]:
-        count, duration_ms = divmod(duration_ms, length)
+        count, length_ms = divmod(length_ms, length)
         if count:
             parts.append(f"{count}{names[0]}")
     return "".join(parts) or "0s"

@@ -194,13 +194,13 @@ class CDCEngine:
             if self._was_running:
                 await control.end()
 
-    async def snapshot(self, table: str, *, timeout: float | None = None) -> None:
+    async def snapshot(self, table: str, *, timeout: Timeout = None) -> None:
         """Request a new snapshot of a table, while changes continue. Its rows arrive as `Insert`s
         with `is_snapshot`. Returns once the request is durable. The process whose connector runs
         carries it out. Raises `SourceError` for a table that is not captured, if this process runs
         the connector."""
         pauses = Pauses(RESTARTING)
-        seconds = self._engine.request_timeout if timeout is None else timeout
+        seconds = self._engine.request_timeout if timeout is None else arguments.seconds(timeout)
         async with self._engine.cluster.delays.timeout(seconds):
             while self._connector is not None and self._connector.state.role != "stopped":
                 if self._connector.state.role == "running":
@@ -280,7 +280,7 @@ class CDCEngine:
         tables: str | Sequence[str],
         config: CDCConfig | None = None,
         *,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> ChangeSubscription:
         """Read the changes of some tables. Returns an async context manager and async iterator.
 

@@ -21,6 +21,7 @@ from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.errors import AegisError, Misuse
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
     from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.client.read.subscriber import Subscriber
@@ -72,7 +73,7 @@ class ChangeSubscription:
         tables: Sequence[str],
         config: CDCConfig,
         failure: Callable[[], BaseException | None],
-        timeout: float | None,
+        timeout: Timeout,
         *,
         tables_now: Callable[[], Awaitable[Mapping[ChangeSource, Sequence[str]]]] | None = None,
         on_raised: Callable[[], None] = lambda: None,

@@ -18,7 +18,7 @@ from aegis_cluster.basics.failure import unlogged
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
-from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
+from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster, until_stopped
 from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.cli.output.terminal import note, say, write_json
@@ -332,6 +332,7 @@ async def _until_read(
 )
 @click.option(
     "--wait",
+    callback=as_seconds,
     metavar="DURATION",
     help="How long to wait for those that are behind.  [default: as in CONFIG, or 10m]",
 )

@@ -20,11 +20,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from aegis_cluster.basics import system
+from aegis_cluster.basics.quantities import duration_ms, number_from_text
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import control_endpoint, load_streaming_config, parse_duration, peers_in
+from aegis_cluster.config import control_endpoint, load_streaming_config, peers_in
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.explain.findings import listed
 from aegis_cluster.node.directory.identity import IDENTITY_NAME
@@ -34,6 +35,7 @@ from aegis_cluster.security.secret import configured_links
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.config import StreamingConfig
     from aegis_cluster.security.keys import LinkKeys
 
@@ -89,11 +91,18 @@ def on_cluster(
 
 
 def duration(_context: click.Context, _option: click.Parameter, value: str) -> int:
-    """Convert an option's "30s" to milliseconds."""
+    """Convert an option's "30s" or "30" to milliseconds."""
     try:
-        return parse_duration(value)
+        return duration_ms(number_from_text(value))
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
+
+
+def as_seconds(
+    _context: click.Context, _option: click.Parameter, value: str | None
+) -> Seconds | None:
+    """Pass an option's duration on to a call that checks it."""
+    return None if value is None else number_from_text(value)
 
 
 def _request_timeout(context: click.Context, option: click.Parameter, value: str) -> int:

@@ -1,6 +1,6 @@
 """Leases, for jobs that only one process should do at a time.
 
-    async with await Leases(cluster).acquire("cdc/shop", ttl=10.0) as lease:
+    async with engine.lease("report", ttl="30s") as lease:
         while lease.is_valid: ...        # write lease.token with every result
 
 Any node accepts the request, and the cluster view of the nodes decides. The holder measures the
@@ -19,9 +19,11 @@ import asyncio
 import contextlib
 import logging
 import uuid
+from collections.abc import Callable, Coroutine, Generator
 from functools import partial
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.failure import Failure, end_block
 from aegis_cluster.basics.names import made
@@ -49,6 +51,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.messages.records import LeaseAction
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.wire.messages.records import LeaseState
 
@@ -63,17 +66,17 @@ log = logging.getLogger(__name__)
 
 
 class Lease:
-    """A lease, made by `Leases.acquire`. As an async context manager it renews itself. If it is
+    """A lease, made by `engine.lease`. As an async context manager it renews itself. If it is
     lost meanwhile, and the holder never learns of that, the end of the block raises `LeaseLost`."""
 
     def __init__(
-        self, leases: Leases, name: str, holder: str, token: int, *, ttl: float, until: float
+        self, leases: Leases, name: str, holder: str, token: int, *, ttl: Seconds, until: float
     ) -> None:
         self.name = name
         self.holder = holder
         self.token = token
         """Higher than that of every earlier lease; write it with your results."""
-        self.ttl = ttl
+        self.ttl = arguments.seconds(ttl, "ttl")
         self._leases = leases
         self._until = until
         self._ended = asyncio.Event()
@@ -102,11 +105,11 @@ class Lease:
             left_s = max(0.0, self._until - steady_s())
             await is_set_within(self._ended, min(left_s, _LOOK_S))
 
-    async def renew(self, *, timeout: float) -> None:
+    async def renew(self, *, timeout: Timeout = None) -> None:
         """Extend the lease. Raises `LeaseLost`, and the errors of `acquire` if no node can
-        decide."""
+        decide. timeout: default: its `ttl`."""
         self.check()
-        if not await self._renewed(timeout):
+        if not await self._renewed(self.ttl if timeout is None else arguments.seconds(timeout)):
             self._is_end_known = True
             raise self._loss()
 
@@ -122,7 +125,7 @@ class Lease:
         self._until = max(self._until, asked_at + LEASE_HOLDER_SHARE * self.ttl)
         return True
 
-    async def release(self, *, timeout: float = RELEASE_S) -> None:
+    async def release(self, *, timeout: Seconds = RELEASE_S) -> None:
         """Release the lease. It is no longer valid after this call, even if no node answers."""
         was_valid = self._lasts()
         self._tasks.cancel()
@@ -167,14 +170,14 @@ class Leases:
         self,
         name: str,
         *,
-        ttl: float = TTL_S_DEFAULT,
+        ttl: Seconds = TTL_S_DEFAULT,
         holder: str | None = None,
         wait: bool = False,
-        timeout: float,
+        timeout: Seconds,
     ) -> Lease:
         """Acquire the lease for the job `name`.
 
-        ttl: seconds after which the lease ends without a renewal, 5 to 300. holder: a name for
+        ttl: the time after which it ends without a renewal, 5 s to 5 minutes. holder: a name for
         `aegis cluster status`; a unique suffix is added. wait: wait for the end of another lease,
         as long as `timeout` allows.
 
@@ -182,13 +185,14 @@ class Leases:
         the lease, which then ends by itself; `Unavailable` or `NotReady` if no node can decide in
         time.
         """
+        ttl = arguments.seconds(ttl, "ttl")
         if not LEASE_TTL_MS_MIN <= ttl * 1000 <= LEASE_TTL_MS_MAX:
             allowed = f"{LEASE_TTL_MS_MIN / 1000:g} to {LEASE_TTL_MS_MAX / 1000:g} seconds"
             raise Misuse(f"A lease lasts {allowed}, not {ttl:g}.")
         mark = uuid.uuid4().hex
-        name = made(name, bytes_max=LEASE_NAME_CHARS_MAX)
+        name = made(arguments.name(name, "name"), bytes_max=LEASE_NAME_CHARS_MAX)
         who = made(holder, f"#{mark[:12]}", bytes_max=LEASE_NAME_CHARS_MAX) if holder else mark
-        deadline = self._cluster.deadline(timeout)
+        deadline = self._cluster.deadline_in(arguments.seconds(timeout))
         pauses = Pauses(RETRY, deadline)
         while True:
             lease = Lease(self, name, who, 0, ttl=ttl, until=0.0)
@@ -201,13 +205,13 @@ class Leases:
                 raise _held(name, reply)
             await pauses.wait()
 
-    async def ask(self, action: str, lease: Lease, timeout: float) -> LeaseState:
+    async def ask(self, action: str, lease: Lease, timeout: Seconds) -> LeaseState:
         """Send a request to one node after the other. It may be repeated, because it contains the
         holder and the token."""
         ttl_ms = int(lease.ttl * 1000)
         request = LeaseAction(action, lease.name, lease.holder, lease.token, ttl_ms)
         cluster = self._cluster
-        deadline = cluster.deadline(timeout)
+        deadline = cluster.deadline_in(arguments.seconds(timeout))
 
         async def ask(failures: Failures) -> LeaseState:
             endpoints = cluster.metadata.control_endpoints()
@@ -217,6 +221,27 @@ class Leases:
             return await cluster.ask(endpoint, request, min(deadline, cluster.now() + NODE_REPLY_S))
 
         return await ask_until(deadline, ask, partial(_late, cluster), passes=is_undecided)
+
+
+class PendingLease:
+    """The result of `engine.lease`. `async with` acquires the lease, renews it and releases it.
+    `await` only acquires it."""
+
+    def __init__(self, acquire: Callable[[], Coroutine[Any, Any, Lease]]) -> None:
+        self._acquire = acquire
+        self._kept: Lease | None = None
+
+    def __await__(self) -> Generator[Any, None, Lease]:
+        return self._acquire().__await__()
+
+    async def __aenter__(self) -> Lease:
+        self._kept = await self._acquire()
+        return await self._kept.__aenter__()
+
+    async def __aexit__(self, *raised: object) -> None:
+        kept, self._kept = self._kept, None
+        if kept is not None:
+            await kept.__aexit__(*raised)
 
 
 def _late(cluster: ClusterClient, failures: Failures) -> AegisError:

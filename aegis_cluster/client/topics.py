@@ -22,7 +22,7 @@ from aegis_cluster.limits import TOMBSTONE_RETENTION_MS_DEFAULT
 from aegis_cluster.topic_roles import USER, Role
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.quantities import Size, Span
+    from aegis_cluster.basics.quantities import Seconds, Size
     from aegis_cluster.client.session import Session
     from aegis_cluster.config import StreamingConfig
     from aegis_cluster.wire.descriptions import TopicSettings
@@ -48,13 +48,13 @@ class TopicConfig(Options):
 
     partitions: int | None = option(integer(1, WHOLE_MAX))
     replication_factor: int | None = option(integer(1, WHOLE_MAX))
-    retention: Span | None = option(or_unlimited(ANY_DURATION))
+    retention: Seconds | None = option(or_unlimited(ANY_DURATION))
     retention_bytes: Size | None = option(or_unlimited(ANY_SIZE))
     cleanup: str | None = option(TEXT)
     compression: str | None = option(TEXT)
     max_message_size: Size | None = option(ANY_SIZE)
     kind: str = option(TEXT, TOPIC_KIND)
-    tombstone_retention: Span | None = option(ANY_DURATION)
+    tombstone_retention: Seconds | None = option(ANY_DURATION)
 
     def settings(self, defaults: StreamingConfig | None = None) -> TopicSettings:
         """The options as numbers, in bytes and milliseconds."""
@@ -136,12 +136,12 @@ class TopicChanges(TypedDict, total=False):
 
     partitions: int | None
     replication_factor: int | None
-    retention: Span | None
+    retention: Seconds | None
     retention_bytes: Size | None
     cleanup: Literal["delete", "compact", "compact,delete", "delete,compact"] | None
     compression: Literal["none", "gzip", "snappy", "lz4", "zstd"] | None
     max_message_size: Size | None
-    tombstone_retention: Span | None
+    tombstone_retention: Seconds | None
 
 
 class TopicOptions(TopicChanges, total=False):

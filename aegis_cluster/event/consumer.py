@@ -16,6 +16,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.failure import end_block
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.retries import RESTART
@@ -25,6 +26,7 @@ from aegis_cluster.event.model import Event
 from aegis_cluster.wire.event_frames import decode_annotation
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
     from aegis_cluster.event.log import EventLog
     from aegis_cluster.event.names import Filter
@@ -64,28 +66,28 @@ class LeasedEvent(Event):
         """The number of times that the event was delivered, including this one."""
         return self._message.delivery_count
 
-    async def ack(self, *, timeout: float | None = None) -> None:
+    async def ack(self, *, timeout: Timeout = None) -> None:
         """Mark the event as handled, so that it is not delivered again. `ack`, `nack`, `park` and
         `extend` raise `LockLost` if the lock has ended."""
         await self._message.ack(timeout=timeout)
 
     async def nack(
         self,
-        delay: float | None = None,
+        delay: Seconds | None = None,
         *,
         reason: str | BaseException = "",
         retry: bool = True,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> None:
         """Have the event delivered again, after `delay` seconds at the earliest; see
         `LeasedMessage.nack`."""
         await self._message.nack(delay, reason=reason, retry=retry, timeout=timeout)
 
-    async def park(self, reason: str = "", *, timeout: float | None = None) -> None:
+    async def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
         """Put the event aside for manual inspection."""
         await self._message.park(reason, timeout=timeout)
 
-    async def extend(self, *, timeout: float | None = None) -> None:
+    async def extend(self, *, timeout: Timeout = None) -> None:
         """Extend the lock, so that it ends one `ack_timeout` from now."""
         await self._message.extend(timeout=timeout)
 
@@ -130,11 +132,11 @@ class EventConsumer:
             for event in await self._wanted([await anext(self.subscription)]):
                 return event
 
-    async def poll(self, max_events: int = 500, timeout: float | None = 1.0) -> list[LeasedEvent]:
+    async def poll(self, max_events: int = 500, timeout: Timeout = 1.0) -> list[LeasedEvent]:
         """Wait for the next event, and return it with those that are available, at most
         `max_events`; an empty list after `timeout` seconds without one."""
         loop = asyncio.get_running_loop()
-        end = None if timeout is None else loop.time() + timeout
+        end = None if timeout is None else loop.time() + arguments.seconds(timeout)
         while True:
             left = None if end is None else max(0.0, end - loop.time())
             messages = await self.subscription.poll(max_events, left)
@@ -142,7 +144,7 @@ class EventConsumer:
             if events or not messages or left == 0:
                 return events
 
-    async def ack(self, events: Sequence[LeasedEvent], *, timeout: float | None = None) -> None:
+    async def ack(self, events: Sequence[LeasedEvent], *, timeout: Timeout = None) -> None:
         """Mark events as handled. Many events together cost little more than one. Raises
         `LockLost`."""
         await self.subscription.ack(_messages(events), timeout=timeout)
@@ -150,20 +152,20 @@ class EventConsumer:
     async def nack(
         self,
         events: Sequence[LeasedEvent],
-        delay: float | None = None,
+        delay: Seconds | None = None,
         *,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> None:
         """See `LeasedEvent.nack`."""
         await self.subscription.nack(_messages(events), delay, timeout=timeout)
 
     async def park(
-        self, events: Sequence[LeasedEvent], reason: str = "", *, timeout: float | None = None
+        self, events: Sequence[LeasedEvent], reason: str = "", *, timeout: Timeout = None
     ) -> None:
         """See `LeasedEvent.park`."""
         await self.subscription.park(_messages(events), reason, timeout=timeout)
 
-    async def extend(self, events: Sequence[LeasedEvent], *, timeout: float | None = None) -> None:
+    async def extend(self, events: Sequence[LeasedEvent], *, timeout: Timeout = None) -> None:
         """See `LeasedEvent.extend`."""
         await self.subscription.extend(_messages(events), timeout=timeout)
 

@@ -28,6 +28,7 @@ from aegis_cluster.wire.messages.events import NAMES_MAX
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.event.pages import Page
     from aegis_cluster.event.subjects import SubjectKeys
@@ -86,7 +87,7 @@ class EventLog:
         from_version: int | None = None,
         backwards: bool = False,
         limit: int | None = None,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> list[Event]:
         """The present events of a stream, in the order of their versions; an empty list if the
         stream does not exist.
@@ -106,7 +107,7 @@ class EventLog:
         from_version: int | None = None,
         backwards: bool = False,
         limit: int | None = None,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> AsyncIterator[Event]:
         """Iterate over the events of a long stream, with the arguments of `load`. Events are loaded
         page by page. timeout: the limit for each page."""
@@ -136,7 +137,7 @@ class EventLog:
             left = None if left is None else left - len(page.records)
             asked = left if page.records else None  # an unknown number of events is too old
 
-    async def describe(self, stream: str, *, timeout: float | None = None) -> StreamInfo:
+    async def describe(self, stream: str, *, timeout: Timeout = None) -> StreamInfo:
         """The versions of a stream, and whether it was deleted. Raises `Misuse`,
         `RequestTimeout`."""
         head = await self._head(stream, self._engine.deadline(timeout))
@@ -155,7 +156,7 @@ class EventLog:
     async def _head(self, stream: str, deadline: float) -> StreamRead:
         return (await self._page(stream, None, deadline, 0)).head
 
-    async def partition_of(self, stream: str, *, timeout: float | None = None) -> int:
+    async def partition_of(self, stream: str, *, timeout: Timeout = None) -> int:
         """The partition that holds a stream. Raises `Misuse`, `RequestTimeout`."""
         return await self._partition(stream, self._engine.deadline(timeout))
 
@@ -171,7 +172,7 @@ class EventLog:
         *,
         after: str = "",
         limit: int | None = None,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> list[StreamInfo]:
         """The streams whose names begin with a prefix (`"cart-"` or `"cart-*"`), sorted by name.
         Deleted streams are left out, and those whose events retention has removed.

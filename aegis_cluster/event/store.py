@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, cast
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.quantities import parse_duration
+from aegis_cluster.basics.quantities import duration_ms
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.errors import (
     AegisError,
@@ -50,8 +50,7 @@ from aegis_cluster.wire.messages.events import StreamAppend
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
-    from datetime import timedelta
-
+    from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.event.log import Upcaster
@@ -135,7 +134,7 @@ class EventStore(EventLog):
         *,
         expected_version: int | Appended = ExpectedVersion.ANY,
         publish: Outgoing | Iterable[Outgoing] = (),
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> Appended:
         """Append events to a stream, all of them or none. They get the next versions of the stream.
 
@@ -158,7 +157,7 @@ class EventStore(EventLog):
         expected_versions: Mapping[str, int | Appended] | None = None,
         *,
         publish: Outgoing | Iterable[Outgoing] = (),
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> dict[str, Appended]:
         """Append events to several streams, all of them or none.
 
@@ -217,7 +216,7 @@ class EventStore(EventLog):
                 holding.append(_of_settings(some[0], event, {}, records, info))
         return holding
 
-    async def barrier(self, *, timeout: float | None = None) -> None:
+    async def barrier(self, *, timeout: Timeout = None) -> None:
         """Order this engine's next appends after all events that were acknowledged to anybody
         before this call, whatever the clocks say. Raises `RequestTimeout`."""
         deadline = self._engine.deadline(timeout)
@@ -231,7 +230,7 @@ class EventStore(EventLog):
         *,
         for_ever: bool = False,
         expected_version: int | Appended = ExpectedVersion.ANY,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> None:
         """Hide the events of a stream. The next append starts the stream again, and continues its
         versions.
@@ -248,8 +247,8 @@ class EventStore(EventLog):
         stream: str,
         *,
         max_count: int | None = None,
-        max_age: str | timedelta | None = None,
-        timeout: float | None = None,
+        max_age: Seconds | None = None,
+        timeout: Timeout = None,
     ) -> None:
         """Limit the events that `load` and `read` return: only the newest `max_count` events of the
         stream, and none that is older than `max_age` (`"30d"`). None: no limit. The versions of
@@ -259,7 +258,7 @@ class EventStore(EventLog):
         await self._decide(stream, marks, ExpectedVersion.ANY, timeout)
 
     async def _decide(
-        self, stream: str, marks: dict[str, Any], expected: int, timeout: float | None
+        self, stream: str, marks: dict[str, Any], expected: int, timeout: Timeout
     ) -> None:
         """Change the settings of a stream."""
         check_stream(stream)
@@ -349,7 +348,7 @@ class EventStore(EventLog):
         stream: str | type[A],
         *,
         allow_missing: bool = False,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> A:
         """Load an aggregate by applying the events of a stream, starting from a snapshot if there
         is one. Returns an empty aggregate if there are no events. The stream may also come first,
@@ -431,7 +430,7 @@ class EventStore(EventLog):
         aggregate: AggregateRoot,
         *,
         publish: Outgoing | Iterable[Outgoing] = (),
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> None:
         """Append the events that an aggregate has recorded, unless the stream has got other events
         since the aggregate was loaded. Raises the errors of `append`. After `WrongExpectedVersion`,
@@ -457,7 +456,7 @@ class EventStore(EventLog):
                 log.warning("There is no new snapshot of %r: %s", stream, error)
 
     async def snapshot(
-        self, stream: str, aggregate: AggregateRoot, *, timeout: float | None = None
+        self, stream: str, aggregate: AggregateRoot, *, timeout: Timeout = None
     ) -> None:
         """Store the state of an aggregate at its version, so that `load_aggregate` can start there.
         Raises `UnsupportedPayload` for a state that would not be restored equal,
@@ -611,7 +610,7 @@ def _age_ms(value: object) -> int | None:
     if value is None:
         return None
     try:
-        if (age_ms := parse_duration(value)) > 0:
+        if (age_ms := duration_ms(value)) > 0:
             return age_ms
     except ValueError:
         pass

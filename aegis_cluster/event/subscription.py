@@ -30,6 +30,7 @@ from aegis_cluster.event.present import Present, present_of
 from aegis_cluster.event.reader import Bounds, MergingReader, Piece, Reader
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.event.log import EventLog
     from aegis_cluster.event.model import Event
     from aegis_cluster.ids import TopicPartition
@@ -137,7 +138,7 @@ class EventSubscription:
             if not await self._more(None):
                 raise StopAsyncIteration
 
-    async def next(self, timeout: float | None = None) -> Event | None:
+    async def next(self, timeout: Timeout = None) -> Event | None:
         """Wait for the next event; None after `timeout` seconds without one, or at the end."""
         until = _until(timeout)
         while True:
@@ -147,7 +148,7 @@ class EventSubscription:
             if not await self._more(until):
                 return None
 
-    async def poll(self, max_events: int = 500, timeout: float | None = None) -> list[Event]:
+    async def poll(self, max_events: int = 500, timeout: Timeout = None) -> list[Event]:
         """Wait for the next event, and return it with those that are available, at most
         `max_events`; an empty list after `timeout` seconds without one, or at the end."""
         until = _until(timeout)

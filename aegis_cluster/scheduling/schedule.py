@@ -15,7 +15,7 @@ from cronsim import CronSimError
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.failure import Failure, end_block
-from aegis_cluster.basics.options import Options, one_of, option, refusal, seconds, text
+from aegis_cluster.basics.options import Options, duration, one_of, option, refusal, text
 from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
@@ -57,9 +57,9 @@ class _ScheduleOptions(Options):
     topic: str = option(text(TOPIC_NAME_CHARS_MAX - len(SCHEDULES_PREFIX)))
     name: str = option(text(200))
     cron: str | None = option(text(1_000))
-    every: Seconds | None = option(seconds(100, LONGEST_MS))
+    every: Seconds | None = option(duration(100, LONGEST_MS))
     missed: str = option(one_of("latest", "all", "skip"))
-    grace: Seconds = option(seconds(1_000, LONGEST_MS))
+    grace: Seconds = option(duration(1_000, LONGEST_MS))
 
 
 class Schedule:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.printable import visible
-from aegis_cluster.basics.quantities import duration_text, parse_duration
+from aegis_cluster.basics.quantities import duration_ms, duration_text
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.tables.specs import TableSpec
 from aegis_cluster.stream.topology import (
@@ -23,7 +23,7 @@ from aegis_cluster.stream.topology import (
 from aegis_cluster.stream.windows import Hopping, Sliding, Tumbling
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.quantities import Span
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.stream.topology import Node, Port, Topology
     from aegis_cluster.stream.windows import WindowKind
 
@@ -125,8 +125,8 @@ def _windows(kind: WindowKind) -> str:
     return f"sessions with a gap of {_span(kind.gap)}"
 
 
-def _span(length: Span) -> str:
-    return duration_text(parse_duration(length))
+def _span(length: Seconds) -> str:
+    return duration_text(duration_ms(length))
 
 
 def _mermaid(topology: Topology) -> str:

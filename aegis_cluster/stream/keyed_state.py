@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.quantities import is_number
 from aegis_cluster.errors import Misuse
 from aegis_cluster.stream.event_time import TIME_MS_MAX, milliseconds, moment_of
 from aegis_cluster.stream.windows import span_ms
@@ -42,7 +43,7 @@ class State:
         """Set the key's timer of this name, or move it. when: an event time, or a duration such as
         "10m" after the current record or timer."""
         arguments.instance(name, str, "A timer's name", "give text")
-        if isinstance(when, int | float):
+        if is_number(when):
             raise Misuse(f'set_timer({when!r}) is ambiguous; give a datetime, or "10m".')
         if isinstance(when, datetime):
             self._dues[name] = milliseconds(when, "A timer's time")

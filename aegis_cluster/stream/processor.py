@@ -41,7 +41,7 @@ from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.models.reading import model_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.quantities import Span
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.deployments.plan import Plan
     from aegis_cluster.stream.event_time import ProcessingTime
@@ -133,7 +133,7 @@ class StreamProcessor:
         timestamp: Timestamp = None,
         *,
         type: Any = None,
-        ttl: Span | None = None,
+        ttl: Seconds | None = None,
         name: str | None = None,
         missing_ok: bool = False,
     ) -> Table:
@@ -396,8 +396,8 @@ class Stream:
 
     def window(
         self,
-        size: Span | WindowKind,
-        grace: Span = NO_GRACE,
+        size: Seconds | WindowKind,
+        grace: Seconds = NO_GRACE,
         *,
         limit: int = STREAM_WINDOW_VALUES_MAX,
     ) -> WindowedStream:
@@ -418,7 +418,7 @@ class Stream:
         self,
         aggregate: Aggregator | type[Aggregator] | Mapping[str, Any],
         *,
-        ttl: Span | None = None,
+        ttl: Seconds | None = None,
         name: str | None = None,
     ) -> Stream:
         """Return, for each record, the aggregate of all values of its key so far, without windows.
@@ -433,7 +433,7 @@ class Stream:
         made = spec.RunningAggregate(aggregator, _ttl_ms(ttl))
         return self._together()._step("aggregate", made, name)
 
-    def to_table(self, *, ttl: Span | None = None, name: str | None = None) -> Table:
+    def to_table(self, *, ttl: Seconds | None = None, name: str | None = None) -> Table:
         """Return a table with the latest value of each key; None deletes a key.
 
         ttl: delete a key that had no record for this time, in event time.
@@ -447,8 +447,8 @@ class Stream:
         other: Stream | Table,
         function: Callable[[Any, Any], Any],
         *,
-        within: Span | None = None,
-        grace: Span = NO_GRACE,
+        within: Seconds | None = None,
+        grace: Seconds = NO_GRACE,
         how: Literal["inner", "left", "outer"] = "inner",
         name: str | None = None,
         limit: int = STREAM_WINDOW_VALUES_MAX,
@@ -582,7 +582,7 @@ class WindowedStream:
         *,
         late: Callable[[Stream], object] | None = None,
         early: Callable[[Stream], object] | None = None,
-        every: Span | None = None,
+        every: Seconds | None = None,
         name: str | None = None,
     ) -> Stream:
         """Return one result for each window of each key: from a function of the window's values (a
@@ -861,7 +861,7 @@ def _check_arguments(with_key: bool, with_record: bool) -> None:
         raise ConfigError("Leave with_key= out: a Record has the key.", key="with_key")
 
 
-def _ttl_ms(ttl: Span | None) -> int | None:
+def _ttl_ms(ttl: Seconds | None) -> int | None:
     return None if ttl is None else span_ms(ttl, "ttl")
 
 

@@ -19,6 +19,7 @@ from aegis_cluster.stream.stores.state_queries import Query
 from aegis_cluster.wire.values import plain_key
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.changelog import Progress
@@ -36,7 +37,7 @@ class Running(Worker):
         await self.stop()
 
     async def query(
-        self, key: Any, step: str | None = None, *, timeout: float | None = None
+        self, key: Any, step: str | None = None, *, timeout: Timeout = None
     ) -> dict[str, Any]:
         """Return the state for a key, by step: the value of a table, the current result of an
         aggregate, or the current results of open windows by their start in milliseconds.
@@ -56,7 +57,7 @@ class Running(Worker):
         high: Any = None,
         step: str | None = None,
         *,
-        timeout: float | None = None,
+        timeout: Timeout = None,
     ) -> dict[str, dict[Any, Any]]:
         """Return the state of tables and of aggregates without windows for all keys from `low` to
         `high`, both included, in order, by step. None: no limit. This call reads every key.

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.basics.arguments import WHOLE_MAX
 from aegis_cluster.basics.options import Kind, Options, integer, one_of, option, refusal
 from aegis_cluster.basics.options import given as options_of
-from aegis_cluster.basics.quantities import DURATION_ALLOWED, parse_duration
+from aegis_cluster.basics.quantities import SECONDS_ALLOWED, duration_ms
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.stream.topology import own_topic
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from aegis_cluster.basics.quantities import Seconds
 
 ANY = Kind("any text", lambda value: value)
 
@@ -33,12 +35,12 @@ def span(least_ms: int) -> Kind:
     """A duration of at least `least_ms`, which is stored as a `timedelta`."""
 
     def parse(value: object) -> timedelta:
-        span_ms = parse_duration(value)
+        span_ms = duration_ms(value)
         if span_ms < least_ms:
             raise ValueError(value)
         return timedelta(milliseconds=span_ms)
 
-    return Kind(f"{DURATION_ALLOWED}, {least_ms} ms or more", parse, is_kept=True)
+    return Kind(f"{SECONDS_ALLOWED}, {least_ms} ms or more", parse, is_kept=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,16 +65,16 @@ class ProcessorSettings(Options):
     ones are rejected. drop: steps that were removed, and whose state may be deleted. partial: steps
     that may lack earlier records, if their state cannot be filled with all of them.
 
-    Durations are a `timedelta`, or text such as "100ms".
+    Durations are given as `Seconds`, and kept as a `timedelta`.
     """
 
     on_error: str = option(one_of("stop", "skip", "dead_letter"), "stop")
     dead_letter: str | None = option(ANY)
-    commit_interval: timedelta = option(span(1), timedelta(milliseconds=100))
-    idle_timeout: timedelta = option(span(1), timedelta(seconds=5))
+    commit_interval: Seconds = option(span(1), timedelta(milliseconds=100))
+    idle_timeout: Seconds = option(span(1), timedelta(seconds=5))
     standby_replicas: int = option(integer(0, WHOLE_MAX), 0)
     state_dir: str | Path | None = option(ANY)
-    max_ahead: timedelta | None = option(span(0), timedelta(hours=1))
+    max_ahead: Seconds | None = option(span(0), timedelta(hours=1))
     revision: int = option(integer(0, WHOLE_MAX), 0)
     drop: tuple[str, ...] = option(STEPS, ())
     partial: tuple[str, ...] = option(STEPS, ())
@@ -95,7 +97,7 @@ class ProcessorSettings(Options):
     @property
     def max_ahead_ms(self) -> int | None:
         """`max_ahead` in milliseconds."""
-        return None if self.max_ahead is None else self.max_ahead // timedelta(milliseconds=1)
+        return None if self.max_ahead is None else duration_ms(self.max_ahead)
 
     @classmethod
     def of(cls, given: dict[str, Any]) -> ProcessorSettings:

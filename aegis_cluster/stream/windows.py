@@ -22,32 +22,30 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.basics.quantities import DURATION_ALLOWED, TwoReadings, parse_duration
+from aegis_cluster.basics.quantities import SECONDS_ALLOWED, TwoReadings, duration_ms, is_number
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.stream.event_time import moment_of
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from aegis_cluster.basics.quantities import Span
+    from aegis_cluster.basics.quantities import Seconds
 
 
 _DAY_MS: Final = 86_400_000
 
 
-def span_ms(value: Span, name: str, *, least: int = 1) -> int:
+def span_ms(value: Seconds, name: str, *, least: int = 1) -> int:
     """Return a duration in whole milliseconds. Raises `ConfigError`."""
-    if isinstance(value, timedelta):
-        milliseconds, rest = divmod(value, timedelta(milliseconds=1))
-    else:
-        try:
-            milliseconds, rest = parse_duration(value), timedelta(0)
-        except TwoReadings as error:
-            raise ConfigError(f"{name}: {error}.", key=name) from error
-        except ValueError as error:
-            raise refusal(name, value, f"{DURATION_ALLOWED}, or a timedelta") from error
-    if rest or milliseconds < least:
-        raise refusal(name, value, f"whole milliseconds, {least} or more")
+    allowed = f"{SECONDS_ALLOWED}, {least} ms or more"
+    try:
+        milliseconds = duration_ms(value)
+    except TwoReadings as error:
+        raise ConfigError(f"{name}: {error}.", key=name) from error
+    except ValueError as error:
+        raise refusal(name, value, allowed) from error
+    if milliseconds < least:
+        raise refusal(name, value, allowed)
     return milliseconds
 
 
@@ -69,8 +67,8 @@ class Tumbling:
     `"Europe/Berlin"`, for sizes in whole days; None: UTC.
     """
 
-    size: Span
-    offset: Span = timedelta(0)
+    size: Seconds
+    offset: Seconds = timedelta(0)
     zone: str | None = None
 
     def __post_init__(self) -> None:
@@ -96,8 +94,8 @@ class Tumbling:
 class Hopping:
     """Windows of one size that overlap: a new one begins each `every`."""
 
-    size: Span
-    every: Span
+    size: Seconds
+    every: Seconds
 
     def __post_init__(self) -> None:
         if _keep_span(self, "every", "every") > _keep_span(self, "size", "window size"):
@@ -111,7 +109,7 @@ class Hopping:
 class Sliding:
     """A window for each distinct time of a key's records, with the records of the last `size`."""
 
-    size: Span
+    size: Seconds
 
     def __post_init__(self) -> None:
         _keep_span(self, "size", "window size")
@@ -124,7 +122,7 @@ class Sliding:
 class Session:
     """A window of a key's records that lie no further apart than `gap`."""
 
-    gap: Span
+    gap: Seconds
 
     def __post_init__(self) -> None:
         _keep_span(self, "gap", "gap")
@@ -180,7 +178,7 @@ WindowKind: TypeAlias = Tumbling | Hopping | Sliding | Session
 
 def window_kind(value: object) -> WindowKind:
     """Return the kind of window for an argument of `window()`. Raises `ConfigError`."""
-    if isinstance(value, timedelta | str):
+    if isinstance(value, timedelta | str) or is_number(value):
         return Tumbling(value)
     if isinstance(value, Tumbling | Hopping | Sliding | Session):
         return value

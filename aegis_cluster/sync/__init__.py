@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.events import LeasedEvent as LeasedEvent
     from aegis_cluster.sync.events import ProjectionRunner as ProjectionRunner
     from aegis_cluster.sync.lazy_engine import LazyEngine as LazyEngine
+    from aegis_cluster.sync.leases import Lease as Lease
     from aegis_cluster.sync.messages import Receipt as Receipt
     from aegis_cluster.sync.messages import ReceivedMessage as ReceivedMessage
     from aegis_cluster.sync.processors import Running as Running
@@ -57,6 +58,7 @@ __all__, _find = lazy_imports(
         "engine": "Channel StreamingEngine",
         "events": "EventConsumer EventStore EventSubscription LeasedEvent ProjectionRunner",
         "lazy_engine": "LazyEngine",
+        "leases": "Lease",
         "messages": "Receipt ReceivedMessage",
         "producers": "Pending Producer Transaction",
         "queues": "LeasedMessage PersistentSubscription",

@@ -27,12 +27,13 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from aegis_cluster.basics.payload_types import TypeOf
-    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client import message
     from aegis_cluster.client.health import Health
     from aegis_cluster.client.read.search import FoundMessage
     from aegis_cluster.client.read.subscribe_config import ReadingOptions, SubscribeConfig
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig, PersistentOptions
+    from aegis_cluster.sync.leases import Lease
     from aegis_cluster.sync.messages import Receipt, ReceivedMessage
     from aegis_cluster.sync.producers import Producer
     from aegis_cluster.sync.queues import PersistentSubscription
@@ -84,6 +85,12 @@ def _queue(portal: Portal, inner: Any) -> PersistentSubscription:
     from aegis_cluster.sync.queues import PersistentSubscription
 
     return PersistentSubscription(portal, inner)
+
+
+def _lease(portal: Portal, inner: Any) -> Lease:
+    from aegis_cluster.sync.leases import Lease
+
+    return Lease(portal, inner)
 
 
 def _group(portal: Portal, inner: Any) -> ConsumerGroup:
@@ -211,6 +218,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     to_arrow = blocking(engine.StreamingEngine.to_arrow)
     producer = lasting(_producer, engine.StreamingEngine.producer)
     group = lasting(_group, engine.StreamingEngine.group)
+    lease = made(_lease, engine.StreamingEngine.lease)
     register_schema = blocking(engine.StreamingEngine.register_schema)
     backup = blocking(engine.StreamingEngine.backup)
     list_groups = blocking(engine.StreamingEngine.list_groups)
@@ -268,7 +276,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         return self._inner.request_timeout
 
     @request_timeout.setter
-    def request_timeout(self, seconds: float) -> None:
+    def request_timeout(self, seconds: Seconds) -> None:
         self._inner.request_timeout = seconds
 
     def healthy(self, topics: str | Sequence[str] = (), *, timeout: Timeout = None) -> Health:

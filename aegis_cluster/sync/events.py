@@ -28,6 +28,7 @@ from aegis_cluster.sync.engine import StreamingEngine, parts
 from aegis_cluster.sync.queues import PersistentSubscription, Settled
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.databases.address import Place
 
 
@@ -39,11 +40,11 @@ class EventSubscription(Steps[event.EventSubscription]):
     has_ended = reads(event.EventSubscription.has_ended)
     position = reads(event.EventSubscription.position)
 
-    def next(self, timeout: float | None = None) -> event.Event | None:
+    def next(self, timeout: Timeout = None) -> event.Event | None:
         """See `aegis_cluster.event.EventSubscription.next`."""
         return next(iter(self.poll(1, timeout)), None)
 
-    def poll(self, max_events: int = 500, timeout: float | None = None) -> list[event.Event]:
+    def poll(self, max_events: int = 500, timeout: Timeout = None) -> list[event.Event]:
         """See `aegis_cluster.event.EventSubscription.poll`."""
         return self._taken(max_events, lambda: self._inner.poll(max_events, timeout))
 

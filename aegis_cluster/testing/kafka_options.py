@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits
-from aegis_cluster.basics.options import BOOLEAN, Kind, Options, given, integer, option, seconds
+from aegis_cluster.basics.options import BOOLEAN, Kind, Options, duration, given, integer, option
 from aegis_cluster.config import PORT_MAX, KafkaSettings
 from aegis_cluster.node.local_cluster.free_ports import NODES_MAX
 
@@ -47,7 +47,7 @@ class KafkaOptions(Options):
     topics: Any = option(_TOPICS)
     create_topics: bool = option(BOOLEAN, True)
     partitions: int = option(integer(1, limits.TOPIC_PARTITIONS_MAX), KafkaSettings().partitions)
-    first_join: Seconds = option(seconds(0, 60_000), 0)
+    first_join: Seconds = option(duration(0, 60_000), 0)
     http: bool = option(BOOLEAN, False)
     port: int | None = option(integer(1, PORT_MAX))
     brokers: int = option(integer(1, NODES_MAX), 3)

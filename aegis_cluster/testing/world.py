@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
+from aegis_cluster.basics import arguments
 from aegis_cluster.errors import Misuse
 from aegis_cluster.testing.load.clients import Topic
 from aegis_cluster.testing.plan import (
@@ -39,6 +40,7 @@ from aegis_cluster.testing.simulator.programs import Programs
 from aegis_cluster.testing.simulator.scheduler import SECOND, Scheduler
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.testing.simulator.program import Program
 
 T = TypeVar("T")
@@ -139,16 +141,16 @@ class World:
         """Run a coroutine in a new process, in parallel with all others."""
         return self._programs.start(work, name)
 
-    def run(self, work: Coroutine[Any, Any, T], *, timeout: float = 600) -> T:
+    def run(self, work: Coroutine[Any, Any, T], *, timeout: Seconds = 600) -> T:
         """Run a coroutine in a new process, and everything else, until it is done; return its
         result.
 
-        timeout: in simulated seconds. Raises the coroutine's error, or a `TimeoutError` that says
+        timeout: in simulated time. Raises the coroutine's error, or a `TimeoutError` that says
         where it waits.
         """
         program = self.program("main")
         task = program.start(work)
-        program.run_until(task.done, within_us=int(timeout * SECOND))
+        program.run_until(task.done, within_us=int(arguments.seconds(timeout) * SECOND))
         return task.result()
 
     def close(self) -> None:

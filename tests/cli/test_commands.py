@@ -159,7 +159,7 @@ class TestErrors:
             ["publish", "x", "--format", "xml"],
             ["publish", "x", "--format", "lines", "--key", "k"],
             ["consume", "x", "--from", "yesterday"],
-            ["consume", "x", "--timeout", "30"],
+            ["consume", "x", "--timeout", "30x"],
             ["consume", "x", "--group", "\udcff"],
             ["completion", "tcsh"],
             ["cluster", "up", "--nodes", "0"],

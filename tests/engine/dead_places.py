@@ -45,6 +45,7 @@ LOCAL: Final = {
     "Subscriber.position", "Subscriber.ack", "Subscriber.nack", "Channel.persistent_subscription",
     "StreamingEngine.start",  # enters the engine, whose timeout is that of `open` or `connect`
     "Subscriber.batches",  # waits for messages as long as there are none, like the iterator
+    "StreamingEngine.lease",  # entering it asks; see tests/client/test_leases.py
 }  # fmt: skip
 """Public calls that send no request, or that only close something."""
 

@@ -149,7 +149,7 @@ def test_durations_of_processors_may_be_text():
     for wrong, said in [
         ("6M", "minutes or months"),
         ("5", "a duration such as"),
-        ("0s", "1 or more"),
+        ("0s", "1 ms or more"),
     ]:
         with pytest.raises(ConfigError, match=said):
             labels(wrong, "1h")

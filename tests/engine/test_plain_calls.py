@@ -166,7 +166,7 @@ def test_a_duration_can_be_a_number_a_text_or_a_timedelta(value: Any) -> None:
     assert ProducerConfig(request_timeout=value).timeout_s(30) == 1.5
 
 
-@pytest.mark.parametrize("value", [timedelta(microseconds=1), timedelta(seconds=-1), "5"])
+@pytest.mark.parametrize("value", [-1, timedelta(seconds=-1), "5"])
 def test_an_invalid_duration_is_refused(value: Any) -> None:
     with pytest.raises(ConfigError, match=r"retention = .*; allowed: a duration such as"):
         TopicConfig(retention=value)

@@ -108,7 +108,7 @@ def publishing(e: Any, p: Any) -> Iterator[Case]:
     for wrong in ({"acks": "leader"}, "leader", SubscribeConfig()):
         yield f"producer({wrong!r})", Misuse, partial(e.producer, wrong)
     for fields in (
-        {"acks": "all"}, {"acks": 1}, {"linger": 5}, {"linger": "x"}, {"batch_size": -1},
+        {"acks": "all"}, {"acks": 1}, {"linger": "5"}, {"linger": "x"}, {"batch_size": -1},
         {"batch_size": 1.5}, {"buffer_size": "1B"}, {"compression": "x"}, {"compression": 5},
         {"idempotent": "yes"}, {"request_timeout": 0}, {"request_timeout": "soon"},
         {"transactional_id": 5}, {"transactional_id": ""}, {"transactional_id": HALF},
@@ -141,7 +141,7 @@ def topics(e: Any) -> Iterator[Case]:
     for fields in (
         {"partitions": "4"}, {"partitions": 0}, {"partitions": -1}, {"partitions": 1.5},
         {"partitions": True}, {"replication_factor": "3"}, {"replication_factor": 0},
-        {"retention": 7}, {"retention": "soon"}, {"retention_bytes": -1}, {"cleanup": 5},
+        {"retention": "7"}, {"retention": "soon"}, {"retention_bytes": -1}, {"cleanup": 5},
         {"compression": 5}, {"max_message_size": [1]}, {"kind": 5},
     ):  # fmt: skip
         yield f"TopicConfig {fields}", ConfigError, partial(TopicConfig, **fields)
@@ -166,7 +166,7 @@ def reading(e: Any, s: Any) -> Iterator[Case]:
         {"group_id": 5}, {"group_id": ""}, {"start": "the start"}, {"start": 5},
         {"delivery_mode": "twice"}, {"ack_mode": "later"}, {"ack_mode": 1}, {"isolation": 5},
         {"max_poll_records": "5"}, {"max_poll_records": 0}, {"max_poll_records": True},
-        {"session_timeout": 30, "group_id": "g"}, {"member_id": 5, "group_id": "g"},
+        {"session_timeout": 30_000, "group_id": "g"}, {"member_id": 5, "group_id": "g"},
         {"member_id": "m"},
     ):  # fmt: skip
         yield f"SubscribeConfig {fields}", ConfigError, partial(SubscribeConfig, **fields)
@@ -202,7 +202,7 @@ def reading(e: Any, s: Any) -> Iterator[Case]:
         yield f"persistent_subscription {wrong!r}", Misuse, partial(subscribe, wrong)
     for fields in (
         {"max_in_flight": "5"}, {"max_in_flight": 0}, {"max_deliveries": "5"}, {"dead_letter": 5},
-        {"max_deliveries": -1}, {"ack_timeout": 5}, {"start": "the end"}, {"lost": 5},
+        {"max_deliveries": -1}, {"ack_timeout": "5"}, {"start": "the end"}, {"lost": 5},
     ):  # fmt: skip
         yield f"PersistentConfig {fields}", ConfigError, partial(PersistentConfig, **fields)
         yield f"persistent {fields}", ConfigError, partial(subscribe, **fields)

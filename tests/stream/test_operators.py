@@ -500,7 +500,7 @@ def test_a_windowed_value_that_cannot_be_stored_is_refused() -> None:
     "build",
     [
         lambda app: app.source("in").window(timedelta(0)),
-        lambda app: app.source("in").window(5),
+        lambda app: app.source("in").window("5"),
         lambda app: app.source("in").window(MINUTE, grace=-MINUTE),
         lambda app: app.source("in").window(Tumbling(timedelta(microseconds=1))),
         lambda app: app.source("in").window(Hopping(MINUTE, every=2 * MINUTE)),

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import BOOLEAN, Options, integer, option, seconds
+from aegis_cluster.basics.options import BOOLEAN, Options, duration, integer, option
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.quantities import Span
+    from aegis_cluster.basics.quantities import Seconds
 
 _YEAR_MS: Final = 365 * 86_400_000
 
@@ -28,8 +28,8 @@ class VerifyConfig(Options):
     repair: bool = option(BOOLEAN, False)
     rows_per_second: int = option(integer(1, arguments.WHOLE_MAX), 50_000)
     keys_max: int = option(integer(0, arguments.WHOLE_MAX), 100)
-    wait: Span | float = option(seconds(1, _YEAR_MS), "10m")
-    every: Span | float = option(seconds(1, _YEAR_MS), "24h")
+    wait: Seconds = option(duration(1, _YEAR_MS), "10m")
+    every: Seconds = option(duration(1, _YEAR_MS), "24h")
 
     @property
     def wait_s(self) -> float:

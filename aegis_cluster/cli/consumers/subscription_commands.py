@@ -12,7 +12,7 @@ import click
 
 from aegis_cluster.basics.options import UNLIMITED
 from aegis_cluster.basics.quantities import duration_text
-from aegis_cluster.cli.connection import Output, json_option, none_seen, on_cluster
+from aegis_cluster.cli.connection import Output, as_seconds, json_option, none_seen, on_cluster
 from aegis_cluster.cli.consumers.lags import LAG_S, note_unknown
 from aegis_cluster.cli.consumers.replay_commands import dead, replay
 from aegis_cluster.cli.output.message_lines import as_json as message_as_json
@@ -91,7 +91,12 @@ async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
 @subscription.command()
 @click.argument("topic")
 @click.argument("name")
-@click.option("--ack-timeout", metavar="DURATION", help="The visibility timeout, such as 2m.")
+@click.option(
+    "--ack-timeout",
+    callback=as_seconds,
+    metavar="DURATION",
+    help="The visibility timeout, such as 2m.",
+)
 @click.option("--max-deliveries", metavar="N|unlimited", help="The attempts for each message.")
 @click.option("--dead-letter", metavar="TOPIC", help="For messages without a further attempt.")
 @click.option("--no-dead-letter", is_flag=True, help="Park such messages instead.")

@@ -16,6 +16,7 @@ from aegis_cluster.cli.output.tables import show
 
 if TYPE_CHECKING:
     from aegis_cluster import BatchReceipt, StreamingEngine
+    from aegis_cluster.basics.quantities import Seconds
 
 
 @click.group()
@@ -70,7 +71,7 @@ def _text(time: datetime) -> str:
     return time.astimezone(UTC).isoformat(timespec="seconds")
 
 
-def when_of(delay: str | None, at: str | None) -> dict[str, Any]:
+def when_of(delay: Seconds | None, at: str | None) -> dict[str, Any]:
     """Return the keyword of `send` for these options, if there is one."""
     from aegis_cluster.client.publish.delayed import When
 

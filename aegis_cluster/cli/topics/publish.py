@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, bootstrap_option, connect, prints, timeout_option
+from aegis_cluster.cli.connection import (
+    Output,
+    as_seconds,
+    bootstrap_option,
+    connect,
+    prints,
+    timeout_option,
+)
 from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
@@ -42,6 +49,7 @@ from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, TopicDescription
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.cli.records.source import Source
 
 SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "pipe": "|"}
@@ -125,7 +133,10 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
     help="With --format messages: choose partitions by key, and not as the lines say.",
 )
 @click.option(
-    "--delay", metavar="DURATION", help="The messages arrive after this time, such as 10m."
+    "--delay",
+    callback=as_seconds,
+    metavar="DURATION",
+    help="The messages arrive after this time, such as 10m.",
 )
 @click.option(
     "--at",
@@ -147,7 +158,7 @@ def publish(
     encoding: str,
     first: int,
     repartition: bool,
-    delay: str | None,
+    delay: Seconds | None,
     at: str | None,
     bootstrap: str | None,
     timeout_ms: int,

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.quantities import is_number, number_from_text
 from aegis_cluster.cli.connection import Output, none_seen, on_cluster, status_now
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
@@ -29,6 +30,15 @@ def topic() -> None:
     """Create, list, describe, alter and delete topics."""
 
 
+def _with_unit(_context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+    """Whoever types 7 for a week must not lose all messages after seven seconds."""
+    if text is not None and is_number(number_from_text(text)):
+        raise click.BadParameter(
+            f"it deletes messages, so give a unit: {text}s, {text}h or {text}d"
+        )
+    return text
+
+
 def _settings(*, partitions: str, replication_factor: str, new: bool) -> Callable[..., Any]:
     """The options of `create` and `alter`, with the default values that new topics have."""
 
@@ -41,6 +51,7 @@ def _settings(*, partitions: str, replication_factor: str, new: bool) -> Callabl
         click.option("--replication-factor", type=click.IntRange(min=1), help=replication_factor),
         click.option(
             "--retention",
+            callback=_with_unit,
             metavar="DURATION",
             help=f'How long messages are kept, such as "7d"{unlimited}.',
         ),
@@ -56,6 +67,7 @@ def _settings(*, partitions: str, replication_factor: str, new: bool) -> Callabl
         ),
         click.option(
             "--tombstone-retention",
+            callback=_with_unit,
             metavar="DURATION",
             help='How long a compacted topic keeps messages without a payload, such as "1d".',
         ),

@@ -24,7 +24,6 @@ from aegis_cluster.basics.options import (
     duration,
     one_of,
     option,
-    seconds,
     size,
     text,
 )
@@ -53,7 +52,7 @@ from aegis_cluster.wire.protocol import Acks
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from aegis_cluster.basics.quantities import Seconds, Size, Span, Timeout
+    from aegis_cluster.basics.quantities import Seconds, Size, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import Message, Receipt
     from aegis_cluster.client.publish.transaction import Transaction, TransactionalProducer
@@ -99,14 +98,14 @@ class ProducerConfig(Options):
     """
 
     acks: str | None = option(one_of(*_ACKS))
-    linger: Span | None = option(duration(0, 60_000))
+    linger: Seconds | None = option(duration(0, 60_000))
     batch_size: Size | None = option(size(1, BATCH_BYTES_MAX))
     buffer_size: Size | None = option(size(MESSAGE_BYTES_MAX, 2**42))
     compression: str | None = option(one_of(*CODEC_OF_NAME))
     idempotent: bool | None = option(BOOLEAN)
     transactional_id: str | None = option(text(TRANSACTIONAL_ID_CHARS_MAX))
-    request_timeout: Seconds | None = option(seconds(1, 86_400_000))
-    transaction_timeout: Span | None = option(
+    request_timeout: Seconds | None = option(duration(1, 86_400_000))
+    transaction_timeout: Seconds | None = option(
         duration(TRANSACTION_TIMEOUT_MS_MIN, TRANSACTION_TIMEOUT_MS_MAX)
     )
 
@@ -155,14 +154,14 @@ class ProducerKeywords(TypedDict, total=False):
     """Keywords of `engine.producer`; each as in `ProducerConfig`."""
 
     acks: Literal["quorum", "leader", "none"] | None
-    linger: Span | None
+    linger: Seconds | None
     batch_size: Size | None
     buffer_size: Size | None
     compression: Literal["none", "gzip", "snappy", "lz4", "zstd"] | None
     idempotent: bool | None
     transactional_id: str | None
     request_timeout: Seconds | None
-    transaction_timeout: Span | None
+    transaction_timeout: Seconds | None
 
 
 class Producer(LoopPosting, LegacyMethods):

@@ -26,7 +26,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.protocol import Isolation
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.quantities import Span, Timeout
+    from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.read.filters import EventFilter
 
@@ -95,7 +95,9 @@ class SubscribeConfig(Options):
     ack_mode: AckMode | None = option(member(AckMode))
     isolation: str = option(one_of("read_committed", "read_uncommitted"), "read_committed")
     max_poll_records: int | None = option(integer(1, arguments.WHOLE_MAX))
-    session_timeout: Span | None = option(duration(SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX))
+    session_timeout: Seconds | None = option(
+        duration(SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX)
+    )
     member_id: str | None = option(text(GROUP_NAME_CHARS_MAX))
 
     if TYPE_CHECKING:  # the fields have the types that `Options` converts these to
@@ -108,7 +110,7 @@ class SubscribeConfig(Options):
             ack_mode: AckMode | AckWord | None = None,
             isolation: str = ...,
             max_poll_records: int | None = None,
-            session_timeout: Span | None = None,
+            session_timeout: Seconds | None = None,
             member_id: str | None = None,
         ) -> None: ...
 
@@ -141,7 +143,7 @@ class SubscribeOptions(TypedDict, total=False):
     ack_mode: AckMode | AckWord | None
     isolation: Literal["read_committed", "read_uncommitted"]
     max_poll_records: int | None
-    session_timeout: Span | None
+    session_timeout: Seconds | None
     member_id: str | None
 
 

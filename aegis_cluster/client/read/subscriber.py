@@ -183,8 +183,9 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         """Whether the subscriber was closed, so that it delivers no more messages."""
         return self._closed
 
-    async def healthy(self) -> Health:
-        """Whether it is open, and its heartbeats, callbacks and fetching have not broken down."""
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        """Whether it is open, and its heartbeats, callbacks and fetching have not broken down. It
+        asks no node, so it needs none of the `timeout`."""
         closed = "The subscriber is closed." if self._closed else ""
         return Health.of(self._failure.reason or closed)
 

@@ -29,7 +29,7 @@ from aegis_cluster.wire.messages.subscriptions import DescribeSubscription, List
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from aegis_cluster.basics.quantities import Span
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -76,7 +76,7 @@ class PersistentConfig(Options):
     """
 
     max_in_flight: int = option(integer(1, SUBSCRIPTION_IN_FLIGHT_MAX), 1_000)
-    ack_timeout: Span = option(duration(ACK_TIMEOUT_MS_MIN, ACK_TIMEOUT_MS_MAX), "30s")
+    ack_timeout: Seconds = option(duration(ACK_TIMEOUT_MS_MIN, ACK_TIMEOUT_MS_MAX), "30s")
     max_deliveries: int | None = option(integer(1, arguments.WHOLE_MAX), 5)
     dead_letter: str | None = option(TEXT)
     strategy: Strategy | str = option(member(Strategy), Strategy.ROUND_ROBIN)
@@ -105,7 +105,7 @@ class PersistentConfig(Options):
 class PersistentChanges(TypedDict, total=False):
     """Keywords of `update`, which are the stored options; each as in `PersistentConfig`."""
 
-    ack_timeout: Span
+    ack_timeout: Seconds
     max_deliveries: int | None
     dead_letter: str | None
     strategy: Strategy | Literal["round_robin", "pinned"]

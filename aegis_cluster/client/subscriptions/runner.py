@@ -24,7 +24,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.basics.backoff import Backoff
-from aegis_cluster.basics.options import Options, integer, option, seconds
+from aegis_cluster.basics.options import Options, duration, integer, option
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.basics.tasks import Alarm, Tasks, meanwhile, watch
@@ -69,9 +69,9 @@ class RunConfig(Options):
     """The options of `PersistentSubscription.run`."""
 
     concurrency: int = option(integer(1, SUBSCRIPTION_IN_FLIGHT_MAX), 1)
-    time_limit: Seconds | None = option(seconds(1, NACK_DELAY_MS_MAX), "10m")
-    retry_delay: Seconds = option(seconds(0, NACK_DELAY_MS_MAX), "1s")
-    max_retry_delay: Seconds = option(seconds(0, NACK_DELAY_MS_MAX), "10m")
+    time_limit: Seconds | None = option(duration(1, NACK_DELAY_MS_MAX), "10m")
+    retry_delay: Seconds = option(duration(0, NACK_DELAY_MS_MAX), "1s")
+    max_retry_delay: Seconds = option(duration(0, NACK_DELAY_MS_MAX), "10m")
 
 
 class TimeLimitExceeded(Exception):

@@ -21,7 +21,7 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import check_names, refusal
+from aegis_cluster.basics.options import check_names, duration, refusal
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.integrations.django.store import TaskRecord, TaskStore, new_id
 from aegis_cluster.scheduling.schedule import Schedule
@@ -37,7 +37,7 @@ WORKER_OPTIONS: Final = (
     "concurrency", "time_limit", "retry_delay", "max_retry_delay", "max_deliveries", "ack_timeout",
     "max_in_flight", "lost", "on_mismatch",
 )  # fmt: skip
-TTL_S_MAX: Final = 3_650 * 86_400
+RESULT_TTL: Final = duration(1, 3_650 * 86_400_000)
 
 # Django makes a backend for each thread, and under ASGI for each request.
 _engine_for: Final = cache(LazyEngine)
@@ -84,9 +84,11 @@ class TaskBackend(BaseTaskBackend):
     def _ttl(self) -> timedelta | None:
         if (given := self.options.get("result_ttl", "1d")) is None:
             return None
-        if not 0 < (seconds := arguments.seconds(given, "result_ttl")) <= TTL_S_MAX:
-            raise refusal("result_ttl", given, "up to ten years, or None to store no results")
-        return timedelta(seconds=seconds)
+        try:
+            return timedelta(milliseconds=RESULT_TTL.parse(given))
+        except ValueError as error:
+            allowed = f"{RESULT_TTL.allowed}, or None to store no results"
+            raise refusal("result_ttl", given, allowed) from error
 
     def schedules(self) -> list[Schedule]:
         """Return the periodic tasks of the settings. Raises `ConfigError`."""

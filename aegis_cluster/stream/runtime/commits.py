@@ -7,6 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.names import made
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.transaction import Transaction, TransactionOutcome
@@ -43,7 +44,7 @@ class Committer:
 
     def __init__(self, tasks: ActiveTasks) -> None:
         self._tasks, self._engine = tasks, tasks.engine
-        self._interval_s = tasks.settings.commit_interval.total_seconds()
+        self._interval_s = arguments.seconds(tasks.settings.commit_interval)
         self._transaction_s = TRANSACTION_S
         self._commit_at = self._checkpoint_at = 0.0
         self.count = 0

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from datetime import timedelta
 
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.stream.runtime.commit_cycle import Cycle
 
 LOG = logging.getLogger("aegis_cluster.stream.commit_cycle")  # programs configure it by this name
@@ -33,7 +33,7 @@ class Totals:
 class Notices:
     """Has the totals of a worker, and logs its warnings at most once a minute."""
 
-    def __init__(self, application_id: str, max_ahead: timedelta | None) -> None:
+    def __init__(self, application_id: str, max_ahead: Seconds | None) -> None:
         self._application = application_id
         self._max_ahead = max_ahead
         self._counts: Counter[str] = Counter()

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
@@ -228,7 +229,7 @@ class EventTime:
         self, subscriber: Subscriber, mine: Collection[TopicPartition], now: float
     ) -> None:
         """Find partitions that were read to their end and have had no record for `idle_timeout`."""
-        quiet_s = self._tasks.settings.idle_timeout.total_seconds()
+        quiet_s = arguments.seconds(self._tasks.settings.idle_timeout)
         active_at = self._tasks.active_at
         quiet = [source for source in mine if now - active_at.get(source, now) >= quiet_s]
         lag = await _lag(subscriber) if quiet else {}

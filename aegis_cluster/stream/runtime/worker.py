@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.client.health import Health
@@ -166,10 +167,12 @@ class Worker:
         """Continue after `pause`."""
         self._paused = False
 
-    async def _ask(self, query: Query, timeout_s: float | None) -> list[Any]:
+    async def _ask(self, query: Query, timeout: Timeout) -> list[Any]:
         """Return the answers of all processes. Raises the errors of `Running.query`."""
         tasks = list(map(str, self._tasks.layout.stateful_tasks))
-        limit = self._tasks.engine.request_timeout if timeout_s is None else timeout_s
+        limit = (
+            self._tasks.engine.request_timeout if timeout is None else arguments.seconds(timeout)
+        )
         try:
             return await self._desk.ask(query, tasks, limit)
         except Exception as error:
