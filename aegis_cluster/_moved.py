@@ -77,7 +77,9 @@ PACKAGES = {
     "explain": "cli.explain=__init__ cli.explain.findings cli.explain.gather cli.explain.groups"
     " cli.explain.partitions cli.explain.subscriptions cli.explain.topics cli.explain.transactions",
     "http": "http.logins=authentication http.answers=responses http.recent=cache",
-    "http.metrics": "http.metrics.sight=visibility http.metrics.moments=append_times",
+    "http.metrics": "http.metrics.sight=visibility",
+    "monitoring": "http.metrics.moments=append_times http.metrics.append_times"
+    " http.ui.letter_counts",
     "http.schemas": "http.schemas.sight=visibility",
     "http.sql": "http.sql.talk=protocol",
     "http.ui": "http.ui.asking=parameters",

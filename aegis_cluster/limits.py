@@ -82,6 +82,15 @@ INTERNAL_PARTITIONS: Final = 8
 """Partitions of each internal topic except `__cluster`. The number never changes."""
 GROUP_NAME_CHARS_MAX: Final = 255
 GROUP_CONFIGS_MAX: Final = 32
+FIGURES_OLD_S_MAX: Final = 10.0
+"""The monitoring uses no figure for longer. Collecting is slowest while it waits for a node that is
+down, which is when its result matters most."""
+REPORT_TEXT_CHARS_MAX: Final = 1_000
+REPORT_NAMES_MAX: Final = 100
+"""The topics that a consumer's report names as read, those as written, and its databases."""
+REPORTS_OF_ANCHOR_MAX: Final = 1_000
+"""The reporting consumers of one topic, so that its readers cannot crowd out all others."""
+REPORTS_OF_COORDINATOR_MAX: Final = 10_000
 GROUP_MEMBERS_MAX: Final = 1_000
 GROUP_TOPICS_MAX: Final = 1_000
 """Names and patterns to which one member subscribes."""

@@ -493,6 +493,12 @@ DECLARED_TABLES: Final = Addition(
     "rows of partitions and of tables with a replica identity; texts with their declared types",
     5,
 )
+REPORTS: Final = Addition(
+    "commands in `__groups`, its snapshots, requests", "what consumers report about themselves", 5
+)
+UNREAD_ENDS: Final = Addition(
+    "replies with offsets", "the age of a batch, and its end if no reader gets it", 5, True
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

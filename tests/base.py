@@ -47,6 +47,7 @@ FEATURES = {
     "Kafka's protocol": "kafka/records/test_rules kafka/groups/test_classic"
     " kafka/test_transactions kafka/share/test_groups kafka/test_pytest_plugin",
     "HTTP, dashboard and metrics": "http/test_data http/test_dashboard http/test_metrics",
+    "monitoring of consumers": "monitoring/test_reports monitoring/test_alerts",
     "schemas": "http/test_avro http/test_protobuf http/test_registering",
     "SQL and search": "cli/test_find_and_sql query/test_confined",
     "keys, ACLs and quotas": "test_keys rights/test_rules rights/test_gate rights/test_quotas",

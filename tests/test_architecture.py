@@ -43,13 +43,15 @@ NODES = (
 )  # fmt: skip
 CLIENTS = (
     "client.tracing",
-    "client.connection", "client.admin", "client.home_loop", "client.session", "client.message",
+    "client.connection", "client.admin", "client.home_loop", "client.reporter",
+    "client.session", "client.message",
     "client.topics", "client.health", "client.read", "client.publish", "client.subscriptions",
     "client", "kafka", "schemas", "query", "backup", "founding", "embedded", "shared_directory",
     "engine_calls", "channel",
     "engine", "databases", "worker", "event",
     "scheduling", "background",
-    "explain", "cdc", "stream", "sync", "integrations", "http", "testing", "bench", "cli",
+    "explain", "cdc", "stream", "monitoring",
+    "sync", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",
 )  # fmt: skip
 LAYERS = (*BOTH_SIDES, *NODES, *CLIENTS)
@@ -100,6 +102,7 @@ CORES = (
     "basics/handover.py",
     "broker/groups/hosted.py",
     "broker/groups/readers.py",
+    "broker/groups/reports.py",
     "broker/subscriptions/dispatcher.py",
     "broker/subscriptions/queues.py",
     "broker/subscriptions/ranges.py",
@@ -142,7 +145,10 @@ CORES = (
     "stream/topology.py",
     "basics/json_text.py",
     "http/metrics/cluster.py",
-    "http/metrics/append_times.py",
+    "monitoring/append_times.py",
+    "monitoring/model.py",
+    "monitoring/states.py",
+    "monitoring/causes.py",
     "http/metrics/node.py",
     "http/metrics/text.py",
     "schemas/avro/schema.py",

@@ -47,6 +47,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import origin_of
 from aegis_cluster.wire.batch import BatchBuilder
 from aegis_cluster.wire.feed_writers import inherited_at, is_as_restored
+from aegis_cluster.wire.messages.reports import Report, Subject
 from aegis_cluster.wire.partitioner import partitions_for
 
 if TYPE_CHECKING:
@@ -116,6 +117,7 @@ class Connector:
     ) -> None:
         """skip: ids and patterns of bad changes to skip."""
         self.state = ConnectorState()
+        self.subject = Subject("connector", info.name, "")
         self._warnings: dict[str, str] = {}
         self._skips = Skips(engine, info.name, skip)
         self._feed_key = f"{info.name}/{info.identity}"
@@ -154,6 +156,22 @@ class Connector:
         """The problems that last."""
         of_source = getattr(self._source, "warnings", {})
         return [*self._warnings.values(), *of_source.copy().values()]
+
+    def as_report(self) -> Report:
+        state = self.state
+        report = Report(writes=(self._info.name,), source=getattr(self._source, "_place", ""))
+        if state.role == "waiting":
+            report.state = "standby"
+        elif state.role != "running":
+            report.state, report.trouble = (
+                "waiting" if state.error else "starting",
+                state.error or "",
+            )
+        elif state.is_current:
+            report.lag_ms = 0
+        elif state.last_ms:
+            report.lag_ms = max(1, time.time_ns() // 1_000_000 - state.last_ms)
+        return report
 
     def warn(self, subject: str, warning: str | None) -> None:
         """Set the warning about a subject; None: it has ended."""
@@ -198,6 +216,7 @@ class Connector:
             except AegisError as error:
                 if not error.retriable and not isinstance(error, _TRY_AGAIN):
                     raise
+                self._engine.session.reporter.error(self.subject, error)
                 self._set_role("starting", str(error))
             if self.state.changes > sent:
                 pauses.reset()

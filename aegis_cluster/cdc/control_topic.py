@@ -19,10 +19,11 @@ from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.message import Message, from_record
 from aegis_cluster.client.read.follower import TopicFollower
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
-from aegis_cluster.errors import Corruption, Forbidden, TopicNotFound
+from aegis_cluster.errors import AegisError, Corruption, Forbidden, TopicNotFound
 from aegis_cluster.ids import CDC_TOPIC, is_control_topic
 
 if TYPE_CHECKING:
+    from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.records import Record
@@ -51,6 +52,24 @@ class ControlTopic(TopicFollower):
                 self.messages.pop((kind, name), None)
             elif self.topic in (CDC_TOPIC, control_topic_of(feed_in(name))):
                 self.messages[kind, name] = message
+
+
+class ControlTopics:
+    """Follows all control topics that a user may read, by reading only their new records."""
+
+    def __init__(self) -> None:
+        self._topics: dict[str, ControlTopic] = {}
+
+    async def caught_up(self, cluster: ClusterClient, deadline: float) -> list[ControlTopic]:
+        async def follow(topic: ControlTopic) -> None:
+            with contextlib.suppress(AegisError):  # the statuses then grow old
+                await topic.catch_up(cluster, deadline)
+
+        known = cluster.metadata
+        names = (n for n in known.topics if is_control_topic(n) and n not in known.unreadable)
+        self._topics = {name: self._topics.get(name) or ControlTopic(name) for name in names}
+        await together(follow, topics := [*self._topics.values()])
+        return topics
 
 
 def newest_in(topics: Iterable[ControlTopic], kind: str) -> dict[str, Any]:

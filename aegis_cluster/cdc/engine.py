@@ -415,7 +415,9 @@ class CDCEngine:
     async def _run(self, connector: Connector) -> None:
         try:
             async with meanwhile(*self._verifying(connector), on_failure=connector.helpers.report):
-                with self._engine.session.work.having(self):
+                reporter = self._engine.session.reporter
+                reported = reporter.running(connector.subject, connector.as_report)
+                with self._engine.session.work.having(self), reported:
                     await connector.run()
         except Exception as error:  # noqa: BLE001 - `stopped` and subscriptions raise it
             self._failure.report(error)

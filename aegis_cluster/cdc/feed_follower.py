@@ -16,6 +16,7 @@ from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.started import Started
 from aegis_cluster.errors import AegisError, Misuse
+from aegis_cluster.wire.messages.reports import Report
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
+    from aegis_cluster.wire.messages.reports import Subject
 
 log = logging.getLogger(__name__)
 LOOK_S: Final = 0.5
@@ -35,6 +37,7 @@ class FeedFollower:
 
     _passing: tuple[type[AegisError], ...] = ()
     """Temporary errors, in addition to those of an outage."""
+    _subject: Subject
 
     def __init__(self, engine: StreamingEngine, feed: str) -> None:
         self.on_progress: Callable[[], None] = lambda: None
@@ -55,8 +58,9 @@ class FeedFollower:
         if self._running is not None:
             raise Misuse(f"This {type(self).__name__} is in use already.")
         try:
-            async with self._advising():
-                await self._open()
+            with self._engine.session.reporter.starting(self._subject, self._as_report):
+                async with self._advising():
+                    await self._open()
         except BaseException:
             await self.close()
             raise
@@ -95,13 +99,17 @@ class FeedFollower:
     async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         raise NotImplementedError
 
+    def _as_report(self) -> Report:
+        return Report("waiting" if self._trouble else "running", self._trouble)
+
     def _progressed(self) -> None:
         self._trouble = ""
         self.on_progress()
 
     async def _run(self) -> None:
         try:
-            with self._engine.session.work.having(self):
+            reported = self._engine.session.reporter.running(self._subject, self._as_report)
+            with self._engine.session.work.having(self), reported:
                 await self._keep_following()
         except Exception as error:  # noqa: BLE001 - the top of this task
             self._failure.report(error)
@@ -117,6 +125,7 @@ class FeedFollower:
                     raise
                 log.info("%s of feed %s begins again: %s", type(self).__name__, self._feed, error)
                 self._trouble = f"{self._failure.name} waits: {error}"
+                self._engine.session.reporter.error(self._subject, error)
                 self.on_trouble(error)
             await pauses.wait()
 

@@ -95,6 +95,10 @@ COMMANDS: Final = {
     "ui": ("ui:ui", "Open the dashboard in a browser."),
     "find": ("topics.find:find", "Search the stored messages of a topic."),
     "sql": ("sql:sql", "Query topics with SQL."),
+    "consumer": (
+        "consumers.consumer_commands:consumer",
+        "List consumers of all kinds, and forget retired ones.",
+    ),
     "group": (
         "consumers.group_commands:group",
         "List, describe, reset and delete consumer groups.",

@@ -1,17 +1,18 @@
-"""`aegis explain group | partition | subscription | topic | txn NAME`."""
+"""`aegis explain KIND NAME`, for consumers, topics, partitions and transactions."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from aegis_cluster.cli.connection import Output, duration, on_cluster, status_now
 from aegis_cluster.explain import gather
+from aegis_cluster.monitoring import lookup
+from aegis_cluster.monitoring.model import KINDS
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.explain.findings import Explanation
 
 
 @click.group()
@@ -43,7 +44,7 @@ async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
     Example:
       aegis explain group order-processor
     """
-    return _output(await gather.group(engine, status_now, name, watch_ms / 1000))
+    return _output(await lookup.explain_group(engine, status_now, name, watch_ms / 1000))
 
 
 @explain.command()
@@ -57,7 +58,7 @@ async def partition(name: str) -> Output:
       aegis explain partition orders/0
       aegis explain partition orders --json
     """
-    return _output(await gather.partition(status_now, name))
+    return _output((await gather.partition(status_now, name)).as_json())
 
 
 @explain.command()
@@ -71,7 +72,7 @@ async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Out
     Example:
       aegis explain subscription orders/billing
     """
-    return _output(await gather.subscription(engine, status_now, name, watch_ms / 1000))
+    return _output(await lookup.explain_queue(engine, status_now, name, watch_ms / 1000))
 
 
 @explain.command()
@@ -84,7 +85,7 @@ async def topic(engine: StreamingEngine, name: str) -> Output:
     Example:
       aegis explain topic orders
     """
-    return _output(await gather.topic(engine, status_now, name))
+    return _output(await lookup.explain_topic(engine, status_now, name))
 
 
 @explain.command()
@@ -97,13 +98,37 @@ async def txn(engine: StreamingEngine, name: str) -> Output:
     Example:
       aegis explain txn billing-1
     """
-    return _output(await gather.transaction(engine, status_now, name))
+    return _output((await gather.transaction(engine, status_now, name)).as_json())
 
 
-def _output(explanation: Explanation) -> Output:
+def _add_command(kind: str) -> None:
+    """Add the command for a kind of consumer, or for any kind."""
+
+    async def command(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
+        chosen = None if kind == "consumer" else kind
+        return _output(await lookup.explain(engine, name, chosen, watch_ms / 1000))
+
+    what = {"consumer": "consumer of any kind", "debezium": "Debezium publisher"}.get(kind, kind)
+    command.__doc__ = f"""Explain the state, lag and last error of the {what} NAME.
+
+    A part of its name is enough if no other has it. `aegis consumer list` shows the names.
+
+    \b
+    Example:
+      aegis explain {kind} orders
+    """
+    explain.command(kind)(click.argument("name")(watch_option(on_cluster("10s")(command))))
+
+
+for _kind in ("consumer", *KINDS):
+    if _kind not in explain.commands:
+        _add_command(_kind)
+
+
+def _output(explanation: dict[str, Any]) -> Output:
     lines = []
-    for finding in explanation.findings:
-        lines.append(finding.what)
-        if finding.do:
-            lines.append(f"  What to do: {finding.do}")
-    return explanation.as_json(), lines
+    for finding in explanation["findings"]:
+        lines.append(finding["what"])
+        if finding["do"]:
+            lines.append(f"  What to do: {finding['do']}")
+    return explanation, lines

@@ -9,6 +9,7 @@ import sys
 import tempfile
 import threading
 import webbrowser
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -33,9 +34,16 @@ PORT: Final = 8080
     help=f"The port at {HOST}; 0: any free one.  [default: {PORT}, or any if that is taken]",
 )
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
+@click.option(
+    "--metrics",
+    metavar="[HOST:]PORT",
+    help=f"Also serve /metrics here, without authentication. The default host is {HOST}.",
+)
 @json_option
 @on_cluster(with_json=False)
-async def ui(engine: StreamingEngine, port: int | None, no_browser: bool, as_json: bool) -> None:
+async def ui(
+    engine: StreamingEngine, port: int | None, no_browser: bool, metrics: str | None, as_json: bool
+) -> None:
     """Open the dashboard in a browser.
 
     It is served until Ctrl-C. Whoever on this machine has the printed link acts with the command's
@@ -44,14 +52,18 @@ async def ui(engine: StreamingEngine, port: int | None, no_browser: bool, as_jso
     \b
     Examples:
       aegis ui
-      aegis ui --bootstrap ./data
+      aegis ui --bootstrap ./data --metrics 9100
       aegis ui --bootstrap tcp://10.0.0.5:7101 --port 9000 --no-browser
     """
     require_http_libraries()
     from aegis_cluster.http.ui.local import dashboard
 
-    with _listener(port) as listener, tempfile.TemporaryDirectory(prefix="aegis-ui-") as folder:
-        async with dashboard(engine, listener) as link:
+    with (
+        _for_metrics(metrics) as for_metrics,
+        _listener(port) as listener,
+        tempfile.TemporaryDirectory(prefix="aegis-ui-") as folder,
+    ):
+        async with dashboard(engine, listener, for_metrics) as link:
             if as_json:
                 write_json({"link": link})
             else:
@@ -71,6 +83,20 @@ def _listener(port: int | None) -> socket.socket:
             return _listener(0)
         why = os.strerror(error.errno or 0)
         raise CommandFailed(f"Port {port} cannot be used: {why}. Give another --port.") from None
+
+
+def _for_metrics(address: str | None) -> AbstractContextManager[socket.socket | None]:
+    if address is None:
+        return nullcontext()
+    host, _, port = address.rpartition(":")
+    if not port.isdecimal() or not 0 < int(port) <= 65_535:
+        text = "give a port, or a host and a port, such as 0.0.0.0:9100."
+        raise click.BadParameter(text, param_hint="--metrics")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        return socket.create_server((host.strip("[]") or HOST, int(port)), family=family)
+    except OSError as error:
+        raise CommandFailed(f"--metrics {address} cannot be used: {error.strerror}.") from None
 
 
 def _open(link: str, folder: Path) -> None:

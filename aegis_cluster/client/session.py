@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.home_loop import HomeLoop
+    from aegis_cluster.client.reporter import Reporter
     from aegis_cluster.config import StreamingConfig
     from aegis_cluster.ids import TopicPartition
 
@@ -138,6 +139,7 @@ class Session:
         self._cluster: ClusterClient | None = None
         self._connect: Callable[[], ClusterClient] | None = None
         self._background: Background | None = None
+        self._reporter: Reporter | None = None
 
     def use(self, cluster: ClusterClient, connect: Callable[[], ClusterClient]) -> None:
         """Send requests to this cluster, whose nodes may not answer yet. connect: creates a client
@@ -212,11 +214,27 @@ class Session:
             self._background = Background(self._connect)
         return self._background
 
+    @property
+    def reporter(self) -> Reporter:
+        """Tells the cluster what the consumers of this engine are doing."""
+        if self._reporter is None:
+            from aegis_cluster.client.reporter import Reporter
+
+            self._reporter = Reporter(lambda: self._cluster)
+        return self._reporter
+
     async def close(self) -> None:
         """Close all links. After the end of the event loop, close only what does not need it."""
+        try:
+            if self._reporter is not None and not (self.home and self.home.is_closed):
+                await self._reporter.close()
+        finally:
+            await self._close_links()
+
+    async def _close_links(self) -> None:
         self.isolation = None  # it belongs to this event loop
         background, self._background = self._background, None
-        cluster, self._cluster = self._cluster, None
+        cluster, self._cluster, self._reporter = self._cluster, None, None
         self.append_queues.clear()
         try:
             if background is not None:

@@ -53,6 +53,7 @@ from aegis_cluster.databases.errors import (
     is_drivers,
     is_unavailable,
 )
+from aegis_cluster.databases.names import name_of, short
 from aegis_cluster.errors import (
     ConfigError,
     Misuse,
@@ -69,6 +70,7 @@ from aegis_cluster.event.state import BYTES_AS_TEXT, addition_for, packed, packe
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subscription import Position, is_at_end
 from aegis_cluster.event.target import NOT_ITS_OWN, OwnTarget, SQLiteTarget, Target, note_name
+from aegis_cluster.wire.messages.reports import Report, Subject
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -280,6 +282,11 @@ class ProjectionRunner:
         self._outage = ""
         self._failure = Failure(repr(self).strip("<>"), log)
         self._is_open = False
+        self._database = name_of(self._target)
+        name = f"{projection.name}@{short(self._database)}"
+        self._subject = Subject("projection", store.topic, name)
+        self._reads: Collection[int] | None = None
+        """The partitions with its events, once it has begun to read."""
         self.applied = 0
         """The number of events that were applied since the runner was opened or rebuilt."""
         self.skipped = 0
@@ -290,9 +297,10 @@ class ProjectionRunner:
 
     async def __aenter__(self) -> Self:
         try:
-            await self._once(self._target.open)
-            if not await self._on_target(self._take_up) and await self._objection() is None:
-                await self._on_target(self._begin)
+            with self._store.engine.session.reporter.starting(self._subject, self._look):
+                await self._once(self._target.open)
+                if not await self._on_target(self._take_up) and await self._objection() is None:
+                    await self._on_target(self._begin)
         except BaseException:
             self._target.close()
             raise
@@ -320,6 +328,7 @@ class ProjectionRunner:
                     raise
                 self._outage = f"Projection {self._projection.name!r} waits. {error}"
                 self._warning.warn("target", self._outage)
+                self._store.engine.session.reporter.error(self._subject, error)
             except Lost as lost:
                 raise Misuse(
                     f"Projection {self._projection.name!r} is not rebuilt, and its tables are"
@@ -445,7 +454,27 @@ class ProjectionRunner:
             log.warning("Projection %r goes on. %s", self._projection.name, status.reason)
             await self._on_target(self._apply, [], begin, status.next)
 
+    def _look(self) -> Report:
+        at, reads = self._checkpoint.offsets, self._reads
+        is_partial = Filter.of(self._projection.streams, None).name is not None
+        if reads is not None and not is_partial:
+            reads = sorted({*reads, *at})  # the store may have got further partitions
+        return Report(
+            "waiting" if self._outage else "running",
+            self._outage,
+            writes=(self._dead_topic,) if self._on_error == "dead_letter" else (),
+            sinks=(self._database,),
+            offsets=None if reads is None else tuple((n, at.get(n, 0)) for n in reads),
+            is_partial=is_partial,
+        )
+
     async def _follow(self, progress: Progress | None, ends: dict[int, int], *, live: bool) -> None:
+        with self._store.engine.session.reporter.running(self._subject, self._look):
+            await self._keep_following(progress, ends, live=live)
+
+    async def _keep_following(
+        self, progress: Progress | None, ends: dict[int, int], *, live: bool
+    ) -> None:
         name, revision = self._projection.name, self._projection.revision
         catch_up, postgres = partial(self._subscribe, progress, ends, live=False), self._postgres
         while True:
@@ -558,6 +587,7 @@ class ProjectionRunner:
                 self.skipped += 1
                 text = f"Projection {self._projection.name!r} skips {failed}: {failed.error}"
                 self._warning.warn("skips", text)
+                self._store.engine.session.reporter.error(self._subject, text)
             if is_next and self._failed:
                 await outlast(self._send_dead_letters)
             return is_next
@@ -812,7 +842,8 @@ class ProjectionRunner:
         return OffsetOutOfRange(text, continuity=status.continuity)
 
     async def _warn_of_expired(self) -> None:
-        if await self._has_lost({*await self._partitions()} - self._checkpoint.points.keys()):
+        self._reads = await self._partitions()
+        if await self._has_lost({*self._reads} - self._checkpoint.points.keys()):
             log.warning(
                 "Projection %r lacks the oldest events of %s, which retention has removed.",
                 self._projection.name, self._store.topic,

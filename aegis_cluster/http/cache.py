@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.limits import FIGURES_OLD_S_MAX
 
 T = TypeVar("T")
-
-OLD_S_MAX: Final = 10.0
-"""No value is used for longer. A search is slowest while it waits for a node that is down, which is
-when its result matters most."""
 
 
 class Cached(Generic[T]):
@@ -48,4 +45,6 @@ class Cached(Generic[T]):
             return await self._find()
         finally:
             now = asyncio.get_running_loop().time()
-            self._old_at = now + max(self._fresh_s, min((now - began) / self._share, OLD_S_MAX))
+            self._old_at = now + max(
+                self._fresh_s, min((now - began) / self._share, FIGURES_OLD_S_MAX)
+            )

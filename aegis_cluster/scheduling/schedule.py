@@ -29,6 +29,7 @@ from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 from aegis_cluster.scheduling.store import ScheduleStore
 from aegis_cluster.scheduling.ticks import NICKNAMES, Policy, ScheduleState, Timing, advance
 from aegis_cluster.topic_roles import SCHEDULES_PREFIX
+from aegis_cluster.wire.messages.reports import Report, Subject
 
 if TYPE_CHECKING:
     from datetime import tzinfo
@@ -162,6 +163,7 @@ class _Ticker:
     def __init__(self, schedule: Schedule, engine: StreamingEngine) -> None:
         self._schedule = schedule
         self._store = ScheduleStore(engine, schedule.topic)
+        self._subject = Subject("schedule", schedule.topic, schedule.name)
         self._started_ms = 0
         self._written: ScheduleState | None = None
         self._is_warned = False
@@ -183,8 +185,12 @@ class _Ticker:
     async def run(self) -> None:
         failure = Failure(repr(self).strip("<>"), log)
         telling = nullcontext() if WATCHER.get() else failure.reporting()
-        with self._session.work.having(self), telling:
+        reported = self._session.reporter.running(self._subject, self._look)
+        with self._session.work.having(self), telling, reported:
             await self._run()
+
+    def _look(self) -> Report:
+        return Report(writes=(self._schedule.topic,), due_ms=self.next_ms or None)
 
     async def _run(self) -> None:
         pauses = Pauses(RETRY)
@@ -196,6 +202,7 @@ class _Ticker:
                 if not is_passing(error):
                     raise
                 self._warn(f"tries again. {error}")
+                self._session.reporter.error(self._subject, error)
                 await pauses.wait(error)
 
     async def publish_due(self) -> int:

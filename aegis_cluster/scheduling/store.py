@@ -97,9 +97,13 @@ class ScheduleStore:
     async def delete(self, name: str) -> None:
         await self._events.delete(_stream(name))
 
-    async def describe(self) -> list[ScheduleDescription]:
+    async def read_all(self) -> dict[str, Stored]:
+        """Return all schedules that were ever stored; a deleted one has no state."""
         names = sorted({str(event.data) for event in await self._events.load(NAMES)})
-        found = zip(names, await together(self.read, names), strict=True)
+        return dict(zip(names, await together(self.read, names), strict=True))
+
+    async def describe(self) -> list[ScheduleDescription]:
+        found = (await self.read_all()).items()
         return [_description(self._topic, name, it.state) for name, it in found if it.state]
 
 

@@ -12,6 +12,7 @@ from aegis_cluster.basics.names import made
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
 from aegis_cluster.stream.deployments.deploy import deployed
 from aegis_cluster.stream.runtime.pool import check_program
+from aegis_cluster.stream.runtime.reporting import report_of, subject_of
 from aegis_cluster.stream.runtime.worker import Worker
 from aegis_cluster.stream.stores.sqlite_store import StateFolder
 from aegis_cluster.stream.stores.state import key_order
@@ -83,7 +84,10 @@ async def start(
     """Start a processor. Raises the errors of `StreamProcessor.start`."""
     if topology.has_pool:
         check_program()
-    layout = await deployed(engine, topology, settings)
+    with engine.session.reporter.starting(
+        subject_of(topology), lambda: report_of(topology, settings)
+    ):
+        layout = await deployed(engine, topology, settings)
     state_folder = StateFolder(state_directory(engine, topology.application_id, settings.state_dir))
     running = Running(engine, layout, settings, folder=state_folder, on_restore=on_restore)
     await running._start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.acl import sets
+from aegis_cluster.broker.groups.reports import Reports
 from aegis_cluster.cdc.mirror.rows import RowWriter
 from aegis_cluster.client.subscriptions.notices import Notices
 from aegis_cluster.errors import ConfigError
@@ -40,6 +41,17 @@ def mirror_deletes_nothing(patch):
     patch.setattr(RowWriter, "delete", lambda *_, **__: None)
 
 
+def coordinator_keeps_the_first_offsets(patch):
+    hear, first = Reports.hear, {}
+
+    def hear_old(self, origin, subject, report, fault):
+        if report and report.offsets:
+            report.offsets = first.setdefault(subject, tuple((n, 0) for n, _ in report.offsets))
+        hear(self, origin, subject, report, fault)
+
+    patch.setattr(Reports, "hear", hear_old)
+
+
 def queue_skips_in_silence(patch):
     patch.setattr(Notices, "skips_lost", property(lambda _: True, lambda *_: None), raising=False)
 
@@ -72,6 +84,13 @@ def consumers_set_lacks_its_group(patch):
         (state_is_not_restored, "totals", "compaction", "lacks old"),
         (new_revision_keeps_the_rows, "projection", "new_version", "repeats old"),
         (mirror_deletes_nothing, "mirror", "", "keeps new"),
+        pytest.param(
+            coordinator_keeps_the_first_offsets,
+            "monitoring",
+            "",
+            "alters",
+            marks=pytest.mark.release,
+        ),
         (queue_skips_in_silence, "queue", "absence", "lacks deleted"),
         (error_has_no_advice, "totals", "more_partitions", "stops, and it gives no advice"),
         (advice_leads_to_a_wrong_result, "totals", "more_partitions new_machine", "lacks"),

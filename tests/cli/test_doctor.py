@@ -19,10 +19,10 @@ from aegis_cluster.cli.nodes import node_commands
 from aegis_cluster.cli.nodes.status_report import problems
 from aegis_cluster.http.metrics.cluster import (
     ClusterFigures,
-    Groups,
     cluster_metrics,
 )
 from aegis_cluster.http.metrics.text import render
+from aegis_cluster.monitoring.groups import Groups
 from aegis_cluster.node.machine_facts import low_bytes
 from tests.client.reports import LOG, replica, shard, survey_of
 

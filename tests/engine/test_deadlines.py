@@ -23,6 +23,7 @@ from aegis_cluster.cli import app
 from aegis_cluster.client.connection import link
 from aegis_cluster.client.read.transactional import TransactionalPositions
 from aegis_cluster.errors import OutcomeUnknown, Refused
+from aegis_cluster.monitoring.model import KINDS
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import FakeNode, fake_node, mute, run, topic_info
@@ -205,7 +206,8 @@ ARGUMENTS: dict[str, list[str]] = {
     "event append": ["s", "--type", "Happened"],
     "event load": ["s"],
     "event project": ["views:view", "--file", "views.sqlite"],
-    "explain group": ["g"],
+    **{f"explain {kind}": ["g"] for kind in ("consumer", *KINDS)},
+    "consumer forget": ["g"],
     "explain partition": ["t/0"],
     "explain subscription": ["t/s"],
     "explain topic": ["t"],

@@ -10,15 +10,15 @@ from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.client.read.lag import GroupLag, PartitionLag
 from aegis_cluster.http.cache import Cached
 from aegis_cluster.http.metrics import collector, routes
-from aegis_cluster.http.metrics.append_times import POINTS_MAX, AppendTimes
 from aegis_cluster.http.metrics.cluster import (
     ClusterFigures,
-    GroupFigures,
-    Groups,
     cluster_metrics,
 )
 from aegis_cluster.http.metrics.text import Metric, render
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.monitoring import ages, census, groups
+from aegis_cluster.monitoring.append_times import POINTS_MAX, AppendTimes
+from aegis_cluster.monitoring.groups import GroupFigures, Groups
 from aegis_cluster.wire.messages.records import DeleteRecords
 from tests.client.reports import LOG, replica, shard, survey_of
 from tests.http.door import doors
@@ -83,7 +83,12 @@ def test_a_slow_search_is_repeated_after_ten_seconds_at_most():
 
 
 def test_a_scrape_of_a_cluster(tmp_path, monkeypatch):
-    for module, name in ((collector, "SHARDS_S"), (collector, "GROUPS_S"), (routes, "ANSWER_S")):
+    for module, name in (
+        (collector, "SHARDS_S"),
+        (groups, "GROUPS_S"),
+        (census, "STEP_S"),
+        (routes, "ANSWER_S"),
+    ):
         monkeypatch.setattr(module, name, 25)  # what a busy machine delays would be left out
 
     async def run() -> None:
@@ -105,8 +110,8 @@ def test_a_scrape_of_a_cluster(tmp_path, monkeypatch):
             sums = '{consumergroup="board",topic="flights"}'
             assert found[f"kafka_consumergroup_lag_sum{sums}"] == "3"
             assert found['kafka_consumergroup_members{consumergroup="board"}'] == "0"
-            ages = [float(value) for name, value in found.items() if "lag_seconds" in name]
-            assert len([age for age in ages if age > 0]) == 1
+            lags = [float(value) for name, value in found.items() if "group_lag_seconds" in name]
+            assert len([age for age in lags if age > 0]) == 1
             own = (await asyncio.to_thread(urlopen, f"{address}/metrics/node")).read().decode()
             assert 'aegis_shard_up{shard="0"} 1' in own
 
@@ -115,8 +120,9 @@ def test_a_scrape_of_a_cluster(tmp_path, monkeypatch):
 
 def test_every_lagging_partition_has_an_age(tmp_path, monkeypatch):
     """The group's next messages are deleted in one partition, and all of them in another."""
-    for name, value in (("SHARDS_S", 25), ("GROUPS_S", 25), ("LOOKUPS_MAX", 1)):
-        monkeypatch.setattr(collector, name, value)
+    monkeypatch.setattr(collector, "SHARDS_S", 25)
+    monkeypatch.setattr(groups, "GROUPS_S", 25)
+    monkeypatch.setattr(ages, "LOOKUPS_MAX", 1)
 
     async def run() -> None:
         async with doors(tmp_path) as (engine, _):

@@ -97,6 +97,12 @@ def cases(log):
         *each("MEMBERS_READ MEMBERS_KEEP HOSTED_COMMIT", *AS_CLUSTER),
         case(Api.GROUP_CONFIGS, need("describe_configs", "group", "k")),
         case(Api.GROUP_CONFIGURE, need("alter_configs", "group", "k")),
+        case(Api.REPORT_SEND, READ),
+        case(Api.REPORT_SEND, GROUP, fields=[["processor", "", "g"], None, None]),
+        case(Api.REPORT_SEND, QUEUE, READ, fields=[["queue", "t", "s"], None, None]),
+        case(Api.REPORT_SEND, WRITE, fields=[["schedule", "t", "s"], None, None]),
+        case(Api.REPORT_FORGET, need("alter", "topic", "t")),
+        case(Api.REPORT_LIST),
         case(Api.LEASE, need("read", "group", "job")),
         case(Api.SUBSCRIPTION_OPEN, QUEUE, READ),
         case(

@@ -221,6 +221,7 @@ def test_api_numbers_never_change() -> None:
     later |= {"CLUSTER_VIEW": 40, "LEASE": 41, "NODE_STATE": 42}
     later |= {"MEMBERS_READ": 50, "MEMBERS_KEEP": 51, "HOSTED_COMMIT": 52}
     later |= {"GROUP_CONFIGS": 53, "GROUP_CONFIGURE": 54}
+    later |= {"REPORT_SEND": 55, "REPORT_LIST": 56, "REPORT_FORGET": 57}
     later |= {"RESTORE_BATCHES": 190}
     later |= {"RULES_CHANGE": 200, "RULES_MODE": 201, "RULES_LIST": 202, "RULES_CHECK": 203}
     later |= {"GRANT_CHANGE": 204, "GRANT_LIST": 205, "KEY_LIST": 206, "KEY_REVOKE": 207}

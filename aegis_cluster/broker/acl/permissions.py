@@ -27,6 +27,7 @@ from aegis_cluster.wire.messages import (
     quotas,
     records,
     recovery,
+    reports,
     subscriptions,
     tokens,
     transactions,
@@ -143,6 +144,26 @@ def _hiding(append: events.Append) -> list[int]:
     return [append.log for stream in append.streams if stream.marks and stream.hides_events]
 
 
+def _consumer(on_own: Operation, on_read: Operation, on_written: Operation) -> tuple[On, ...]:
+    """The needs on a reporting consumer's group or queue, and on its topic."""
+
+    def read(request: Any) -> list[str]:
+        kind, topic, _ = request.subject
+        return (
+            [] if kind in reports.WRITERS or (kind in reports.IN_GROUP and not topic) else [topic]
+        )
+
+    def of(kinds: tuple[str, ...], field: str) -> Names:
+        return lambda r: [getattr(r.subject, field)] if r.subject.kind in kinds else []
+
+    return (
+        On(on_own, Kind.GROUP, of(reports.IN_GROUP, "name")),
+        On(on_own, Kind.QUEUE, of(("queue",), "name")),
+        On(on_read, Kind.TOPIC, read),
+        On(on_written, Kind.TOPIC, of(reports.WRITERS, "topic")),
+    )
+
+
 OPERATING: Final = (_cluster(WRITE),)
 _ADMINISTER: Final = (_cluster(ALTER),)
 _ADMIN_CHANGE: Final = Declared(_ADMINISTER, is_audited=True)
@@ -235,6 +256,9 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     hosted.AskMembers: _AS_CLUSTER,
     hosted.KeepMembers: _AS_CLUSTER,
     hosted.CommitHosted: _AS_CLUSTER,
+    reports.SendReport: Declared(_consumer(READ, READ, WRITE)),
+    reports.ForgetReports: Declared(_consumer(DELETE, ALTER, ALTER), is_audited=True),
+    reports.ListReports: Declared(reply_filter=reply_filters.reports),
     records.LeaseAction: Declared((_on(READ, Kind.GROUP, "name"),)),
     # ---- queues
     subscriptions.OpenSubscription: Declared(

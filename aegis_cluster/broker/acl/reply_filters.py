@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from aegis_cluster.acl.model import ADMINISTER, CLUSTER_NAME, Kind
+from aegis_cluster.acl.model import ADMINISTER, CLUSTER_NAME, Kind, Need, Operation
 from aegis_cluster.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.wire.messages.users import User
+from aegis_cluster.wire.report_rights import visible_part
 
 if TYPE_CHECKING:
     from aegis_cluster.acl.authorizer import Authorizer
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages import delayed, records, subscriptions, transactions
     from aegis_cluster.wire.messages import groups as of_groups
     from aegis_cluster.wire.messages import moves as of_moves
+    from aegis_cluster.wire.messages.reports import Reports
     from aegis_cluster.wire.messages.users import Users
 
     ReplyFilter = Callable[["Visibility", Any], None]
@@ -71,6 +73,13 @@ def groups(sight: Visibility, reply: of_groups.ListedGroups) -> None:
     reply.groups = tuple(row for row in reply.groups if sight.sees(Kind.GROUP, row.name))
     for row in reply.groups:
         row.hosted = b""  # only gateways read it, and a share group has its topics there
+
+
+def reports(sight: Visibility, reply: Reports) -> None:
+    def permits(operation: Operation, kind: Kind, name: str) -> bool:
+        return sight.authorizer.permits(sight.caller, Need(operation, kind, name))
+
+    reply.rows = tuple(seen for row in reply.rows if (seen := visible_part(row, permits)))
 
 
 def dead_letter(

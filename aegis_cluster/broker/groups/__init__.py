@@ -9,6 +9,7 @@ the group's coordinator. Members send heartbeats and commits, and get their assi
   comes from `basics.assignor`, and the steps towards it from `basics.handover`.
 - `hosted`: pure functions that decide on the groups whose members a gateway coordinates.
 - `forgetting`: removes what groups know of deleted topics.
+- `reports`, `report_requests`: what consumers of all kinds say about themselves.
 - `coordinator`: turns requests and timeouts into commands. `requests`: handles the clients'
   requests.
 

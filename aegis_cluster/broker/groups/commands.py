@@ -16,6 +16,7 @@ from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 from aegis_cluster.wire.messages.hosted import Change
+from aegis_cluster.wire.messages.reports import Fault, Report, Subject
 
 PARTITIONS_SHARED: Final = 65_536
 
@@ -176,6 +177,21 @@ class Configure(Command, frozen=True, tag="configure"):
     changes: dict[str, str | None]
 
 
+class KeepReport(Command, frozen=True, tag="keep_report"):
+    """The summary of a consumer; see `reports`. times: of the report, of the last change of its
+    offsets, and of the fault."""
+
+    subject: Subject
+    report: Report | None
+    fault: Fault | None
+    times: tuple[int, int, int]
+
+
+class DropReport(Command, frozen=True, tag="drop_report"):
+    subject: Subject
+    frees_room = True
+
+
 GroupChange = PutMember | DropMember | SetTarget | ChangeMembers | ForgetTopics
 GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup | NoteUnused | Configure
 
@@ -190,7 +206,9 @@ def _plain(value: Partitions | msgspec.Struct) -> Any:
     return astuple(value) if isinstance(value, msgspec.Struct) else numbers_by_topic(value)
 
 
-CODEC: Final = CommandCodec(GroupCommand, versions.GROUP_COMMANDS, _typed, _plain)
+CODEC: Final = CommandCodec(
+    GroupCommand | KeepReport | DropReport, versions.GROUP_COMMANDS, _typed, _plain
+)
 member_from_fields: Final = partial(msgspec.convert, type=GroupMember, dec_hook=_typed)
 
 

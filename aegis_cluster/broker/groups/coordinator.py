@@ -23,6 +23,7 @@ from aegis_cluster.broker.groups.commands import (
 from aegis_cluster.broker.groups.decisions import Seen, Topics
 from aegis_cluster.broker.groups.expiry import Expiry
 from aegis_cluster.broker.groups.forgetting import Forgetting
+from aegis_cluster.broker.groups.reports import Reports
 from aegis_cluster.broker.groups.sessions import Session, Sessions, deadline_of
 from aegis_cluster.broker.groups.table import GroupFold
 from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerViolation, Refused
@@ -59,8 +60,11 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         super().__init__(partition, partition.state.of(GroupFold), now_ms)
         self._expire_at_ms = now_ms
         self.sessions = Sessions()
+        self.reports = Reports(
+            self.fold.table.reports, partition.time, clients_are_gone=members_are_dead
+        )
         self.forgetting = Forgetting(self)
-        self.expiry = Expiry(self, self.sessions)
+        self.expiry = Expiry(self, self.sessions, self.reports)
         self._topics = Topics({}, LogId(0))
         for name, group in sorted(self.fold.table.groups.items()):
             for _, member in sorted(group.members.items()):
@@ -182,6 +186,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
             self.refuse(group, exchange, _not_empty(group, state.size))
             return
         self.sessions.last.pop(group, None)
+        if reports := self.reports.forget_group(group):
+            self.write(reports)
         self.answer_at(self.append(group, [DropGroup(group)]), exchange, [])
 
     def keep_members(self, exchange: Exchange, request: KeepMembers, node: int) -> None:
@@ -230,6 +236,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
 
     def client_gone(self, origin: object, *, was_silent: bool) -> None:
         self.sessions.gone(origin, self._now_ms, was_silent=was_silent)
+        if not was_silent:
+            self.reports.client_gone(origin)
 
     def tick(self, now_ms: int) -> None:
         """End expired sessions, and answer heartbeats that have waited long enough."""

@@ -18,6 +18,7 @@ from aegis_cluster.errors import Refused
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.command_log import CoordinatorAhead
+    from aegis_cluster.broker.groups.reports import Reports
     from aegis_cluster.broker.groups.sessions import Sessions
     from aegis_cluster.broker.groups.table import GroupFold
 
@@ -31,7 +32,10 @@ log = logging.getLogger(__name__)
 class Expiry:
     """The rounds of one coordinator."""
 
-    def __init__(self, coordinator: CoordinatorAhead[GroupFold], sessions: Sessions) -> None:
+    def __init__(
+        self, coordinator: CoordinatorAhead[GroupFold], sessions: Sessions, reports: Reports
+    ) -> None:
+        self._reports = reports
         self._sessions = sessions
         self._coordinator = coordinator
         self._left: list[str] = []
@@ -64,6 +68,8 @@ class Expiry:
         elif coordinator.partition.time.age(group.unused_ms) >= retention_ms and not is_needed(
             name
         ):
+            if reports := self._reports.forget_group(name):
+                coordinator.write(reports)
             coordinator.append(name, [DropGroup(name)])
             self._sessions.last.pop(name, None)
             log.info("Group %r was unused for its retention, and is deleted.", name)

@@ -19,6 +19,7 @@ from aegis_cluster.broker.groups.commands import NO_NOTE, Configure
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 from aegis_cluster.broker.groups.decisions import Topic, Topics
 from aegis_cluster.broker.groups.readers import without_reader
+from aegis_cluster.broker.groups.report_requests import ReportRequests
 from aegis_cluster.errors import ConfigError, GroupNotFound, NotReady
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
 from aegis_cluster.limits import GROUP_CONFIGS_MAX
@@ -45,6 +46,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         self._topics = Topics({}, LogId(0), self._may_read)
         self._acl_version = 0
         self._follower = Follower()
+        ReportRequests(env, self)
         env.parts.register(
             handlers={
                 messages.Beat: self.passes(GroupCoordinator.beat),

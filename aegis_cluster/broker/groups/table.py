@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+import msgspec
+
 from aegis_cluster.broker.command_log import FoldAhead
 from aegis_cluster.broker.groups.commands import (
     CODEC,
@@ -21,10 +23,12 @@ from aegis_cluster.broker.groups.commands import (
     Configure,
     DropGroup,
     DropMember,
+    DropReport,
     ForgetTopics,
     GroupChange,
     GroupCommand,
     GroupMember,
+    KeepReport,
     Note,
     NoteUnused,
     Partitions,
@@ -44,6 +48,7 @@ from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.wire.messages.reports import Subject
 
 T = TypeVar("T")
 
@@ -51,6 +56,7 @@ GROUPS: Final = "groups"
 POSITIONS: Final = "positions"
 PENDING: Final = "pending"
 CONFIGS: Final = "configs"
+REPORTS: Final = "reports"
 SLICE_GROUPS = 50
 SLICE_POSITIONS = 1_000
 SLICE_BYTES: Final = 64 * KIB
@@ -171,6 +177,7 @@ class GroupTable:
         self.configs: dict[str, dict[str, str]] = {}
         """The configs by the names of groups, which need not exist. A change replaces all of a
         group's."""
+        self.reports: dict[Subject, KeepReport] = {}
 
     def get(self, name: str) -> Group:
         """Return the group without its offsets, or an empty one."""
@@ -189,7 +196,7 @@ class GroupTable:
                 state.apply(command)
         return state
 
-    def apply(self, command: GroupCommand, time_ms: int) -> None:
+    def apply(self, command: GroupCommand | KeepReport | DropReport, time_ms: int) -> None:
         """Apply one committed command. time_ms: the append time of its frame."""
         match command:
             case CommitOffsets():
@@ -208,6 +215,10 @@ class GroupTable:
                 merged = self.configs.pop(name, {}) | changes
                 if configs := {key: text for key, text in merged.items() if text is not None}:
                     self.configs[name] = configs
+            case KeepReport(subject):
+                self.reports[subject] = command
+            case DropReport(subject):
+                self.reports.pop(subject, None)
             case PutMember() | DropMember() | SetTarget() | ChangeMembers():
                 self.group(command.group).apply(command)
 
@@ -309,7 +320,12 @@ class GroupTable:
             for producer, offsets in sorted(self.pending.items())
         ]
         configs = _cut(sorted(self.configs.items()), SLICE_GROUPS, lambda row: len(row[0]))
-        return chain(_slices(groups, positions, pending), ([CONFIGS, dict(c)] for c in configs))
+        reports = [kept for _, kept in sorted(self.reports.items())]
+        return chain(
+            _slices(groups, positions, pending),
+            ([CONFIGS, dict(some)] for some in configs),
+            ([REPORTS, msgspec.to_builtins(kept)] for kept in reports),
+        )
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
@@ -321,6 +337,9 @@ class GroupTable:
             return
         if kind == CONFIGS:
             self.configs |= values[0]
+            return
+        if kind == REPORTS:
+            self.apply(msgspec.convert(values[0], KeepReport), 0)
             return
         if kind == PENDING:
             producer, epoch, rows = values

@@ -13,6 +13,7 @@ from aegis_cluster.broker.replica.timeline import batch_before, is_aborted
 from aegis_cluster.errors import AegisError, Corruption, NotLeader
 from aegis_cluster.limits import LOOK_UPS_PER_TURN
 from aegis_cluster.wire import fingerprint
+from aegis_cluster.wire.layout import CONTROL_BIT
 from aegis_cluster.wire.messages.records import ListOffsets
 
 if TYPE_CHECKING:
@@ -82,7 +83,12 @@ def _history(partition: Partition, offset: int) -> list[Any]:
     fields: list[Any] = [None, partition.removed_end, spans]
     found = batch_before(partition.log, offset) if offset <= partition.high_watermark else None
     if found is not None:
-        fields += [fingerprint.of_frame(found[0]), is_aborted(found[1], partition.state.producers)]
+        header, batch = found
+        was_aborted = is_aborted(batch, partition.state.producers)
+        is_unread = was_aborted or batch.attributes & CONTROL_BIT
+        end = batch.base_offset + batch.last_offset_delta + 1 if is_unread else 0
+        age_ms = max(0, partition.time.now() - header.time_ms)
+        fields += [fingerprint.of_frame(header), was_aborted, end, age_ms]
     return fields
 
 

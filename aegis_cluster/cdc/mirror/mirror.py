@@ -19,6 +19,8 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from msgspec.structs import replace
+
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip
 from aegis_cluster.cdc.envelope import change_from
@@ -41,6 +43,7 @@ from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, SEARCH_PATH, Address
 from aegis_cluster.databases.errors import Trouble, classify
+from aegis_cluster.databases.names import name_of, short
 from aegis_cluster.errors import (
     AegisError,
     Misuse,
@@ -49,6 +52,7 @@ from aegis_cluster.errors import (
     SourceUnavailable,
 )
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
@@ -56,6 +60,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.reports import Report
 
 __all__ = ["Mirror", "PostgresTarget", "SQLiteTarget", "Target"]
 
@@ -107,6 +112,9 @@ class Mirror(FeedFollower):
         self.applied = 0
         self._skips = Skips(engine, feed, skip, "mirror")
         self._target, self._tables = target, tables
+        self._database = name_of(target)
+        chosen = "" if [*tables] == ["*"] else ",".join(sorted(tables))
+        self._subject = Subject("mirror", feed, f"{chosen}@{short(self._database)}")
         self._rows = RowWriter(target)
         self._written: set[ChangeSource] = set()
         """Tables whose names are stored in the target."""
@@ -174,6 +182,10 @@ class Mirror(FeedFollower):
     async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         feed = (partition for partition in ends if partition.topic == self._feed)
         return all(self._next.get(p.partition, 0) >= ends[p] for p in feed)
+
+    def _as_report(self) -> Report:
+        at = tuple(sorted(self._next.copy().items()))  # its thread may change them
+        return replace(super()._as_report(), sinks=(self._database,), offsets=at or None)
 
     async def _do(self, work: Callable[[], Any]) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)

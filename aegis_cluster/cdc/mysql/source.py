@@ -52,6 +52,9 @@ class MySQLSource(LogSource[Reader]):
     ) -> None:
         library()
         self._address = Address.parse(url)
+        self._place = (
+            "mysql://{host}:{port}/".format(**self._address.options) + self._address.database
+        )
         if databases is not None:
             self._address = replace(self._address, others=_names_of(self._address, databases))
         self._tables = TableChoice.of(tables, exclude)

@@ -27,6 +27,8 @@ from aegis_cluster.cdc.postgres.reader import Options, Reader
 from aegis_cluster.cdc.postgres.retention import PostgresLag, concern, given_up, kept
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
+from aegis_cluster.databases.address import Address
+from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
@@ -84,6 +86,7 @@ class PostgresSource(LogSource[Reader]):
         except ValueError as error:
             raise ConfigError(f"keeps_max: {error}.", key="keeps_max") from None
         self._dsn = dsn
+        self._place = name_of(Address(dsn, True))
         self._options = Options(dsn, database, self._name, self._slot, wanted, self._again_if_lost)
         self._tries = 0
         """The number of attempts to create a slot that took too long."""

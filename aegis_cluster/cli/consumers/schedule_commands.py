@@ -15,6 +15,7 @@ from aegis_cluster.cli.connection import Output, on_cluster
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.errors import Forbidden
+from aegis_cluster.monitoring.lookup import forget_schedule
 from aegis_cluster.scheduling.store import ScheduleDescription, ScheduleStore, scheduled_topics
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     if all(found.name != name for found in await _schedules(engine, topic)):
         raise CommandFailed(f"{topic} has no schedule {name!r}. `aegis schedule list` shows all.")
     await ScheduleStore(engine, topic).delete(name)
+    await forget_schedule(engine, topic, name)
     return {"deleted": name}, f"deleted {name}"
 
 

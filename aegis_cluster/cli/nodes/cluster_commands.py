@@ -27,7 +27,6 @@ from aegis_cluster.cli.connection import (
     on_cluster,
     prints,
     require_nodes,
-    status_now,
     timeout_option,
 )
 from aegis_cluster.cli.nodes import from_directory, move_commands
@@ -296,7 +295,7 @@ def restart(node: str, timeout_ms: int) -> Output:
 async def status(
     with_internal: bool, partitions: bool, ready: bool, wait_ms: int, as_json: bool
 ) -> None:
-    """Say whether the cluster works; show its controller, nodes, leases and topics.
+    """Say whether the cluster works; show its controller, nodes, leases, topics and consumers.
 
     The size of a topic is that of one copy. The topics that the cluster, processors and connectors
     keep for themselves are shown only if something is wrong with them.
@@ -326,13 +325,15 @@ async def status(
 
 async def _status_when_ready(wait_s: float) -> dict[str, Any]:
     """The first status in which a node may be stopped, or else the last within this time."""
+    from aegis_cluster.cli.consumers.consumer_commands import status_with_consumers
+
     deadline = time.monotonic() + wait_s
     while time.monotonic() < deadline:
         with suppress(Unavailable):
-            if not (view := await status_now())["not_ready"]:
+            if not (view := await ask_now(status_with_consumers))["not_ready"]:
                 return view
         await asyncio.sleep(READY_EVERY_S)
-    return await status_now()
+    return await ask_now(status_with_consumers)
 
 
 cluster.add_command(move_commands.rebalance)

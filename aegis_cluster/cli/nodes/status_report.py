@@ -8,6 +8,7 @@ from typing import Any
 
 from aegis_cluster.basics.stuck import stuck_reason
 from aegis_cluster.basics.wall_clock import clock_problem
+from aegis_cluster.cli.consumers.consumer_commands import show_consumers, troubled_consumers
 from aegis_cluster.cli.output.tables import Red, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
@@ -32,7 +33,8 @@ def print_status(
     """Print a `status`. expected: names of nodes that should be in it. with_internal: also the
     internal topics that are well. partitions: a row for each."""
     topics = [t for t in view["topics"] if with_internal or trouble_of(t) or not t["internal"]]
-    troubles = "; ".join([*problems(view, expected), *_reduced(view), *_short_of_memory(view)])
+    of_cluster = (*problems(view, expected), *_reduced(view), *_short_of_memory(view))
+    troubles = "; ".join([*of_cluster, *troubled_consumers(view)])
     say(f"Needs attention: {troubles}." if troubles else f"All is well: {_whole(view, topics)}.")
     say(*_details(view["nodes"]), colour="red")
     say(*_deaths(view["nodes"]), colour="yellow")
@@ -58,6 +60,7 @@ def print_status(
     note_hidden(len(view["topics"]) - len(topics))
     if hidden := len(view.get("hidden", ())):
         note(f"The first line also covers {counted(hidden, 'partition')} that ACLs hide.")
+    show_consumers(view)
 
 
 def _reduced(view: dict[str, Any]) -> Iterator[str]:

@@ -55,6 +55,7 @@ from aegis_cluster.client.read.transactional import TransactionalPositions
 from aegis_cluster.client.session import IS_FAILING, caller
 from aegis_cluster.errors import AegisError, MemberFenced, Misuse
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -145,13 +146,20 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         return self
 
     async def __aexit__(self, _: object, error: BaseException | None, *__: object) -> None:
+        self._report(error or self._failure.error)
         await self._end(has_begun=True, is_well=error is None)
         end_block(error, self._failure)
+
+    def _report(self, error: BaseException | None) -> None:
+        if self._config.group_id is not None and isinstance(error, Exception):
+            subject = Subject("group", "", self._config.group_id)
+            self._session.reporter.error(subject, error, is_fatal=True)
 
     async def close(self) -> None:
         """Stop reading, and end a call that waits for messages. In a group, this commits the
         positions, as leaving the block does. `AckMode` says which messages count as handled."""
         is_well = sys.exception() is None and not IS_FAILING.get()
+        self._report(None if self._closed else self._failure.error)
         await self._end(has_begun=True, is_well=is_well)
 
     async def _end(self, *, has_begun: bool, is_well: bool) -> None:

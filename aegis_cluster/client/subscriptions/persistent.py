@@ -61,6 +61,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, NACK_DELAY_MS_MAX
+from aegis_cluster.wire.messages.reports import Subject
 from aegis_cluster.wire.messages.subscriptions import DeleteSubscription, ResetSubscription, Start
 from aegis_cluster.wire.payload import true_headers
 
@@ -225,9 +226,15 @@ class PersistentSubscription(Generic[ModelT]):
         await self._start(self._session.deadline(None))
         return self
 
-    async def __aexit__(self, kind: object = None, *_: object) -> None:
+    async def __aexit__(self, kind: object = None, error: object = None, *_: object) -> None:
+        self._report(error or self._failure.error, is_fatal=True)
         await self.close()
         end_block(kind, self._failure)
+
+    def _report(self, error: object, *, is_fatal: bool = False) -> None:
+        if isinstance(error, Exception | str) and error != "":
+            subject = Subject("queue", self.topic, self.name)
+            self._session.reporter.error(subject, error, is_fatal=is_fatal)
 
     def __aiter__(self) -> Self:
         return self
@@ -431,6 +438,7 @@ class PersistentSubscription(Generic[ModelT]):
             self._ended = "The worker has stopped."
         except BaseException as error:
             self._failure.raised(error)
+            self._report(error, is_fatal=True)
             self._ended = f"The worker has ended with {in_one_line(error)}"
             raise
         finally:
@@ -478,6 +486,7 @@ class PersistentSubscription(Generic[ModelT]):
     ) -> None:
         """See `LeasedMessage.nack`."""
         error, trace = texts_of(reason)
+        self._report(reason)
         if not (error or retry):
             error = "Its consumer has rejected it."
         delay_ms = 0 if delay is None else round(arguments.seconds(delay, "delay") * 1000)
@@ -494,6 +503,7 @@ class PersistentSubscription(Generic[ModelT]):
 
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.park`. Raises `Throttled` when too many are parked."""
+        self._report(reason)
         await self._settle(Decision("park", reason=texts_of(reason)[0]), messages, timeout)
 
     async def extend(self, messages: Several, *, timeout: Timeout = None) -> None:

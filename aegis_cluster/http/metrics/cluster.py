@@ -6,10 +6,10 @@ numbers of nodes and partitions.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.admin.status import disk_of, last_backup
 from aegis_cluster.http.metrics.text import Metric
@@ -18,30 +18,10 @@ from aegis_cluster.topic_roles import is_internal_topic
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.survey import Survey
     from aegis_cluster.client.publish.delayed import WaitingCount
-    from aegis_cluster.client.read.lag import GroupLag
-    from aegis_cluster.ids import TopicPartition
+    from aegis_cluster.monitoring.groups import Groups
 
 NO_LEADER: Final = -1
 UNKNOWN_LAG: Final = -1
-
-
-@dataclass(frozen=True, slots=True)
-class GroupFigures:
-    """A group. type: None if it has not answered. lag_s: the age of the first message that it has
-    not read, where that is known. age_s: the time since it gave its offsets."""
-
-    members: int
-    lag: GroupLag
-    type: str | None = None
-    lag_s: Mapping[TopicPartition, float] = field(default_factory=dict)
-    age_s: float = 0.0
-
-
-class Groups(NamedTuple):
-    """The groups of a cluster. unknown: why there may be others."""
-
-    by_name: Mapping[str, GroupFigures]
-    unknown: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +40,8 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     brokers = Metric("kafka_brokers", "Number of nodes that answer.")
     nodes = {node: shards for node, shards in cluster.survey.nodes.items() if any(shards)}
     brokers.add(len(nodes))
+    members = Metric("aegis_nodes", "Number of nodes that belong to the cluster.")
+    members.add(len(cluster.survey.nodes))
     info = Metric("kafka_broker_info", "Address of each node; the value is always 1.")
     free = Metric("aegis_disk_free_bytes", "Free space on the disk with a node's data.")
     low = Metric("aegis_disk_nearly_full", "1 if that is below the node's `disk_warning`.")
@@ -68,7 +50,7 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
         if disk := disk_of(shards):
             free.add(disk["free_bytes"], node=node.node)
             low.add(int(disk["is_low"]), node=node.node)
-    yield from (brokers, info, free, low)
+    yield from (brokers, members, info, free, low)
     if backup := last_backup(cluster.survey):
         age = Metric("aegis_last_backup_age_seconds", "Time since the cut of the last backup.")
         age.add(backup["age_seconds"])

@@ -17,13 +17,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics.tasks import together
 from aegis_cluster.cdc.bad_changes import SKIPPED
-from aegis_cluster.cdc.control_topic import STATUS, ControlTopic, feed_in, newest_in, sent_at
-from aegis_cluster.errors import AegisError
+from aegis_cluster.cdc.control_topic import STATUS, ControlTopics, feed_in, newest_in, sent_at
 from aegis_cluster.http.metrics.text import Metric
 from aegis_cluster.limits import CONNECTOR_SILENT_S
-from aegis_cluster.topic_roles import is_control_topic
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -53,22 +50,12 @@ class Status(msgspec.Struct):
     sent_ms: int = 0
 
 
-class Connectors:
+class Connectors(ControlTopics):
     """Follows the statuses of all connectors of a cluster."""
-
-    def __init__(self) -> None:
-        self._topics: dict[str, ControlTopic] = {}
 
     async def newest(self, cluster: ClusterClient) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the newest statuses, and the records of skipped changes, by their names."""
-
-        async def follow(topic: ControlTopic) -> None:
-            with contextlib.suppress(AegisError):  # the statuses then grow old
-                await topic.catch_up(cluster, cluster.deadline_in(READ_S))
-
-        names = filter(is_control_topic, cluster.metadata.topics)
-        self._topics = {name: self._topics.get(name) or ControlTopic(name) for name in names}
-        await together(follow, topics := [*self._topics.values()])
+        topics = await self.caught_up(cluster, cluster.deadline_in(READ_S))
         return newest_in(topics, STATUS), newest_in(topics, SKIPPED)
 
     async def metrics(self, cluster: ClusterClient) -> list[Metric]:

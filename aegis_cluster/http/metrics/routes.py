@@ -17,10 +17,12 @@ from aegis_cluster.http.cache import Cached
 from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
 from aegis_cluster.http.metrics.connectors import Connectors
+from aegis_cluster.http.metrics.consumers import consumer_metrics
 from aegis_cluster.http.metrics.node import node_metrics
 from aegis_cluster.http.metrics.quotas import quota_metrics
 from aegis_cluster.http.metrics.text import MEDIA_TYPE, render
 from aegis_cluster.http.metrics.visibility import Figures
+from aegis_cluster.monitoring.census import Census
 from aegis_cluster.wire.messages.records import AskView
 
 if TYPE_CHECKING:
@@ -36,21 +38,25 @@ ANSWER_S: Final = 2.0
 
 
 class MetricRoutes:
-    """The metrics of a cluster and one of its nodes."""
+    """The metrics of a cluster, and of the node that serves them, if one does."""
 
-    def __init__(self, session: Session, node: OwnNode) -> None:
+    def __init__(self, session: Session, node: OwnNode | None) -> None:
         self._session = session
         self._node = node
         self._figures = Cached(self._ask_cluster, fresh_s=FRESH_S, share=SHARE)
         self._node_text = Cached(self._ask_node, fresh_s=FRESH_S, share=SHARE)
         self._collector = Collector(session)
+        self._census = Census(session, self._collector.groups)
         self._connectors = Connectors()
 
     def routes(self) -> list[Declared]:
-        return [
-            Declared("/metrics", {"GET": (Open.TO_USERS, self._of_cluster)}),
-            Declared("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)}),
-        ]
+        of_cluster = Declared("/metrics", {"GET": (Open.TO_USERS, self._of_cluster)})
+        of_node = Declared("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)})
+        return [of_cluster] if self._node is None else [of_cluster, of_node]
+
+    async def close(self) -> None:
+        await self._figures.close()
+        await self._census.close()
 
     async def _of_cluster(self, request: Request) -> Response:
         figures = await self._figures.get()
@@ -63,9 +69,11 @@ class MetricRoutes:
         figures = await self._collector.collect()
         feeds = await self._connectors.metrics(self._session.cluster)
         quotas = await quota_metrics(self._session.cluster)
-        return Figures([*cluster_metrics(figures), *feeds, *quotas])
+        consumers = consumer_metrics(await self._census.at(figures.survey, figures.groups))
+        return Figures([*cluster_metrics(figures), *consumers, *feeds, *quotas])
 
     async def _ask_node(self) -> str:
+        assert self._node is not None
         cluster = self._session.cluster
         deadline = cluster.deadline_in(ANSWER_S)
         shards = await self._node.status(cluster, deadline)

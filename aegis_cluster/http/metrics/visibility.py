@@ -20,10 +20,17 @@ if TYPE_CHECKING:
     from aegis_cluster.http.access import Visit
     from aegis_cluster.http.metrics.text import Metric
 
-NAMES: Final = {"topic": Kind.TOPIC, "feed": Kind.TOPIC, "consumergroup": Kind.GROUP}
+NAMES: Final = {
+    "topic": Kind.TOPIC,
+    "feed": Kind.TOPIC,
+    "consumergroup": Kind.GROUP,
+    "queue": Kind.QUEUE,
+}
 SEE_QUOTAS: Final = Need(Operation.DESCRIBE_CONFIGS, Kind.CLUSTER)
-PLAIN: Final = frozenset({"partition", "node", "id", "address", "reason", "state"})
-"""The labels that name nothing which has permissions."""
+PLAIN: Final = frozenset(
+    {"partition", "node", "id", "address", "reason", "state", "kind", "consumer", "error"}
+)
+"""The labels that name nothing which has permissions, or only what other labels name too."""
 
 
 class Figures:

@@ -9,13 +9,22 @@ from aegis_cluster.client.admin.status import status_json, take_survey
 from aegis_cluster.errors import Misuse
 from aegis_cluster.explain import gather
 from aegis_cluster.http.responses import in_path
+from aegis_cluster.monitoring import lookup, model
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.http.data.calls import Call
     from aegis_cluster.http.ui.watch import Watch
 
-KINDS: Final = ("topic", "partition", "group", "subscription", "txn")
+KINDS: Final = (
+    "topic",
+    "partition",
+    "group",
+    "subscription",
+    "txn",
+    "consumer",
+    *(kind for kind in model.KINDS if kind != "group"),
+)
 WATCH_S: Final = 1.0
 """The time between the two looks at a reader."""
 SHARD_S: Final = 1.0
@@ -26,16 +35,18 @@ async def explain(watch: Watch, call: Call) -> dict[str, Any]:
     engine, look = call.engine, partial(_status, call.engine.cluster)
     match kind:
         case "topic":
-            explanation = await gather.topic(engine, look, name)
+            return await lookup.explain_topic(engine, look, name)
         case "partition":
             await call.topic(name.partition("/")[0])  # or the error would list all topics
             explanation = await gather.partition(look, name)
         case "group":
-            explanation = await gather.group(engine, look, name, WATCH_S)
+            return await lookup.explain_group(engine, look, name, WATCH_S)
         case "subscription":
-            explanation = await gather.subscription(engine, look, name, WATCH_S)
+            return await lookup.explain_queue(engine, look, name, WATCH_S)
         case "txn":
             explanation = await gather.transaction(engine, look, name)
+        case _ if kind in KINDS:
+            return await lookup.explain(engine, name, None if kind == "consumer" else kind, WATCH_S)
         case _:
             raise Misuse(f"{kind[:40]!r} cannot be explained; allowed: {', '.join(KINDS)}.")
     return explanation.as_json()

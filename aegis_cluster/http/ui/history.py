@@ -11,7 +11,7 @@ from aegis_cluster.topic_roles import is_internal_topic
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.survey import Survey
-    from aegis_cluster.http.metrics.cluster import Groups
+    from aegis_cluster.monitoring.groups import Groups
 
     Lags = Mapping[tuple[str, str], int | None]
 

@@ -24,6 +24,7 @@ from aegis_cluster.http.app import application
 from aegis_cluster.http.authentication import Logins
 from aegis_cluster.http.data.engines import CLUSTER_S, Engines
 from aegis_cluster.http.data.routes import DataRoutes
+from aegis_cluster.http.metrics.routes import MetricRoutes
 from aegis_cluster.http.responses import Refusal
 from aegis_cluster.http.schemas.routes import SchemaRoutes
 from aegis_cluster.http.server import STOP_S, Connection, config_of
@@ -82,15 +83,20 @@ async def _with_login(app: ASGIApp, scope: Scope, receive: Receive, send: Send) 
 
 
 @asynccontextmanager
-async def dashboard(engine: StreamingEngine, listener: socket.socket) -> AsyncIterator[str]:
-    """Serve the dashboard of an open engine during the block. Yields the link to it."""
+async def dashboard(
+    engine: StreamingEngine, listener: socket.socket, for_metrics: socket.socket | None = None
+) -> AsyncIterator[str]:
+    """Serve the dashboard of an open engine during the block. Yields the link to it. for_metrics:
+    serves only `/metrics`, and without the secret."""
     session, secret, (host, port) = engine.session, secrets.token_urlsafe(), listener.getsockname()
     connect = session._connect
     assert connect is not None
     session.request_timeout = min(session.request_timeout, CLUSTER_S)
     gate, workers, watch = _KeyGate(session, secret), Workers(), Watch(session)
     engines = Engines(lambda _: connect())
+    metrics = MetricRoutes(session, None)
     table = [
+        *metrics.routes(),
         *DataRoutes(engines, dashboard_routes(watch)).routes(),
         *page_routes(Open.TO_ALL),
         *SchemaRoutes(session, Examiner(workers.answer)).routes(),
@@ -102,12 +108,18 @@ async def dashboard(engine: StreamingEngine, listener: socket.socket) -> AsyncIt
 
     state = ServerState()
     async with AsyncExitStack() as ends:
-        for part in (gate, workers, watch, engines):
+        for part in (gate, workers, watch, metrics, engines):
             ends.push_async_callback(part.close)
         ends.push_async_callback(_end_requests, state)
         accept = partial(Connection, config_of(with_login), state, {})
         server = await asyncio.get_running_loop().create_server(accept, sock=listener)
         ends.callback(server.close)
+        if for_metrics is not None:
+            monitor = Entrance(gate, has_users=False, is_monitor=True)
+            only = application(metrics.routes(), monitor, host=for_metrics.getsockname()[0])
+            accept = partial(Connection, config_of(only), state, {})
+            server = await asyncio.get_running_loop().create_server(accept, sock=for_metrics)
+            ends.callback(server.close)
         watch.start_recording()
         yield f"http://{host}:{port}/ui/#secret={secret}"
 

@@ -15,7 +15,7 @@ from aegis_cluster.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Operati
 from aegis_cluster.acl.rules import decide_for_any
 from aegis_cluster.backup.notice import backups_in
 from aegis_cluster.client.admin import moves
-from aegis_cluster.client.admin.status import disk_of, node_json
+from aegis_cluster.client.admin.status import disk_of, last_backup, node_json
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.errors import AegisError, UnsupportedVersion
 from aegis_cluster.http.access import SEE_NODES, visit_of
@@ -98,8 +98,15 @@ async def work(watch: Watch, call: Call) -> shapes.Work:
     ]
     left = plan.waiting_bytes + sum(row.left for row in plan.moves)
     unknown = "Running backups are unknown, because no node knows the leases." * (backups is None)
+    last = last_backup(await watch.pulse.get())
     return shapes.Work(
-        rows, plan.waiting, left, plan.is_rebalancing, backups or [], unknown or None
+        rows,
+        plan.waiting,
+        left,
+        plan.is_rebalancing,
+        backups or [],
+        unknown or None,
+        last["age_seconds"] if last else None,
     )
 
 

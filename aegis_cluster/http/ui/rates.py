@@ -13,9 +13,9 @@ from aegis_cluster.http.ui.parameters import visibility
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call
-    from aegis_cluster.http.metrics.cluster import Groups
     from aegis_cluster.http.ui.history import Sample
     from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.monitoring.groups import Groups
 
 
 async def rates(watch: Watch, call: Call) -> shapes.Rates:

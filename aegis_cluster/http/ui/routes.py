@@ -16,6 +16,7 @@ from aegis_cluster.http.data.publishing import Publishing
 from aegis_cluster.http.data.shapes import ITEMS_MAX, Receipt
 from aegis_cluster.http.ui import (
     administration,
+    consumers,
     explaining,
     groups,
     nodes,
@@ -215,6 +216,11 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         row(
             "cancel", "POST /later/{topic}/cancel", _WRITE, queues.cancel,
             "Cancel a delayed message.", shapes.Cancelled, (), shapes.Cancel,
+        ),
+        row(
+            "consumers", "GET /consumers", _ANY, consumers.listed,
+            "A page of the consumers of all kinds, with what they read and write.",
+            shapes.Consumers, (*_PAGE, "topic"),
         ),
         row(
             "feeds", "GET /feeds", _ANY, topics.feeds,

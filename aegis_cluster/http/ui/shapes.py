@@ -11,6 +11,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from aegis_cluster.client.message_json import Binary
 from aegis_cluster.http.data.shapes import ITEMS_MAX, Problem
 from aegis_cluster.limits import GROUP_COMMIT_POSITIONS_MAX
+from aegis_cluster.monitoring import model
 
 _Number = Annotated[int, Meta(ge=0, lt=2**62)]
 
@@ -104,7 +105,7 @@ class Backup(Struct):
 
 
 class Work(Struct):
-    """`waiting`: the moves that have not begun."""
+    """`waiting`: the moves that have not begun. `backups`: those that run now."""
 
     moves: list[Move]
     waiting: int
@@ -112,6 +113,7 @@ class Work(Struct):
     rebalancing: bool
     backups: list[Backup]
     unknown: str | None = None
+    last_backup_seconds: int | None = None
 
 
 class TopicRow(Struct):
@@ -165,7 +167,8 @@ class Reader(Struct, omit_defaults=True):
 
 
 class TopicDetails(TopicRow):
-    """A topic with its partitions, settings and readers. `options`: as they are written."""
+    """A topic with its partitions, settings and readers. `options`: as they are written.
+    `queues`: their names; null if they are not known."""
 
     settings: dict[str, Any] | None
     may: May
@@ -175,6 +178,7 @@ class TopicDetails(TopicRow):
     options: dict[str, str] = {}
     may_alter: bool = False
     may_delete: bool = False
+    queues: list[str] | None = None
 
 
 class TopicOptions(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -553,6 +557,15 @@ class Feeds(Struct):
     feeds: list[Feed]
 
 
+class Consumers(Struct):
+    """A page of `total` consumers of all kinds, of which `troubled` need attention."""
+
+    total: int
+    troubled: int
+    consumers: list[model.Consumer]
+    unknown: str | None = None
+
+
 class Finding(Struct):
     """A reason, and what to do about it."""
 
@@ -571,3 +584,4 @@ class Explanation(Struct):
     blocked: bool
     summary: str
     findings: list[Finding]
+    consumer: model.Consumer | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -12,11 +13,12 @@ from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.cdc.commands import status_in, why_no_status
 from aegis_cluster.cdc.control_topic import feed_in, known_topic_of
 from aegis_cluster.client.admin.status import partition_json
-from aegis_cluster.errors import NotReady
+from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.explain.topics import settings_in_words
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import page, visibility, wanted
+from aegis_cluster.http.ui.watch import ANSWER_S
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.topic_roles import is_internal_topic
 
@@ -102,7 +104,15 @@ async def describe(watch: Watch, call: Call) -> shapes.TopicDetails:
         options={k.replace("-", "_"): v for k, v in settings_in_words(info.settings).items()},
         may_alter=may(Operation.ALTER) or may(Operation.ALTER_CONFIGS),
         may_delete=may(Operation.DELETE),
+        queues=await _queues_of(watch, call, name),
     )
+
+
+async def _queues_of(watch: Watch, call: Call, topic: str) -> list[str] | None:
+    with suppress(AegisError):
+        found = await watch.engine.list_subscriptions(topic, timeout=ANSWER_S)
+        return list(filter(visibility(call, Kind.QUEUE), (queue.name for queue in found)))
+    return None
 
 
 async def feeds(watch: Watch, call: Call) -> shapes.Feeds:

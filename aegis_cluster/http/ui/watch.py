@@ -21,11 +21,10 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.cache import Cached
-from aegis_cluster.http.metrics.cluster import Groups
-from aegis_cluster.http.metrics.collector import GROUPS_AT_ONCE, Collector
 from aegis_cluster.http.metrics.connectors import Connectors
 from aegis_cluster.http.ui.history import History
-from aegis_cluster.http.ui.letter_counts import LetterCounts
+from aegis_cluster.monitoring.census import Census, Found
+from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector, Groups
 from aegis_cluster.wire.messages.subscriptions import DescribeSubscription
 
 if TYPE_CHECKING:
@@ -61,14 +60,18 @@ class Watch:
         self._calm = Cached(self._survey_all, fresh_s=FRESH_S, share=SHARE)
         self._hurried = Cached(self._survey_all, fresh_s=PULSE_S, share=HURRIED_SHARE)
         self._shared: dict[object, Cached[Any]] = {}
-        self._collector = Collector(session)
+        self._collector = GroupCollector(session)
+        self._census = Census(session, self._collector)
+        self.consumers = Cached(self._take_census, fresh_s=FRESH_S, share=HURRIED_SHARE)
         self._tasks = Tasks()
-        self.letter_counts = LetterCounts(session, self._tasks)
+        self.letter_counts = self._census.letter_counts
         self._dialled: set[str] = set()
         self._silent: set[str] = set()
         self._state: object = None
         self._hurry_until = 0.0
         self._survey: Survey | None = None
+        self._surveyed: Survey
+        """The survey that belongs to `_groups`."""
         self._groups = Groups({}, "The groups have not answered yet.")
 
     async def shared(self, find: Callable[[Watch], Awaitable[T]]) -> T:
@@ -150,7 +153,8 @@ class Watch:
     # ---- groups
 
     async def _ask_groups(self) -> Groups:
-        self._groups = await self._collector.groups_at(await self.survey())
+        survey = await self.survey()
+        self._groups, self._surveyed = await self._collector.groups_at(survey), survey
         self.history.note_groups(self._groups)
         return self._groups
 
@@ -160,6 +164,10 @@ class Watch:
             async with asyncio.timeout(GLANCE_S):
                 return await self.groups.get()
         return self._groups
+
+    async def _take_census(self) -> Found:
+        groups = await self.groups.get()
+        return await self._census.at(self._surveyed, groups)
 
     # ---- the history
 
@@ -200,6 +208,7 @@ class Watch:
     async def close(self) -> None:
         await self._tasks.close()
         own: list[Cached[Any]] = [self.groups, self.queues, self._calm, self._hurried, self.pulse]
-        for recent in (*self._shared.values(), *own):
+        for recent in (*self._shared.values(), self.consumers, *own):
             await recent.close()
+        await self._census.close()
         await self._tasks.close()

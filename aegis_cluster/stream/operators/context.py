@@ -103,6 +103,8 @@ class Context:
     late: Counter[str] = field(default_factory=Counter)
     """The number of records that came too late, by step."""
     failures: int = 0
+    last_error: Exception | None = None
+    """That of the last skipped record, until it is reported."""
     repeating: set[int] = field(default_factory=set)
     """The steps that have had these records before a fill, and have reported their failures."""
     write_rows: Callable[[DatabaseSink, list[Any]], Awaitable[dict[int, Exception]]] = _unfenced
@@ -150,6 +152,7 @@ class Context:
                 offset=origin,
             ) from error
         self.count("skipped", 1)
+        self.last_error = error
         if self.on_error == "dead_letter":
             # A record gives one dead letter, even if several of its results fail.
             last = self.output.dead[-1] if self.output.dead else None

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.stream.runtime.commit_cycle import Cycle
 

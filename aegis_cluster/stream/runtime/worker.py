@@ -11,6 +11,8 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.tasks import Tasks, meanwhile
@@ -27,6 +29,7 @@ from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.own_offsets import with_advice
 from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
+from aegis_cluster.stream.runtime.reporting import report_of, subject_of
 from aegis_cluster.stream.runtime.shared_time import Board, EventTime
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
 from aegis_cluster.stream.sinks.table_sinks import Databases, TableSinks
@@ -46,6 +49,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.stores.changelog import Progress
     from aegis_cluster.stream.stores.sqlite_store import StateFolder
     from aegis_cluster.stream.stores.state_queries import Query
+    from aegis_cluster.wire.messages.reports import Report
 
 POLL_S: Final = 0.1
 TICK_S: Final = 0.25
@@ -91,6 +95,10 @@ class Worker:
         self._desk = Desk(engine, layout.topology.questions_topic, folder.identity, self._answer)
         self._table_sinks = TableSinks(tasks)
         self._end: EndOfInput | None = None
+        self._subject, self._links = (
+            subject_of(layout.topology),
+            report_of(layout.topology, settings),
+        )
         self._paused = False
         self._ticks = 0
         self._background = Tasks(self._member.fail)
@@ -148,6 +156,17 @@ class Worker:
         outage = self._table_sinks.outage or self._tasks.database_sinks.outage
         waits = f"{name} waits for a database. {outage.why}" if outage else ""
         return Health.of(self._member.failure.reason or ended or waits)
+
+    def _as_report(self) -> Report:
+        for context in (task.context for task in self._tasks.values()):
+            if context.last_error is not None:
+                self._tasks.engine.session.reporter.error(self._subject, context.last_error)
+                context.last_error = None
+        if outage := self._table_sinks.outage or self._tasks.database_sinks.outage:
+            return replace(self._links, state="waiting", trouble=f"A sink is down: {outage.why}")
+        if self._paused:
+            return replace(self._links, trouble="Its program has called pause().")
+        return replace(self._links, state="starting" if self.restoring else "running")
 
     async def pause(self) -> None:
         """Commit all processed records, and read no others until `resume`. The processor stays in
@@ -241,7 +260,11 @@ class Worker:
     async def _run(self) -> None:
         ZONES.set(self._committer.zones)
         try:
-            with self._tasks.engine.session.work.having(self):
+            session = self._tasks.engine.session
+            reported = session.reporter.running(
+                self._subject, self._as_report, self._member.failure
+            )
+            with session.work.having(self), reported:
                 await self._member.run(self._work)
         except asyncio.CancelledError as error:
             if self._main is None or self._main.cancelling():

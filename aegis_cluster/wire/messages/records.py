@@ -325,6 +325,10 @@ class FoundHistory(FoundOffsets):
     terms: tuple[TermSpan, ...] = ()
     fingerprint: Number = 0
     is_aborted: bool = False
+    unread_end: Number = 0
+    """Where that batch ends, if no reader gets it: a marker, or aborted. Since release 0.5."""
+    age_ms: Number | None = None
+    """Its age by the log's clock. Since release 0.5."""
 
 
 class ListOffsets(Request[Results]):

@@ -11,6 +11,7 @@ from chaos.application.features import (
     capture,
     event_store,
     messaging,
+    monitoring,
     processors,
     schemas,
 )
@@ -42,6 +43,7 @@ FEATURES: Final[dict[str, type[Feature]]] = {
     "live_tables": processors.LiveTables,
     "schemas": schemas.Schemas,
     "background": background.Block,
+    "monitoring": monitoring.Monitoring,
 }
 if not all(map(find_spec, HTTP_LIBRARIES)):  # the extra `http`
     del FEATURES["schemas"]

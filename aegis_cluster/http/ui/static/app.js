@@ -6,6 +6,7 @@ import { fill, h, patch } from "./lib/dom.js";
 import { icon } from "./lib/icons.js";
 import { jump } from "./lib/jump.js";
 import { badge, button, empty, heading, link, nameIn, notice, to } from "./lib/parts.js";
+import { consumers } from "./views/consumers.js";
 import { explain } from "./views/explain.js";
 import { feeds } from "./views/feeds.js";
 import { group, groups } from "./views/groups.js";
@@ -25,6 +26,7 @@ import { work } from "./views/work.js";
 const SECTIONS = [
   ["", "Overview", [overview]],
   ["topics", "Topics", [topics, topic, partition, message]],
+  ["consumers", "Consumers", [consumers]],
   ["groups", "Groups", [groups, group]],
   ["queues", "Queues", [queues, null, queue]],
   ["schedules", "Schedules", [schedules]],

@@ -1,6 +1,6 @@
 // Builds and updates elements. All text goes through here, and none is ever parsed as HTML.
 
-const SVG_TAGS = new Set(["svg", "path"]);
+const SVG_TAGS = new Set(["svg", "path", "foreignObject"]);
 const SPOKEN = new Set(["title", "aria-label"]);
 const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown"];
 // Control codes, and marks that are invisible or reorder the text around them.

@@ -26,7 +26,7 @@ export const duration = known((seconds) => {
 /** Partitions without a leader have no known rate. */
 export const topicRate = (topic) => rate(topic.leaderless ? null : topic.rate);
 
-/** Offsets are counted, and compaction leaves most of them empty. */
+/** Offsets are counted. Markers of transactions have some, and compaction leaves most of them empty. */
 export const stored = ({ messages, compacted }) => (compacted && messages ? "≤ " : "") + number(messages);
 
 /** Settings with their units in the values: {retention_ms: 60000} becomes [["retention", "60 s"]]. */

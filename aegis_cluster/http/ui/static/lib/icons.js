@@ -5,6 +5,7 @@ import { h } from "./dom.js";
 const PATHS = {
   overview: "M2 11h3.5l2.5-7 4 12 2.5-5H18",
   topics: "M3 5h14M3 10h14M3 15h9",
+  consumers: "M7.5 2.5h5v4h-5zM2.5 13.5h5v4h-5zM12.5 13.5h5v4h-5zM10 6.5V10M5 13.5V10h10v3.5",
   groups: "M7.5 9a2.75 2.75 0 1 0 0-5.5 2.75 2.75 0 0 0 0 5.5M2 16.5c0-6 11-6 11 0M13 4c2.5.5 2.5 4.2 0 4.7M15 12.3c2 .6 3 2 3 4.2",
   queues: "M2.5 11 5 4h10l2.5 7v5h-15zM2.5 11H7l1 2h4l1-2h4.5",
   schedules: "M3 5h14v12H3zM3 9h14M7 3v3M13 3v3",

@@ -2,7 +2,7 @@
 
 import { api, json, post } from "./api.js";
 import { fill, h } from "./dom.js";
-import { count, stored } from "./format.js";
+import { count, number } from "./format.js";
 import { choice, dialog, field, notice, to } from "./parts.js";
 
 // The name of an option, its label, and its choices or default.
@@ -17,6 +17,7 @@ const OPTIONS = [
   ["max_message_size", "Largest message", "1MB"],
 ];
 const COUNTS = ["partitions", "replication_factor"];
+const SIZES = ["retention_bytes", "max_message_size"];
 
 function control([name, label, usual], value) {
   if (!Array.isArray(usual)) return h("input", { value, placeholder: usual, ...(COUNTS.includes(name) && { type: "number", min: 1 }) });
@@ -33,13 +34,21 @@ function optionFields(present = {}) {
     const value = controls[index].value.trim();
     return value === before[index] ? [] : [[name, COUNTS.includes(name) ? Number(value) : value]];
   }));
+  // The API takes a plain number as bytes, which would delete nearly everything.
+  element.checked = () => {
+    const changes = element.changes();
+    for (const [name, label] of OPTIONS.filter(([name]) => SIZES.includes(name))) {
+      if (/^[^a-z]+$|\d$/i.test(changes[name] ?? "")) throw new Error(`${label} needs a unit, such as ${changes[name]}MB.`);
+    }
+    return changes;
+  };
   return element;
 }
 
 export function createTopic(page) {
   const [input, options] = [h("input", { required: true, spellcheck: "false" }), optionFields()];
   dialog("Create a topic", [field("Name", input), options], "Create", async () => {
-    const { name } = await post(api`/topics`, { name: input.value.trim(), ...options.changes() });
+    const { name } = await post(api`/topics`, { name: input.value.trim(), ...options.checked() });
     page.go(to`/topics/${name}`);
     return `Created ${name}`;
   });
@@ -54,18 +63,20 @@ export function alterTopic(page, { name, partitions, replicas, options: present 
       Object.keys(changed).some((option) => /retention|cleanup/.test(option)) && notice("Messages that the new settings do not keep are deleted for good.", "warn"));
   };
   dialog(`Settings of ${name}`, [options, warnings], "Save", async () => {
-    await json(api`/topics/${name}`, { method: "PATCH", body: options.changes() });
+    await json(api`/topics/${name}`, { method: "PATCH", body: options.checked() });
     page.go(to`/topics/${name}?tab=settings`);
     return `Changed ${name}`;
   });
 }
 
 export function deleteTopic(page, topic) {
-  const { name, groups } = topic;
+  const { name, groups, queues } = topic;
   const input = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
   dialog(`Delete ${name}`, [
-    h("p", `This deletes the topic and its messages${topic.messages == null ? "" : ` (${stored(topic)})`}, also delayed ones. It cannot be undone.`),
+    h("p", `This deletes the topic and its messages${topic.messages == null ? "" : ` (up to ${number(topic.messages)})`}, also delayed ones. It cannot be undone.`),
     groups.length > 0 && notice(`It is read by ${count(groups.length, "group")}, such as ${groups[0].name}.`, "warn"),
+    queues == null && notice("Its queues are deleted too. They cannot be listed now.", "warn"),
+    queues?.length > 0 && notice(`This also deletes ${count(queues.length, "queue")} with all waiting and parked tasks: ${queues.join(", ")}.`, "warn"),
     field("Type its name to confirm", input),
   ], "Delete", async () => {
     if (input.value.trim() !== name) throw new Error(`That is not ${name}.`);

@@ -12,7 +12,7 @@ function feed({ feed: name, partitions, records, status, skipped, unknown }) {
   const state = !status ? [unknown ? "Unknown" : "No connector seen"] : status.error ? ["Failed", "bad"] : (ROLES[status.role] ?? [status.role]);
   const snapshot = status?.snapshot;
   return card(topicLink(name), [
-    figures(["Records", number(records)], ["Partitions", number(partitions)], ["Behind the database", duration(status?.lag_seconds)],
+    figures(["Offsets", number(records)], ["Partitions", number(partitions)], ["Behind the database", duration(status?.lag_seconds)],
       ["Last report", status?.silent_s == null ? UNKNOWN : `${duration(status.silent_s)} ago`]),
     unknown && notice(`Here, ${unknown}.`, "info"),
     status?.error && notice(status.error),

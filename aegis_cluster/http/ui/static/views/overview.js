@@ -7,6 +7,7 @@ import { explanations } from "../lib/explanation.js";
 import { number, size, stored, topicRate } from "../lib/format.js";
 import { badge, card, figures, heading, lagOf, link, live, meter, muted, noneYet, notice, table, to, topicLink } from "../lib/parts.js";
 import { plots } from "../lib/plot.js";
+import { troubledConsumers } from "./consumers.js";
 import { groupLink, groupState } from "./groups.js";
 
 const EXPLAINED_MAX = 2;
@@ -45,7 +46,7 @@ function busiest(page, { topics }) {
   return table("Busiest topics", [
     ["Topic", (topic) => topicLink(topic.name)],
     ["Rate", (topic) => topicRate(topic), "number"],
-    ["Messages", stored, "number"],
+    ["Offsets", stored, "number"],
     ["Size", (topic) => size(topic.bytes), "number.wide"],
   ], topics);
 }
@@ -72,6 +73,7 @@ export function overview(page) {
     heading("Overview"),
     !page.me.sees_nodes && notice("The nodes are hidden, because you lack permission to describe the cluster.", "info"),
     top,
+    troubledConsumers(page, ROWS),
     plots(page),
     list,
     troubled,

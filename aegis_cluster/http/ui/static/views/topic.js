@@ -13,6 +13,7 @@ import { conditionsForm, conditionsOf, results } from "../lib/search.js";
 import { send } from "../lib/send.js";
 import { tail } from "../lib/tail.js";
 import { alterTopic, deleteTopic } from "../lib/topic_forms.js";
+import { otherConsumers } from "./consumers.js";
 import { explainLink } from "./explain.js";
 import { groupLink } from "./groups.js";
 import { message } from "./message.js";
@@ -73,7 +74,7 @@ function consumers(page, { name }) {
   const draw = (topic) => card("Groups", [topic.unknown && notice(topic.unknown, "warn"), topic.groups.length
     ? table("Groups", [["Group", (row) => groupLink(row.name)], ["Lag", lagOf, "number"]], topic.groups)
     : !topic.unknown && noneYet(page, "groups", "They appear here once they read this topic.")]);
-  return [live(page, api`/topics/${name}`, draw, 1000), queueList(page, name)];
+  return [live(page, api`/topics/${name}`, draw, 1000), queueList(page, name), otherConsumers(page, name)];
 }
 
 function settings(page, { name }) {
@@ -114,7 +115,7 @@ export function topic(page, name) {
     newest = topic;
     if (!content.firstChild) begin(topic);
     trouble.of(topic.leaderless || topic.under_replicated ? [name] : []);
-    return figures(["Messages", stored(topic)], ["Rate", topicRate(topic)], ["Size", size(topic.bytes)],
+    return figures(["Offsets", stored(topic)], ["Rate", topicRate(topic)], ["Size", size(topic.bytes)],
       ["Partitions", [number(topic.partitions), h("small.muted.wide", ` × ${count(topic.replicas, "replica")}`)]],
       ["Keeps", kept(topic.settings)], ["State", badge(...health(topic))]);
   }, 1000);

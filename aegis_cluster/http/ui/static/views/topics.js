@@ -7,7 +7,7 @@ import { number, size, stored, topicRate } from "../lib/format.js";
 import { badge, button, command, heading, listing, noneYet, topicLink } from "../lib/parts.js";
 import { createTopic } from "../lib/topic_forms.js";
 
-const SORTS = [["name", "By name"], ["rate", "By rate"], ["messages", "By messages"], ["bytes", "By size"]];
+const SORTS = [["name", "By name"], ["rate", "By rate"], ["messages", "By offsets"], ["bytes", "By size"]];
 
 function tags(topic) {
   const all = [topic.holds_events && "events", topic.kind === "cdc" && "feed", topic.compacted && "compacted"];
@@ -19,7 +19,7 @@ export const TOPIC_FIGURES = [
   ["Partitions", (topic) => number(topic.partitions), "number.wide"],
   ["Replicas", (topic) => number(topic.replicas), "number.wide"],
   ["Rate", (topic) => topicRate(topic), "number.wide"],
-  ["Messages", stored, "number"],
+  ["Offsets", stored, "number"],
   ["Size", (topic) => size(topic.bytes), "number.wide"],
 ];
 

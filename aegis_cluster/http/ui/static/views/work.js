@@ -2,7 +2,7 @@
 
 import { api } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { number, size } from "../lib/format.js";
+import { duration, number, size } from "../lib/format.js";
 import { badge, card, command, empty, figures, heading, link, live, meter, muted, table, to } from "../lib/parts.js";
 import { explainLink } from "./explain.js";
 
@@ -13,10 +13,11 @@ function progress({ topic, partition, bytes, bytes_left, stuck }) {
   return h("div.actions", meter("Copied", Math.max(bytes - bytes_left, 0), bytes), muted(`${size(bytes_left)} left`));
 }
 
-function draw({ moves, waiting, bytes_left, rebalancing, backups, unknown }) {
+function draw({ moves, waiting, bytes_left, rebalancing, backups, unknown, last_backup_seconds: last }) {
   return [
     figures(["Moves", number(moves.length)], ["Waiting to move", number(waiting)], ["Left to copy", size(bytes_left)],
-      ["Rebalancing", rebalancing ? "Yes" : "No"], ["Backups", number(unknown ? null : backups.length)]),
+      ["Rebalancing", rebalancing ? "Yes" : "No"], ["Backups running", number(unknown ? null : backups.length)],
+      ["Last backup", last == null ? "None" : `${duration(last)} ago`]),
     card("Moves", moves.length
       ? table("Moves", [
         ["Partition", (move) => move.topic === HIDDEN ? muted(HIDDEN) : link(to`/topics/${move.topic}?tab=partitions`, `${move.topic}/${move.partition}`)],

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.replay import DeadLetters, LetterCount
 from aegis_cluster.errors import AegisError
-from aegis_cluster.http.cache import OLD_S_MAX
+from aegis_cluster.limits import FIGURES_OLD_S_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.tasks import Tasks
@@ -41,7 +41,7 @@ class LetterCounts:
         if key not in self._known or now >= self._known[key].time + FRESH_S:
             await asyncio.wait([self._tasks.once(key, partial(self._count, key))], timeout=WAIT_S)
         known = self._known.get(key)
-        if known is None or now > known.time + OLD_S_MAX:
+        if known is None or now > known.time + FIGURES_OLD_S_MAX:
             return None, "The dead letters are still being counted."
         return (known.found.total, None) if known.found and not known.error else (None, known.error)
 

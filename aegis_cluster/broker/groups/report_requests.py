@@ -1,0 +1,89 @@
+"""Handles the requests of `wire.messages.reports`.
+
+Until the cluster is finalized, reports stay in the coordinator's memory.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from aegis_cluster import versions
+from aegis_cluster.errors import Refused
+from aegis_cluster.limits import MIB
+from aegis_cluster.wire.messages import reports as messages
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.command_log import Coordinators
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.groups.coordinator import GroupCoordinator
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.ids import LogIndex
+
+PAGE_BYTES: Final = 1 * MIB
+TEND_MS: Final = 5_000
+"""The interval at which the log learns of processes that have gone without a word."""
+
+
+class ReportRequests:
+    """The requests of one shard."""
+
+    def __init__(self, env: Environment, coordinators: Coordinators[GroupCoordinator]) -> None:
+        self._env = env
+        self._coordinators = coordinators
+        env.parts.register(
+            jobs=[(TEND_MS, self._tend)],
+            handlers={
+                messages.SendReport: coordinators.passes(self._hear),
+                messages.ForgetReports: coordinators.passes(_forget),
+                messages.ListReports: coordinators.answers(_page),
+            },
+        )
+
+    def _hear(
+        self, coordinator: GroupCoordinator, exchange: Exchange, request: messages.SendReport
+    ) -> None:
+        coordinator.reports.hear(exchange.client.key, *request)
+        if (index := self._store(coordinator, request.subject)) is None:
+            exchange.reply([])
+        else:
+            coordinator.answer_at(index, exchange, [])
+
+    def _store(self, coordinator: GroupCoordinator, subject: messages.Subject) -> LogIndex | None:
+        is_allowed = versions.may_write(versions.REPORTS, self._env.table.release)
+        if is_allowed and (kept := coordinator.reports.to_store(subject)):
+            with suppress(Refused):  # as on a full disk; a later round stores it
+                index = coordinator.write([kept]).index
+                coordinator.reports.stored(kept)
+                return index
+        return None
+
+    def _tend(self) -> None:
+        for coordinator in (it for it in self._coordinators if it.is_current):
+            if old := coordinator.reports.forget_leftovers(self._env.table.topics.__contains__):
+                with suppress(Refused):  # the next coordinator finds them again
+                    coordinator.write(old)
+            for subject in coordinator.reports:
+                self._store(coordinator, subject)
+
+
+def _forget(
+    coordinator: GroupCoordinator, exchange: Exchange, request: messages.ForgetReports
+) -> None:
+    if command := coordinator.reports.forget(request.subject):
+        coordinator.answer_at(coordinator.write([command]).index, exchange, [])
+    else:
+        coordinator.read(exchange, list)
+
+
+def _page(coordinator: GroupCoordinator, request: messages.ListReports) -> messages.Reports:
+    rows: list[messages.Reported] = []
+    size = 0
+    for subject in sorted(coordinator.reports)[request.skip :]:
+        if size > PAGE_BYTES:
+            return messages.Reports(tuple(rows), request.skip + len(rows))
+        rows.append(coordinator.reports.row(subject))
+        size += len(msgspec.msgpack.encode(rows[-1]))
+    return messages.Reports(tuple(rows), None)

@@ -1,0 +1,188 @@
+"""Keeps what consumers report about themselves, and knows which of their processes are alive.
+
+The idea: reports are frequent, so they stay in the coordinator's memory, by connection. The log
+gets one summary of each consumer when its state changes, and otherwise every `STORE_MS`. So a
+consumer that never returns stays known, and the next coordinator can tell for how long it is away.
+
+The rule it protects: a process counts as running only while it says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from aegis_cluster.broker.groups.commands import DropReport, KeepReport
+from aegis_cluster.errors import Misuse, Refused
+from aegis_cluster.limits import (
+    CONNECTOR_SILENT_S,
+    REPORTS_OF_ANCHOR_MAX,
+    REPORTS_OF_COORDINATOR_MAX,
+)
+from aegis_cluster.wire.messages.reports import ENDED, IN_GROUP, SILENT, Reported
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.wire.messages.reports import Fault, Report, Subject
+
+SILENT_MS: Final = round(1_000 * CONNECTOR_SILENT_S)
+STORE_MS: Final = 10_000
+DEAD_MS: Final = 300_000
+"""A process that is silent for this long counts as ended, even if its connection is open."""
+LEFTOVER_MS: Final = 7 * 86_400_000
+"""How long the errors of groups and queues stay, and the reports about a deleted topic."""
+_WORST_FIRST: Final = {"waiting": 0, "starting": 1, "running": 2}
+
+
+class _Process(NamedTuple):
+    report: Report
+    heard_ms: int
+    moved_ms: int
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        offsets = self.report.offsets or ()
+        return _WORST_FIRST.get(self.report.state, 3), sum(offset for _, offset in offsets)
+
+
+@dataclass(slots=True)
+class _Consumer:
+    """last: the newest report. stored: what the log has. is_inherited: `last` is from the log, and
+    its process may not have found this coordinator yet."""
+
+    last: _Process | None = None
+    fault: Fault | None = None
+    fault_ms: int = 0
+    stored: KeepReport | None = None
+    stored_ms: int = 0
+    is_inherited: bool = False
+    processes: dict[object, _Process] = field(default_factory=dict)
+
+
+class Reports:
+    """The consumers of one coordinator. Times are those of its log."""
+
+    def __init__(
+        self, stored: Mapping[Subject, KeepReport], time: LogTime, *, clients_are_gone: bool
+    ) -> None:
+        self._time = time
+        self._consumers: dict[Subject, _Consumer] = {}
+        for subject, kept in stored.items():
+            last = None if kept.report is None else _Process(kept.report, *kept.times[:2])
+            self._consumers[subject] = _Consumer(
+                last, kept.fault, kept.times[2], kept, 0, not clients_are_gone
+            )
+
+    def hear(
+        self, origin: object, subject: Subject, report: Report | None, fault: Fault | None
+    ) -> None:
+        """Note a report. Raises `Refused` if there is no room for another consumer."""
+        if subject not in self._consumers:
+            self._check_room(subject)
+        consumer, now_ms = self._consumers.setdefault(subject, _Consumer()), self._time.now()
+        if fault is not None:
+            consumer.fault, consumer.fault_ms = fault, now_ms
+        if report is None:
+            return
+        before = consumer.processes.pop(origin, consumer.last)
+        if before is not None and report.offsets is None:
+            old = before.report
+            report = replace(
+                report, offsets=old.offsets, identity=old.identity, is_partial=old.is_partial
+            )
+        is_still = before is not None and before.report.offsets == report.offsets
+        consumer.last = _Process(report, now_ms, before.moved_ms if before and is_still else now_ms)
+        consumer.is_inherited = False
+        if report.state not in ENDED:
+            consumer.processes[origin] = consumer.last
+
+    def _check_room(self, subject: Subject) -> None:
+        beside = sum(other.anchor == subject.anchor for other in self._consumers)
+        if beside >= REPORTS_OF_ANCHOR_MAX or len(self._consumers) >= REPORTS_OF_COORDINATOR_MAX:
+            raise Refused(
+                "The cluster keeps no further reports of consumers. Remove the retired ones with"
+                " `aegis consumer forget`."
+            )
+
+    def client_gone(self, origin: object) -> None:
+        for consumer in self._consumers.values():
+            consumer.processes.pop(origin, None)
+
+    def forget(self, subject: Subject) -> DropReport | None:
+        """Forget a consumer, and return what the log needs. Raises `Misuse` while it runs."""
+        consumer = self._consumers.get(subject)
+        if consumer is not None and self._alive(consumer):
+            raise Misuse(f"A process still runs this {subject.kind}. Stop it first.")
+        return self._drop(subject)
+
+    def forget_group(self, group: str) -> list[DropReport]:
+        subjects = [it for it in self._consumers if it.kind in IN_GROUP and it.name == group]
+        return [command for it in subjects if (command := self._drop(it))]
+
+    def forget_leftovers(self, exists: Callable[[str], bool]) -> list[DropReport]:
+        """exists: whether there is a topic with a name."""
+        old = [
+            subject
+            for subject, it in self._consumers.items()
+            if (it.last is None or (subject.topic and not exists(subject.topic)))
+            and self._time.age(max(it.fault_ms, it.last.heard_ms if it.last else 0)) > LEFTOVER_MS
+        ]
+        return [command for subject in old if (command := self._drop(subject))]
+
+    def _drop(self, subject: Subject) -> DropReport | None:
+        consumer = self._consumers.pop(subject, None)
+        return DropReport(subject) if consumer and consumer.stored else None
+
+    # ---- for the log
+
+    def __iter__(self) -> Iterator[Subject]:
+        return iter(self._consumers)
+
+    def to_store(self, subject: Subject) -> KeepReport | None:
+        """Return the summary that the log should get now, if any."""
+        consumer = self._consumers[subject]
+        shown = self._shown(consumer)
+        report, *times = shown or (None, 0, 0)
+        kept = KeepReport(subject, report, consumer.fault, (*times, consumer.fault_ms))  # type: ignore[arg-type]
+        if (before := consumer.stored) is None:
+            return kept
+        if kept == before:
+            return None
+        is_same = (report and report.state) == (before.report and before.report.state)
+        is_same &= (kept.fault is None) == (before.fault is None)
+        is_early = consumer.processes and self._time.age(consumer.stored_ms) < STORE_MS
+        return None if is_same and is_early else kept
+
+    def stored(self, kept: KeepReport) -> None:
+        consumer = self._consumers[kept.subject]
+        consumer.stored, consumer.stored_ms = kept, self._time.now()
+
+    # ---- for lists
+
+    def row(self, subject: Subject) -> Reported:
+        consumer, age = self._consumers[subject], self._time.age
+        fault = consumer.fault, max(0, age(consumer.fault_ms))
+        if (shown := self._shown(consumer)) is None:
+            return Reported(subject, None, 0, 0, 0, *fault)
+        count = len(self._alive(consumer)) or int(shown.report.state not in (*ENDED, SILENT))
+        times = max(0, age(shown.heard_ms)), max(0, age(shown.moved_ms))
+        return Reported(subject, shown.report, count, *times, *fault)
+
+    def _alive(self, consumer: _Consumer) -> list[_Process]:
+        age = self._time.age
+        for origin in [o for o, it in consumer.processes.items() if age(it.heard_ms) > DEAD_MS]:
+            del consumer.processes[origin]
+        return [it for it in consumer.processes.values() if age(it.heard_ms) <= SILENT_MS]
+
+    def _shown(self, consumer: _Consumer) -> _Process | None:
+        if alive := self._alive(consumer):
+            return min(alive, key=lambda process: process.rank)
+        if (last := consumer.last) is None or last.report.state in ENDED:
+            return last
+        if consumer.is_inherited and self._time.age(last.heard_ms) <= STORE_MS + SILENT_MS:
+            return last
+        state = SILENT if consumer.processes else "stopped"
+        return last._replace(report=replace(last.report, state=state, trouble=""))

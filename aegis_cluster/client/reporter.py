@@ -1,0 +1,223 @@
+"""Tells the cluster what the consumers of one engine are doing; see `monitoring`.
+
+The idea: a consumer only says how to look at it. One task of the engine looks every second, and
+sends what has changed. So nothing is added to the handling of a record.
+
+The rule it protects: no failure to report ever reaches a consumer, or makes it wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import Context
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from aegis_cluster.basics.passwords import without_passwords
+from aegis_cluster.basics.tasks import Tasks, together
+from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.client.connection.coordinators import ask_coordinator
+from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.errors import AegisError, Forbidden, UnsupportedVersion
+from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, REPORT_NAMES_MAX, REPORT_TEXT_CHARS_MAX
+from aegis_cluster.wire.messages.reports import Fault, Report, SendReport, Subject
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.failure import Failure
+    from aegis_cluster.client.connection.cluster import ClusterClient
+
+    Look = Callable[[], Report]
+
+LOOK_S: Final = 1.0
+GAP_S: Final = 0.25
+"""The least time between two looks, however often consumers begin and end."""
+REPEAT_S: Final = 5.0
+"""A report that has not changed is repeated after this time, as a sign of life."""
+SEND_S: Final = 5.0
+REFUSED_S: Final = 60.0
+LEAVE_S: Final = 2.0
+"""How long an engine that closes waits for its last reports."""
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Consumer:
+    """looks: one for each running instance. end, fault: what is still to be sent."""
+
+    looks: list[Look] = field(default_factory=list)
+    end: Report | None = None
+    fault: Fault | None = None
+    sent: Report | None = None
+    sent_at: float = -math.inf
+    refused_until: float = -math.inf
+
+
+class Reporter:
+    """The reports of one engine. It belongs to the engine's event loop."""
+
+    def __init__(self, cluster: Callable[[], ClusterClient | None]) -> None:
+        """cluster: returns the engine's client; None while the engine is not open."""
+        self._cluster = cluster
+        self._consumers: dict[Subject, _Consumer] = {}
+        self._tasks = Tasks()
+        self._sending: asyncio.Task[None] | None = None
+        self._closing, self._news = asyncio.Event(), asyncio.Event()
+        self._is_unheard = False
+
+    @contextmanager
+    def running(
+        self, subject: Subject, look: Look, failure: Failure | None = None
+    ) -> Iterator[None]:
+        """Report a consumer during the block, and then how it has ended. failure: has its error, if
+        the block does not raise that."""
+        consumer, raised = self._of(subject), None
+        consumer.looks.append(look)
+        self._news.set()
+        try:
+            yield
+        except Exception as error:
+            raised = error
+            raise
+        finally:
+            consumer.looks.remove(look)
+            self._ended(subject, look, raised or (failure.error if failure else None))
+
+    @contextmanager
+    def starting(self, subject: Subject, look: Look) -> Iterator[None]:
+        """Report a consumer as failed if the block raises."""
+        try:
+            yield
+        except Exception as error:
+            self._ended(subject, look, error)
+            raise
+
+    def error(
+        self, subject: Subject, error: BaseException | str, *, is_fatal: bool = False
+    ) -> None:
+        """Note the last error of a consumer."""
+        self._of(subject).fault = fault_of(error, is_fatal=is_fatal)
+
+    def _ended(self, subject: Subject, look: Look, error: BaseException | None) -> None:
+        if error is not None:
+            self.error(subject, error, is_fatal=True)
+        state = "stopped" if error is None else "failed"
+        self._of(subject).end = replace(_looked(look), state=state, trouble="")
+        self._news.set()
+
+    def _of(self, subject: Subject) -> _Consumer:
+        if self._cluster() is None:
+            return _Consumer()
+        if self._sending is None or self._sending.done():
+            self._closing, self._news = asyncio.Event(), asyncio.Event()
+            # In the context of a job, it would count as work that the handler has left behind.
+            self._sending = self._tasks.start_awaited(self._keep_sending(), context=Context())
+        return self._consumers.setdefault(subject, _Consumer())
+
+    async def _keep_sending(self) -> None:
+        while self._consumers:
+            is_last = self._closing.is_set()
+            self._news.clear()
+            await together(self._send, list(self._consumers))
+            if is_last:
+                return
+            if not await is_set_within(self._closing, GAP_S):
+                await is_set_within(self._news, LOOK_S - GAP_S)
+
+    async def _send(self, subject: Subject) -> None:
+        consumer, cluster = self._consumers[subject], self._cluster()
+        if cluster is None or cluster.now() < consumer.refused_until:
+            return
+        report = _looked(consumer.looks[0]) if consumer.looks else consumer.end
+        end, fault, now = consumer.end, consumer.fault, cluster.now()
+        if report is None and fault is None:
+            del self._consumers[subject]
+        elif fault or end or report != consumer.sent or now >= consumer.sent_at + REPEAT_S:
+            named = subject._replace(name=_encodable(subject.name))
+            request = SendReport(named, report and _fitted(report, subject, cluster), fault)
+            if await self._is_taken(cluster, request, consumer):
+                consumer.sent, consumer.sent_at = report, now
+                consumer.end = None if consumer.end is end else consumer.end
+                consumer.fault = None if consumer.fault is fault else consumer.fault
+
+    async def _is_taken(
+        self, cluster: ClusterClient, request: SendReport, consumer: _Consumer
+    ) -> bool:
+        try:
+            await ask_coordinator(cluster, request, cluster.deadline_in(SEND_S))
+        except AegisError as error:
+            self._is_unheard = is_passing(error)
+            if not self._is_unheard:
+                is_usual = isinstance(error, Forbidden | UnsupportedVersion)
+                is_news = not is_usual and consumer.refused_until < 0
+                text = "The %s %s is missing in the monitoring. %s"
+                kind, topic, name = request.subject
+                log.log(
+                    logging.WARNING if is_news else logging.DEBUG, text, kind, name or topic, error
+                )
+                consumer.refused_until = cluster.now() + REFUSED_S
+            return False
+        self._is_unheard = False
+        return True
+
+    async def close(self) -> None:
+        """Send the last reports, unless the cluster has stopped answering."""
+        self._closing.set()
+        self._news.set()
+        try:
+            if not self._is_unheard:
+                await self._tasks.wait(LEAVE_S)
+        finally:
+            await self._tasks.close()
+
+
+def fault_of(error: BaseException | str, *, is_fatal: bool = False) -> Fault:
+    """error: an exception, or the reason that a program has given for rejecting a message."""
+    if isinstance(error, str):
+        return Fault("Rejected", _sentence(error))
+    try:
+        text = " ".join([str(error), *getattr(error, "__notes__", ())])
+    except Exception:  # noqa: BLE001 - the `__str__` of a user's class
+        text = ""
+    return Fault(_sentence(type(error).__name__, 64), _sentence(text), is_fatal)
+
+
+def _looked(look: Look) -> Report:
+    try:
+        return look()
+    except Exception:
+        log.debug("A consumer cannot describe itself.", exc_info=True)
+        return Report("starting")
+
+
+def _fitted(report: Report, subject: Subject, cluster: ClusterClient) -> Report:
+    """Complete a report, and keep it within the limits."""
+    info = cluster.metadata.topics.get(subject.topic)
+    return replace(
+        report,
+        trouble=_sentence(report.trouble),
+        client=f"{socket.gethostname()}:{os.getpid()}"[:GROUP_NAME_CHARS_MAX],
+        reads=report.reads[:REPORT_NAMES_MAX],
+        writes=report.writes[:REPORT_NAMES_MAX],
+        source=_sentence(report.source, GROUP_NAME_CHARS_MAX),
+        sinks=tuple(_sentence(it, GROUP_NAME_CHARS_MAX) for it in report.sinks[:REPORT_NAMES_MAX]),
+        identity=info.identity if info else 0,
+    )
+
+
+def _sentence(text: str, chars_max: int = REPORT_TEXT_CHARS_MAX) -> str:
+    """One short line that can be encoded. Passwords go first, because a cut could hide one."""
+    line = _encodable(" ".join(without_passwords(text[: 8 * chars_max]).split()))
+    return line if len(line) <= chars_max else f"{line[: chars_max - 1]}…"
+
+
+def _encodable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()

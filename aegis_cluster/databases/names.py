@@ -1,0 +1,39 @@
+"""Names a database for people who watch its readers and writers. No name has a password."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from functools import lru_cache
+
+from aegis_cluster.basics.passwords import without_passwords
+from aegis_cluster.databases.address import Address
+from aegis_cluster.databases.postgres import library
+
+_POSTGRES = "postgresql://"
+
+
+def name_of(database: object) -> str:
+    """Return the absolute path or the URL of an address or a target; else what it calls itself."""
+    if (address := database if isinstance(database, Address) else Address.of(database)) is None:
+        name = getattr(database, "name", None) or getattr(database, "__name__", None)
+        return without_passwords(name) if isinstance(name, str) else type(database).__name__
+    if address.is_postgres:
+        return _url_of(address.place) + (f".{address.schema}" if address.schema else "")
+    return address.place if address.place == ":memory:" else os.path.abspath(address.place)
+
+
+def short(name: str) -> str:
+    """Leave out the folders, which often change with each deployment."""
+    return name.removeprefix(_POSTGRES) if name.startswith(_POSTGRES) else os.path.basename(name)
+
+
+@lru_cache(maxsize=64)
+def _url_of(dsn: str) -> str:
+    with suppress(Exception):  # whoever connects says what is wrong
+        parts = library().extensions.parse_dsn(dsn)
+        server = ":".join(parts[part] for part in ("host", "port") if part in parts)
+        place = f"{server}/{parts.get('dbname', '')}"
+        if "@" not in place:  # or it has a piece of a password that was not escaped
+            return _POSTGRES + place
+    return _POSTGRES + "?"

@@ -1,0 +1,62 @@
+"""The metrics of all consumers, whatever their kind.
+
+An error's text may quote a message, and differs each time, so only its type is a label. A sample
+also has the label of each resource that its consumer's name mentions, which decides who gets it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from aegis_cluster.http.metrics.text import Metric
+from aegis_cluster.monitoring.model import STATES
+from aegis_cluster.monitoring.states import judged
+from aegis_cluster.wire.messages.reports import IN_GROUP
+
+if TYPE_CHECKING:
+    from aegis_cluster.monitoring.census import Found
+    from aegis_cluster.wire.messages.reports import Subject
+
+
+def consumer_metrics(found: Found) -> Iterator[Metric]:
+    prefix = "aegis_consumer_"
+    state = Metric(f"{prefix}state", "1 for the state that a consumer is in.")
+    processes = Metric(f"{prefix}processes", "Number of processes that run it.")
+    lag = Metric(f"{prefix}lag", "Number of records, tasks or ticks that it has not done.")
+    lag_s = Metric(f"{prefix}lag_seconds", "Age of the oldest of them.")
+    unknown = Metric(f"{prefix}lag_unknown", "1 if a part of its lag is not known.")
+    error = Metric(f"{prefix}last_error_age_seconds", "Time since its last error, with the type.")
+    tasks = Metric("aegis_queue_tasks", "Number of a queue's tasks in each state.")
+    oldest = Metric("aegis_queue_oldest_task_seconds", "Age of the oldest task that is not done.")
+    for facts in found.facts:
+        consumer = judged(facts)
+        labels = {"kind": consumer.kind, "consumer": consumer.name, **_resources(facts.subject)}
+        for name in STATES:
+            state.add(int(name == consumer.state), **labels, state=name)
+        unknown.add(int(consumer.unknown is not None), **labels)
+        if consumer.state != "unknown":
+            processes.add(consumer.processes, **labels)
+        for part in consumer.topics:
+            for metric, value in ((lag, part.lag), (lag_s, part.lag_seconds)):
+                if value is not None:
+                    metric.add(value, **labels | {"topic": part.topic})
+        if last := consumer.last_error:
+            error.add(last.age_seconds, **labels, error=last.type)
+        if counts := consumer.tasks:
+            for name in ("waiting", "running", "delayed", "parked", "dead"):
+                if (count := getattr(counts, name)) is not None:
+                    tasks.add(count, **labels, state=name)
+            if counts.oldest_seconds is not None:
+                oldest.add(round(counts.oldest_seconds, 3), **labels)
+    listed = Metric("aegis_consumers_listed", "0 while consumers may be missing here.")
+    listed.add(int(found.unknown is None))
+    yield from (state, processes, lag, lag_s, unknown, error, tasks, oldest, listed)
+
+
+def _resources(subject: Subject) -> dict[str, str]:
+    kind, topic, name = subject
+    labels = {"topic": topic} if topic else {}
+    if kind in IN_GROUP or kind == "queue":
+        labels["queue" if kind == "queue" else "consumergroup"] = name
+    return labels

@@ -1,0 +1,32 @@
+"""The route that lists the consumers of all kinds."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui.parameters import page, wanted
+from aegis_cluster.monitoring.states import judged
+
+if TYPE_CHECKING:
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.monitoring.model import Consumer
+
+
+async def listed(watch: Watch, call: Call) -> shapes.Consumers:
+    """Those that need attention come first, so that no page size hides them."""
+    found, permits = await watch.consumers.get(), visit_of(call.request).permits
+    rows = [judged(seen) for facts in found.facts if (seen := facts.seen_by(permits))]
+    if topic := call.request.query_params.get("topic"):
+        rows = [row for row in rows if topic in (*row.reads, *row.writes)]
+    text = wanted(call)
+    rows = [row for row in rows if text in _words(row)]
+    rows.sort(key=lambda row: not row.needs_attention)
+    troubled = sum(row.needs_attention for row in rows)
+    return shapes.Consumers(len(rows), troubled, page(call, rows), found.unknown)
+
+
+def _words(row: Consumer) -> str:
+    return " ".join([row.label, row.state, *row.reads, *row.writes]).casefold()

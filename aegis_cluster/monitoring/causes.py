@@ -1,0 +1,133 @@
+"""Explains the state of a consumer, also by those that write its input."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.explain.findings import Finding, counted, explanation, seconds
+from aegis_cluster.monitoring.states import waiting_in_words
+from aegis_cluster.topic_roles import HIDDEN_TOPIC
+
+if TYPE_CHECKING:
+    from aegis_cluster.explain.findings import Explanation
+    from aegis_cluster.monitoring.model import Consumer
+
+_ADVICE: Final = {
+    "no_answer": "Ask again in a moment; if that does not help, look at `aegis cluster status`.",
+    "no_leader": "`aegis cluster status` shows which nodes are missing.",
+    "error": "Correct the cause of its last error, and start it again.",
+    "retrying": "It tries again by itself, and continues once the cause is gone.",
+    "silent": "Look at that process. If you restart it, it continues where it has stopped.",
+    "no_progress": "Its handler or its database is slow or hangs. Look at its process.",
+    "paused": "Call resume().",
+    "transaction": "`aegis txn list` shows whose it is. It ends by its timeout at the latest.",
+    "limit": "Replay the parked tasks, or settle the others.",
+}
+_DOWN: Final = ("stuck", "failed", "stopped")
+
+
+def explain_consumer(consumer: Consumer, others: Sequence[Consumer]) -> Explanation:
+    findings = [_state(consumer), *_given_up(consumer), *remarks(consumer, others)]
+    if consumer.unknown and consumer.state != "unknown":
+        findings.append(Finding("lag_unknown", f"Its lag is not fully known. {consumer.unknown}"))
+    if consumer.lag == 0:
+        findings = [replace(it, blocks=True) if it.code == "starved" else it for it in findings]
+    return explanation(consumer.kind, consumer.name, findings)
+
+
+def remarks(consumer: Consumer, others: Sequence[Consumer]) -> Iterator[Finding]:
+    """What a consumer's own offsets and members do not tell. None of it blocks."""
+    if error := consumer.last_error:
+        ago = seconds(round(1000 * error.age_seconds))
+        yield Finding("last_error", f"Its last error, {ago} ago: {error}")
+    for topic, writer in _down_before(consumer, others):
+        yield Finding(
+            "starved",
+            f"The input of the {consumer.label} depends on {topic}, and the {writer.label} that"
+            f" writes it {state_in_words(writer)}. {writer.why}",
+            f"`{explaining(writer)}` says more.",
+            who=(writer.name,),
+        )
+
+
+def summary(consumer: Consumer) -> Finding:
+    """The state and lag in one finding that does not block."""
+    return replace(_state(consumer), code="state", do="", blocks=False)
+
+
+def explaining(consumer: Consumer) -> str:
+    return f"aegis explain {consumer.kind} {shlex.quote(consumer.name)}"
+
+
+def retiring(consumer: Consumer) -> str:
+    """The command that removes a consumer from the monitoring."""
+    topic, _, name = consumer.name.partition("/")
+    words = {
+        "queue": ["subscription", "delete", topic, name],
+        "schedule": ["schedule", "delete", topic, name],
+        "outbox": ["group", "delete", f"cdc-outbox/{consumer.name}"],
+        "debezium": ["group", "delete", f"cdc-debezium/{consumer.name}"],
+        "group": ["group", "delete", consumer.name],
+        **{kind: ["stream", "delete", consumer.name] for kind in ("processor", "view")},
+    }
+    forgetting = ["consumer", "forget", consumer.name, "--kind", consumer.kind]
+    return shlex.join(["aegis", *words.get(consumer.kind, forgetting)])
+
+
+def reader_of(topic: str, consumer: Consumer) -> Finding:
+    """A line for the explanation of a topic."""
+    part = next((it for it in consumer.topics if it.topic == topic), consumer)
+    waiting = waiting_in_words(consumer.kind, part.lag, part.lag_seconds)
+    return Finding(
+        "reader_behind" if part.lag else "reader",
+        f"{consumer.kind.capitalize()} {consumer.name} {state_in_words(consumer)}, and {waiting}.",
+        f"`{explaining(consumer)}` says why." if consumer.needs_attention else "",
+        who=(consumer.name,),
+    )
+
+
+def state_in_words(consumer: Consumer) -> str:
+    words = {"failed": "has failed", "unknown": "is in an unknown state"}
+    return words.get(consumer.state, f"is {consumer.state}")
+
+
+def _state(consumer: Consumer) -> Finding:
+    waiting = waiting_in_words(consumer.kind, consumer.lag, consumer.lag_seconds)
+    what = f"The {consumer.label} {state_in_words(consumer)}, and {waiting}. {consumer.why}"
+    do = _ADVICE.get(consumer.cause, "")
+    if consumer.state == "failed" and consumer.last_error:
+        what += f" {consumer.last_error}"
+    if consumer.state == "stopped":
+        do = f"Start it. If it is retired, run `{retiring(consumer)}`."
+    elif consumer.cause == "no_progress" and consumer.client:
+        do = f"{do.removesuffix('.')}, {consumer.client}."
+    is_idle = consumer.state == "stopped" and consumer.lag == 0
+    blocks = consumer.state in (*_DOWN, "unknown") and not is_idle
+    return Finding(consumer.cause, what, do, blocks, (consumer.client,) if consumer.client else ())
+
+
+def _given_up(consumer: Consumer) -> Iterator[Finding]:
+    if (tasks := consumer.tasks) and (tasks.parked or tasks.dead):
+        topic, _, name = consumer.name.partition("/")
+        yield Finding(
+            "given_up",
+            f"It has {counted(tasks.parked, 'parked task')} and"
+            f" {counted(tasks.dead or 0, 'dead letter')}.",
+            f"`{shlex.join(['aegis', 'subscription', 'replay', topic, name])}` runs them again.",
+        )
+
+
+def _down_before(consumer: Consumer, others: Sequence[Consumer]) -> Iterator[tuple[str, Consumer]]:
+    """The writers upstream that are not working, the nearest first. Queues write only dead
+    letters."""
+    topics, seen = [t for t in consumer.reads if t != HIDDEN_TOPIC], {consumer.label}
+    for topic in topics:
+        for writer in others:
+            if topic in writer.writes and writer.label not in seen and writer.kind != "queue":
+                seen.add(writer.label)
+                topics += [t for t in writer.reads if t not in (*topics, HIDDEN_TOPIC)]
+                if writer.state in _DOWN and writer.needs_attention:
+                    yield topic, writer

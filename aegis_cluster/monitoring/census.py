@@ -1,0 +1,270 @@
+"""Finds all consumers of a cluster, with the facts about each.
+
+Every step has a short deadline, because a census matters most while a part of the cluster is down.
+Consumers that were known before and cannot be listed now stay, in the state `unknown`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.basics.tasks import Tasks, together
+from aegis_cluster.cdc.control_topic import STATUS, ControlTopics, newest_in
+from aegis_cluster.client.admin.status import take_survey
+from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
+from aegis_cluster.client.subscriptions.descriptions import listed
+from aegis_cluster.errors import AegisError, SubscriptionNotFound, UnsupportedVersion
+from aegis_cluster.ids import GROUPS_TOPIC
+from aegis_cluster.monitoring import writers
+from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector
+from aegis_cluster.monitoring.letter_counts import LetterCounts
+from aegis_cluster.monitoring.model import KINDS, Facts, name_of
+from aegis_cluster.monitoring.readers import Readers
+from aegis_cluster.monitoring.stillness import Stillness
+from aegis_cluster.topic_roles import HIDDEN_TOPIC, SCHEDULES_PREFIX
+from aegis_cluster.wire.messages.reports import IN_GROUP, ListReports, Subject
+from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.session import Session
+    from aegis_cluster.monitoring.groups import Groups
+    from aegis_cluster.scheduling.store import Stored
+    from aegis_cluster.wire.messages.reports import Reported
+
+    Rows = dict[Subject, Reported]
+
+STEP_S = 2.0
+_NEWER_MS: Final = 10_000
+"""A status that is so much newer than the last report comes from another connector."""
+NO_ANSWER: Final = "Its coordinator has not answered."
+INCOMPLETE: Final = "Some consumers may be missing, because a coordinator does not answer."
+
+
+class Found(NamedTuple):
+    """All consumers. unknown: why there may be others."""
+
+    facts: list[Facts]
+    unknown: str | None = None
+
+
+class Census:
+    """Takes one census after the other, and remembers what the next one needs."""
+
+    def __init__(self, session: Session, groups: GroupCollector | None = None) -> None:
+        self._session = session
+        self._groups = groups or GroupCollector(session)
+        self._tasks = Tasks()
+        self.letter_counts = LetterCounts(session, self._tasks)
+        self._stillness = Stillness()
+        self._controls = ControlTopics()
+        self._last: dict[Subject, Facts] = {}
+        self._is_whole = True
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    async def take(self) -> Found:
+        """Raises the errors of a cluster that does not answer at all."""
+        cluster = self._session.cluster
+        await cluster.catch_up(None, self._session.deadline(None))
+        survey = await take_survey(cluster, cluster.deadline_in(STEP_S))
+        return await self.at(survey, await self._groups.groups_at(survey))
+
+    async def at(self, survey: Survey, groups: Groups) -> Found:
+        """The same, for a caller that has just collected these with this census's collector."""
+        cluster = self._session.cluster
+        self._is_whole = groups.unknown is None
+        self._stillness.begin(cluster.now())
+        rows, unlisted = await self._reports()
+        readers = Readers(
+            survey, self._groups.ages, self._stillness, cluster.deadline_in(2 * STEP_S)
+        )
+        parts = await asyncio.gather(
+            self._in_groups(readers, rows, groups, unlisted),
+            self._queues(readers, rows),
+            self._schedules(survey, rows),
+            self._connectors(survey, rows),
+            together(
+                readers.of_offsets,
+                [row for it, row in rows.items() if it.kind in ("projection", "mirror")],
+                GROUPS_AT_ONCE,
+            ),
+        )
+        found = {facts.subject: facts for part in parts for facts in part}
+        found |= {it: self._unanswered(it) for it in unlisted}
+        if not self._is_whole:
+            found |= {it: self._unanswered(it) for it in self._last if it not in found}
+        self._last = found
+        order = sorted(found, key=lambda it: (KINDS.index(it.kind), name_of(it)))
+        return Found([found[it] for it in order], None if self._is_whole else INCOMPLETE)
+
+    def _unanswered(self, subject: Subject) -> Facts:
+        before = self._last.get(subject) or Facts(subject)
+        return replace(before, behind=(), tasks=None, unknown=NO_ANSWER)
+
+    async def _reports(self) -> tuple[Rows, list[Subject]]:
+        """Return the reports, and the known consumers whose coordinator has not listed them."""
+        cluster = self._session.cluster
+        deadline, rows, silent = cluster.deadline_in(STEP_S), {}, set[int]()
+
+        async def ask(partition: int) -> None:
+            try:
+                rows.update(
+                    {row.subject: row async for row in _pages(cluster, partition, deadline)}
+                )
+            except UnsupportedVersion:  # a node of release 0.4 has none
+                pass
+            except AegisError:
+                self._is_whole = False
+                silent.add(partition)
+
+        with suppress(AegisError):  # the groups are unknown then, too
+            await exists(cluster, deadline, GROUPS_TOPIC)
+        home = cluster.metadata.topics.get(GROUPS_TOPIC)
+        count = len(home.partitions) if home else 0
+        await together(ask, range(count))
+        unlisted = [
+            subject
+            for subject, facts in self._last.items()
+            if silent
+            and facts.reported
+            and facts.reported.report
+            and subject.partition_of(count) in silent
+        ]
+        return {subject: row for subject, row in rows.items() if subject.kind in KINDS}, unlisted
+
+    async def _in_groups(
+        self, readers: Readers, rows: Rows, groups: Groups, unlisted: Iterable[Subject]
+    ) -> list[Facts]:
+        """A group is shown as what reads by it. The queues of a share group stand for it."""
+        subjects = [it for it in rows if it.kind in IN_GROUP and it.kind != "group"]
+        taken = {it.name for it in (*subjects, *unlisted) if it.kind in IN_GROUP}
+        plain = (n for n, it in groups.by_name.items() if it.type != "share" and n not in taken)
+        subjects += [Subject("group", "", name) for name in plain]
+
+        async def measure(subject: Subject) -> Facts:
+            if groups.unknown and subject.name not in groups.by_name:
+                return self._unanswered(subject)
+            return await readers.of_group(
+                subject, rows.get(subject), groups.by_name.get(subject.name)
+            )
+
+        return await together(measure, subjects, GROUPS_AT_ONCE)
+
+    async def _queues(self, readers: Readers, rows: Rows) -> list[Facts]:
+        cluster = self._session.cluster
+        try:
+            queues = await listed(cluster, None, cluster.deadline_in(STEP_S))
+        except AegisError:
+            self._is_whole = False
+            return []
+        deadline = cluster.deadline_in(STEP_S)
+
+        async def measure(subject: Subject) -> Facts | None:
+            request = DescribeSubscription(subject.topic, subject.name, (), RUNNING_LISTED_MAX)
+            try:
+                state = await ask_coordinator(cluster, request, deadline)
+            except SubscriptionNotFound:
+                return None
+            except AegisError:
+                return self._unanswered(subject)
+            dead = await self._dead(subject, state.rules.dead_letter)
+            return await readers.of_queue(subject, rows.get(subject), state, dead)
+
+        subjects = [Subject("queue", queue.topic, queue.name) for queue in queues]
+        return [facts for facts in await together(measure, subjects) if facts]
+
+    async def _dead(self, queue: Subject, topic: str) -> int | None:
+        if not topic:
+            return 0
+        if {topic, queue.topic} & {HIDDEN_TOPIC, *self._session.cluster.metadata.unreadable}:
+            return None  # a refusal would be audited
+        return (await self.letter_counts.of(queue.topic, queue.name))[0]
+
+    async def _schedules(self, survey: Survey, rows: Rows) -> list[Facts]:
+        stores = [
+            name.removeprefix(SCHEDULES_PREFIX)
+            for name, info in survey.infos.items()
+            if name.startswith(SCHEDULES_PREFIX) and info.settings.holds_events
+        ]
+        stored = dict(zip(stores, await together(self._stored, stores), strict=True))
+        subjects = {
+            Subject("schedule", topic, name): it
+            for topic, schedules in stored.items()
+            for name, it in (schedules or {}).items()
+            if it.state and topic in survey.infos
+        }
+        others = [
+            it
+            for it, row in rows.items()
+            if it.kind == "schedule" and it not in subjects
+            if _is_news(row) or (it.topic in survey.infos and stored.get(it.topic, {}) is None)
+        ]
+        measure = partial(writers.of_schedule, now_ms=self._groups.ages.time_ms())
+        return [measure(it, rows.get(it), subjects.get(it)) for it in (*subjects, *others)]
+
+    async def _stored(self, topic: str) -> dict[str, Stored] | None:
+        """A gateway loads the engine only if there are schedules."""
+        from aegis_cluster.engine import StreamingEngine
+        from aegis_cluster.scheduling.store import ScheduleStore
+
+        if SCHEDULES_PREFIX + topic in self._session.cluster.metadata.unreadable:
+            return None
+        engine = StreamingEngine(config=self._session.settings)
+        engine.session = self._session
+        try:
+            async with asyncio.timeout(STEP_S):
+                return await ScheduleStore(engine, topic).read_all()
+        except (AegisError, TimeoutError):
+            self._is_whole = False
+            return None
+
+    async def _connectors(self, survey: Survey, rows: Rows) -> list[Facts]:
+        cluster, now_ms = self._session.cluster, self._groups.ages.time_ms()
+        feeds = [name for name, info in survey.infos.items() if info.settings.kind == "cdc"]
+        found = {feed: rows.get(Subject("connector", feed, "")) for feed in feeds}
+        if quiet := [feed for feed, row in found.items() if not (row and row.processes)]:
+            topics = await self._controls.caught_up(cluster, cluster.deadline_in(STEP_S))
+            statuses = newest_in(topics, STATUS)
+            for feed in statuses.keys() & quiet:
+                row, told = found[feed], writers.as_reported(feed, statuses[feed], now_ms)
+                if row is None or told.silent_ms + _NEWER_MS < row.silent_ms:
+                    found[feed] = told
+        found |= {
+            it.topic: row
+            for it, row in rows.items()
+            if it.kind == "connector" and it.topic not in found and _is_news(row)
+        }
+        return [writers.of_connector(row) for row in found.values() if row]
+
+
+def _is_news(row: Reported) -> bool:
+    """Whether a writer matters even if its topic or its stored state is gone."""
+    return bool(row.processes or (row.report and row.report.state == "failed"))
+
+
+async def _pages(
+    cluster: ClusterClient, partition: int, deadline: float
+) -> AsyncIterator[Reported]:
+    skip: int | None = 0
+    while skip is not None:
+        page = await ask_coordinator(cluster, ListReports(partition, skip), deadline)
+        for row in page.rows:
+            yield row
+        skip = page.last
+
+
+@asynccontextmanager
+async def census_of(session: Session) -> AsyncIterator[Census]:
+    census = Census(session)
+    try:
+        yield census
+    finally:
+        await census.close()

@@ -1,0 +1,151 @@
+"""The facts about a consumer, and the summary that every interface shows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import Struct
+
+from aegis_cluster.acl.model import Kind, Operation
+from aegis_cluster.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.wire.report_rights import may, visible_part
+
+if TYPE_CHECKING:
+    from aegis_cluster.wire.messages.reports import Reported, Subject
+    from aegis_cluster.wire.report_rights import Permits
+
+KINDS: Final = (
+    "connector", "outbox", "debezium", "schedule", "processor", "view", "group", "queue",
+    "projection", "mirror",
+)  # fmt: skip
+STATES: Final = ("running", "starting", "stuck", "failed", "stopped", "unknown")
+HIDDEN: Final = "It reads topics that this user may not describe."
+
+
+class Behind(NamedTuple):
+    """How far a consumer is behind in one partition; None: unknown.
+
+    seconds: the age of the first record that waits. still_s: the time for which it has not moved.
+    obstacle: a key of `states.OBSTACLES`.
+    """
+
+    topic: str
+    partition: int
+    records: int | None
+    seconds: float | None
+    still_s: float = 0.0
+    obstacle: str = ""
+
+
+class Tasks(Struct, frozen=True):
+    """The tasks of a queue. `waiting`: neither running nor delayed for a retry. `dead`: null while
+    the dead letters are not counted. `oldest_seconds`: the age of the oldest that is not done."""
+
+    waiting: int
+    running: int
+    delayed: int
+    parked: int
+    dead: int | None
+    oldest_seconds: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """All that is known of a consumer.
+
+    members: its processes, as far as the cluster knows them without reports. unknown: why even its
+    state is not known. missing: why its lag lacks a part. commit_s: the age of its last commit.
+    is_stored: the cluster has its position, and so knows it without reports.
+    """
+
+    subject: Subject
+    reported: Reported | None = None
+    members: int | None = None
+    behind: tuple[Behind, ...] = ()
+    reads: tuple[str, ...] = ()
+    writes: tuple[str, ...] = ()
+    tasks: Tasks | None = None
+    unknown: str = ""
+    missing: str = ""
+    commit_s: float | None = None
+    is_stored: bool = False
+
+    def seen_by(self, permits: Permits) -> Facts | None:
+        """The facts for a user of a gateway, which has collected them with its own key."""
+        if not may(Operation.DESCRIBE, self.subject, permits):
+            return None
+
+        def sees(topic: str) -> bool:
+            return permits(Operation.DESCRIBE, Kind.TOPIC, topic)
+
+        behind = tuple(row for row in self.behind if sees(row.topic))
+        writes = tuple(topic if sees(topic) else HIDDEN_TOPIC for topic in self.writes)
+        return replace(
+            self,
+            reported=self.reported and visible_part(self.reported, permits),
+            behind=behind,
+            reads=tuple(topic if sees(topic) else HIDDEN_TOPIC for topic in self.reads),
+            writes=writes,
+            missing=self.missing if len(behind) == len(self.behind) else HIDDEN,
+        )
+
+
+class LastError(Struct, frozen=True):
+    """The last error of a consumer. `type`: the name of its class."""
+
+    type: str
+    text: str
+    age_seconds: float
+
+    def __str__(self) -> str:
+        return f"{self.type}: {self.text}" if self.text else self.type
+
+
+class TopicLag(Struct, frozen=True):
+    """The lag in one topic."""
+
+    topic: str
+    lag: int | None
+    lag_seconds: float | None
+
+
+class Consumer(Struct, frozen=True):
+    """A consumer of any kind. `cause`: a code for `why` it is in its state. `lag`: null if unknown,
+    and a lower bound if `unknown` has a reason. `source`, `sinks`: databases."""
+
+    kind: str
+    name: str
+    state: str
+    cause: str
+    why: str
+    needs_attention: bool
+    processes: int
+    client: str | None
+    lag: int | None
+    lag_seconds: float | None
+    unknown: str | None
+    last_error: LastError | None
+    topics: list[TopicLag]
+    tasks: Tasks | None
+    reads: list[str]
+    writes: list[str]
+    source: str | None
+    sinks: list[str]
+
+    @property
+    def label(self) -> str:
+        return f"{self.kind} {self.name}"
+
+
+def name_of(subject: Subject) -> str:
+    """The name by which people know a consumer, within its kind."""
+    kind, topic, name = subject
+    if kind in ("outbox", "debezium"):
+        return name.removeprefix(f"cdc-{kind}/")
+    return f"{topic}/{name}" if topic and name and not name.startswith("@") else topic + name
+
+
+def kind_of(facts: Facts) -> str:
+    report = facts.reported and facts.reported.report
+    return "view" if report and report.is_view else facts.subject.kind

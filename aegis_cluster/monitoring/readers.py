@@ -1,0 +1,177 @@
+"""Measures the lag of those that read topics: by a group, a queue, or offsets of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.monitoring.model import HIDDEN, Behind, Facts, Tasks
+from aegis_cluster.topic_roles import HIDDEN_TOPIC
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.read.group_description import GroupDescription
+    from aegis_cluster.monitoring.ages import Ages
+    from aegis_cluster.monitoring.groups import GroupFigures
+    from aegis_cluster.monitoring.stillness import Stillness
+    from aegis_cluster.wire.messages.reports import Reported, Subject
+    from aegis_cluster.wire.messages.subscriptions import SubscriptionState
+
+
+class Readers:
+    """Measures against one survey."""
+
+    def __init__(self, survey: Survey, ages: Ages, stillness: Stillness, deadline: float) -> None:
+        self._survey, self._ages, self._stillness = survey, ages, stillness
+        self._deadline = deadline
+
+    async def _behind(self, at: TopicPartition, position: int, still_s: float) -> Behind:
+        row = self._survey.topics[at.topic][at.partition]
+        if row.report is None or (bounds := row.bounds) is None:
+            return Behind(*at, None, None, still_s, "no_leader")
+        if not (lag := bounds.lag(position)):
+            return Behind(*at, 0, 0.0)
+        age = await self._ages.of(self._survey, at, position, self._deadline)
+        is_held = row.report.last_stable <= age.offset
+        seconds = None if age.is_bound and age.seconds < 1 else age.seconds
+        return Behind(*at, lag, seconds, still_s, "transaction" if is_held else "")
+
+    def _partitions(self, topic: str) -> list[TopicPartition]:
+        return [TopicPartition(topic, n) for n in range(len(self._survey.topics.get(topic, ())))]
+
+    # ---- groups
+
+    async def of_group(
+        self, subject: Subject, row: Reported | None, group: GroupFigures | None
+    ) -> Facts:
+        """A group, or what reads by one. group: None if there is none yet."""
+        described = group.described if group else None
+        if group is not None and described is None:
+            return Facts(subject, row, unknown=group.lag.missing)
+        report = row and row.report
+        named = report.reads or (subject.topic,) if report else ()
+        topics = [*dict.fromkeys((*named, *self._followed(described, is_declared=bool(report))))]
+        positions = described.positions if described else {}
+        behind = [Behind(t, 0, None, None, 0, "no_topic") for t in named if self._is_missing(t)]
+        for at in (at for topic in topics for at in self._partitions(topic)):
+            position = positions.get(at, -1)
+            told_s = self._commit_s(described, at)
+            if told_s is None:
+                told_s = row.still_ms / 1000 if row and report else 0.0
+            # Kafka's clients commit the same offset again and again.
+            still_s = max(told_s, self._stillness.of((subject, at), position).seconds)
+            found = await self._behind(at, position, still_s)
+            if position < 0 and found.records and not report:  # only its member knows its start
+                found = Behind(*at, None, None, 0, "not_committed")
+            behind.append(found)
+        is_hidden = HIDDEN_TOPIC in named or bool(described and described.has_hidden_topics)
+        commits = (self._commit_s(described, at) for at in positions)
+        return Facts(
+            subject,
+            row,
+            len(described.members) if described else 0,
+            tuple(_by_member(behind, described)),
+            reads=tuple(topics),
+            missing=HIDDEN if is_hidden else "",
+            commit_s=min((age for age in commits if age is not None), default=None),
+            is_stored=group is not None,
+        )
+
+    def _followed(self, group: GroupDescription | None, *, is_declared: bool) -> list[str]:
+        """Leave out topics in which it only has old offsets, where its lag would grow for ever."""
+        if group is None:
+            return []
+        held = {at.topic for member in group.members for at in (*member.target, *member.assigned)}
+        if is_declared:
+            return [topic for topic in group.topics if topic in held or self._is_internal(topic)]
+        return sorted(held) or group.topics
+
+    def _is_internal(self, topic: str) -> bool:
+        return topic in self._survey.infos and not self._survey.infos[topic].role.is_listed
+
+    def _is_missing(self, topic: str) -> bool:
+        return topic not in (*self._survey.topics, HIDDEN_TOPIC, "")
+
+    def _commit_s(self, group: GroupDescription | None, at: TopicPartition) -> float | None:
+        time_ms = group.committed_ms.get(at) if group else None
+        return max(0, self._ages.time_ms() - time_ms) / 1000 if time_ms else None
+
+    # ---- projections and mirrors
+
+    async def of_offsets(self, row: Reported) -> Facts:
+        """A reader that stores its offsets in its target, and so has to report them."""
+        topic, report = row.subject.topic, row.report
+        offsets: Mapping[int, int] = dict(report.offsets or ()) if report else {}
+        info, obstacle = self._survey.infos.get(topic), ""
+        if info is None:
+            obstacle = "no_topic"
+        elif report is None or report.offsets is None:
+            obstacle = "not_begun"
+        elif report.identity not in (0, info.identity) or self._is_beyond(row, offsets):
+            obstacle = "other_history"
+        behind = [
+            await self._behind(at, offsets.get(at.partition, 0), row.still_ms / 1000)
+            for at in self._partitions(topic)
+            if report and not obstacle and (at.partition in offsets or not report.is_partial)
+        ]
+        unknown = Behind(topic, 0, None, None, 0, obstacle)
+        return Facts(row.subject, row, behind=tuple(behind or [unknown]), reads=(topic,))
+
+    def _is_beyond(self, row: Reported, offsets: Mapping[int, int]) -> bool:
+        """A position that has just moved may be newer than the survey."""
+        ends = enumerate(self._survey.bounds[row.subject.topic])
+        is_beyond = any(bounds and offsets.get(n, 0) > bounds.end for n, bounds in ends)
+        return is_beyond and row.still_ms > 30_000
+
+    # ---- queues
+
+    async def of_queue(
+        self, subject: Subject, row: Reported | None, state: SubscriptionState, dead: int | None
+    ) -> Facts:
+        mark = state.token, [(it.position, it.ahead, it.parked) for it in state.progress]
+        youngest_s = state.running[-1].for_ms / 1000 if state.running else 0.0
+        still_s = self._stillness.of(subject, mark).at_least(youngest_s)
+        is_limited = not {"unsettled", "parked"}.isdisjoint(state.limits)
+        progress, behind = {it.partition: it for it in state.progress}, []
+        for at in self._partitions(subject.topic):
+            done = progress.get(at.partition)
+            found = await self._behind(at, done.position if done else 0, still_s)
+            if done and (bounds := self._survey.bounds[at.topic][at.partition]):
+                lag = done.lag(bounds.end, bounds.start) if found.records else done.replayed
+                # A task that was replayed from before the position has no known age.
+                seconds = (found.seconds if found.records else None) if lag else 0.0
+                found = found._replace(records=lag, seconds=seconds)
+            behind.append(found._replace(obstacle=found.obstacle or "limit" * is_limited))
+        running = state.counts.held if state.running is None else len(state.running)
+        delayed, unwritten = state.counts.delayed, state.counts.dead_letters
+        waiting = sum(it.records or 0 for it in behind) - running - delayed - unwritten
+        ages = [it.seconds for it in behind]
+        oldest_s = max(filter(None, ages), default=None if None in ages else 0.0)
+        parked = sum(it.parked for it in state.progress)
+        return Facts(
+            subject,
+            row,
+            len(state.consumers),
+            tuple(behind),
+            reads=(subject.topic,),
+            writes=(state.rules.dead_letter,) if state.rules.dead_letter else (),
+            tasks=Tasks(max(0, waiting), running, delayed, parked, dead, oldest_s),
+            is_stored=True,
+        )
+
+
+def _by_member(behind: list[Behind], group: GroupDescription | None) -> list[Behind]:
+    """A member that catches up may leave one of its partitions for later. It stands still only if
+    all of them do."""
+    holders = {at: m.member_id for m in (group.members if group else ()) for at in m.assigned}
+    still: dict[str | None, float] = {}
+    for row in (row for row in behind if row.records):
+        holder = holders.get(TopicPartition(row.topic, row.partition))
+        still[holder] = min(still.get(holder, row.still_s), row.still_s)
+    return [
+        row._replace(still_s=still[holders.get(TopicPartition(row.topic, row.partition))])
+        if row.records and not row.obstacle
+        else row
+        for row in behind
+    ]

@@ -1,0 +1,168 @@
+"""Decides the state of a consumer, by the same rules for all kinds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.explain.findings import counted, seconds
+from aegis_cluster.monitoring.model import Consumer, LastError, TopicLag, kind_of, name_of
+from aegis_cluster.wire.messages.reports import SILENT, Report
+
+if TYPE_CHECKING:
+    from aegis_cluster.monitoring.model import Behind, Facts
+
+STUCK_S = 30.0
+"""A consumer is stuck if it has not moved for this long, while a record has waited."""
+RESTARTING_S: Final = 60.0
+"""After a crash, a consumer counts as failed for this long, unless it makes progress."""
+CRASHED_S: Final = 900.0
+"""Groups and queues do not report their end, so a crash explains their stop only for this long."""
+_COMMIT_S: Final = 5.0
+"""A consumer that crashes may commit what it has done so much later."""
+
+OBSTACLES: Final = {
+    "no_leader": "{} has no leader.",
+    "transaction": "An open transaction holds back {}.",
+    "not_committed": "It has committed no offset in {}.",
+    "not_begun": "It has not reported its position in {}.",
+    "no_topic": "The topic of {} does not exist.",
+    "other_history": "Its position in {} is from before the topic was restored or created again.",
+    "limit": "It has too many unsettled or parked tasks in {}.",
+}
+_WAITING: Final = {"queue": "task", "schedule": "tick"}
+_UNREPORTED: Final = Report("")
+
+
+class _Verdict(NamedTuple):
+    state: str
+    cause: str
+    why: str
+
+
+def judged(facts: Facts, stuck_s: float | None = None) -> Consumer:
+    """stuck_s: in the place of `STUCK_S`."""
+    row, tasks = facts.reported, facts.tasks
+    report = (row and row.report) or _UNREPORTED
+    lag, lag_s = _lag(facts.behind, is_partial=bool(facts.missing))
+    processes = _processes(facts, report)
+    verdict = _verdict(facts, report, processes, STUCK_S if stuck_s is None else stuck_s)
+    is_left = verdict.state == "stopped" and bool(lag or lag_s)
+    has_given_up = bool(tasks and (tasks.parked or tasks.dead))
+    fault = row and row.fault
+    by_topic = groupby(sorted(facts.behind, key=lambda it: it.topic), lambda it: it.topic)
+    return Consumer(
+        kind_of(facts),
+        name_of(facts.subject),
+        *verdict,
+        needs_attention=verdict.state in ("stuck", "failed") or is_left or has_given_up,
+        processes=processes,
+        client=report.client or None,
+        lag=lag,
+        lag_seconds=lag_s,
+        unknown=facts.unknown or _why_unknown(facts),
+        last_error=LastError(fault.type, fault.text, row.fault_ms / 1000)
+        if row and fault
+        else None,
+        topics=[TopicLag(topic, *_lag(list(rows))) for topic, rows in by_topic],
+        tasks=tasks,
+        reads=list(dict.fromkeys(report.reads or facts.reads)),
+        writes=list(dict.fromkeys((*facts.writes, *report.writes))),
+        source=report.source or None,
+        sinks=list(report.sinks),
+    )
+
+
+def waiting_in_words(kind: str, lag: int | None, lag_s: float | None) -> str:
+    """Such as "7 tasks wait, the oldest for 3 min"."""
+    if lag is None:
+        behind = f"it is up to {seconds(round(1000 * lag_s))} behind" if lag_s else ""
+        return behind or "its lag is unknown"
+    if not lag:
+        return "nothing waits"
+    age = f", the oldest for {seconds(round(1000 * lag_s))}" if lag_s else ""
+    return counted(lag, _WAITING.get(kind, "record"), "wait") + age
+
+
+def _lag(rows: Sequence[Behind], *, is_partial: bool = False) -> tuple[int | None, float | None]:
+    """The lag in records and in seconds. A lower bound of 0 is no answer."""
+    records, ages = [row.records for row in rows], [row.seconds for row in rows]
+    lag, lag_s = sum(filter(None, records)), round(max(filter(None, ages), default=0.0), 3)
+    is_whole = bool(rows) and not is_partial
+    return (
+        lag if lag or (is_whole and None not in records) else None,
+        lag_s if lag_s or (is_whole and None not in ages) else None,
+    )
+
+
+def _why_unknown(facts: Facts) -> str | None:
+    unknown = (row for row in facts.behind if row.records is None and row.obstacle)
+    return facts.missing or next(map(_obstacle, unknown), None)
+
+
+def _obstacle(row: Behind) -> str:
+    return OBSTACLES[row.obstacle].format(f"{row.topic}/{row.partition}")
+
+
+def _processes(facts: Facts, report: Report) -> int:
+    """Members count too, since they may be of a release that does not report."""
+    reporting = facts.reported.processes if facts.reported else 0
+    is_leaving = report.state == "failed" or (
+        report.state == "stopped" and facts.reported and facts.reported.silent_ms < 15_000
+    )
+    return reporting if is_leaving else max(reporting, facts.members or 0)
+
+
+def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _Verdict:
+    row = facts.reported
+    if facts.unknown:
+        return _Verdict("unknown", "no_answer", facts.unknown)
+    if row and report.state == SILENT:
+        silence = f"{report.client} has not reported for {seconds(row.silent_ms)}"
+        why = f"{silence}: its event loop is blocked, or it is frozen or cut off."
+        return _Verdict("stuck", "silent", why)
+    if not processes:
+        if report.state == "failed" or (not report.state and _has_crashed(facts, CRASHED_S)):
+            return _Verdict("failed", "error", "It has ended with an error.")
+        return _Verdict("stopped", "no_process", "No process runs it.")
+    if report.state == "waiting":
+        return _Verdict("stuck", "retrying", report.trouble)
+    if report.state in ("starting", "standby"):
+        return _Verdict("starting", "starting", "It is getting ready, or restores its state.")
+    if any(it.records for it in facts.behind) and _has_crashed(facts, RESTARTING_S):
+        return _Verdict("failed", "error", "It has made no progress since it ended with an error.")
+    return _stuck(facts, report, stuck_s + report.patience_ms / 1000) or _Verdict(
+        "running",
+        "running",
+        f"It runs in {processes} {'process' if processes == 1 else 'processes'}.",
+    )
+
+
+def _has_crashed(facts: Facts, within_s: float) -> bool:
+    """Whether a recent error has ended a process, and nothing has moved since."""
+    row = facts.reported
+    if row is None or row.fault is None or not row.fault.is_fatal:
+        return False
+    ago_s, moved_s = row.fault_ms / 1000, facts.commit_s
+    if row.report and row.report.offsets is not None:
+        moved_s = row.still_ms / 1000
+    elif facts.tasks and facts.members:
+        return False  # the cluster does not know when a queue has last moved
+    return ago_s < within_s and (moved_s is None or moved_s + min(ago_s, _COMMIT_S) >= ago_s)
+
+
+def _stuck(facts: Facts, report: Report, stuck_s: float) -> _Verdict | None:
+    if offline := [row for row in facts.behind if row.obstacle == "no_leader"]:
+        return _Verdict("stuck", "no_leader", _obstacle(offline[0]))
+    held = [row for row in facts.behind if min(row.seconds or 0, row.still_s) >= stuck_s]
+    if not held or (facts.tasks and not facts.tasks.waiting):
+        return None
+    worst = max(held, key=lambda row: (bool(row.obstacle), row.seconds))
+    if worst.obstacle:
+        return _Verdict("stuck", worst.obstacle, _obstacle(worst))
+    if report.trouble:
+        return _Verdict("stuck", "paused", report.trouble)
+    time = seconds(round(1000 * min(worst.seconds or 0, worst.still_s)))
+    why = f"It is alive, but has made no progress in {worst.topic} for {time}."
+    return _Verdict("stuck", "no_progress", why)

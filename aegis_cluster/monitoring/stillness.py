@@ -1,0 +1,36 @@
+"""Notices for how long something has stood still, by comparing one look with the next."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import NamedTuple
+
+
+class Still(NamedTuple):
+    """has_moved: the beginning of this time was seen; otherwise it may be longer."""
+
+    seconds: float
+    has_moved: bool
+
+    def at_least(self, told_s: float) -> float:
+        """Combine it with what the cluster tells, which counts only for the time before."""
+        return self.seconds if self.has_moved else max(self.seconds, told_s)
+
+
+class Stillness:
+    """The marks of the last look. What a look leaves out is forgotten."""
+
+    def __init__(self) -> None:
+        self._now_s = 0.0
+        self._marks: dict[Hashable, tuple[object, float, bool]] = {}
+        self._earlier = self._marks
+
+    def begin(self, now_s: float) -> None:
+        self._now_s, self._earlier, self._marks = now_s, self._marks, {}
+
+    def of(self, key: Hashable, mark: object) -> Still:
+        before = self._earlier.get(key)
+        if before is None or before[0] != mark:
+            before = mark, self._now_s, before is not None
+        self._marks[key] = before
+        return Still(self._now_s - before[1], before[2])

@@ -1,0 +1,72 @@
+"""Measures the lag of those at which records begin: schedules and connectors."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.cdc.control_topic import sent_at
+from aegis_cluster.client.reporter import fault_of
+from aegis_cluster.limits import CONNECTOR_SILENT_S
+from aegis_cluster.monitoring.model import Behind, Facts
+from aegis_cluster.wire.messages.reports import Fault, Report, Reported, Subject
+
+if TYPE_CHECKING:
+    from aegis_cluster.scheduling.store import Stored
+
+LATE_MS: Final = 2_000
+"""A tick that is less late is being published."""
+TICKS_MAX: Final = 1_000
+"""Missed ticks are counted up to this number."""
+
+
+def of_schedule(
+    subject: Subject, row: Reported | None, stored: Stored | None, now_ms: int
+) -> Facts:
+    """Its lag is the ticks that are due. stored: None for a user who may not read it."""
+    state, report = stored and stored.state, row and row.report
+    now_ms = (stored and stored.leader_ms) or now_ms
+    due_ms = state.next_ms if state else report.due_ms if report else None
+    late_s = 0.0 if due_ms is None or now_ms < due_ms + LATE_MS else (now_ms - due_ms) / 1000
+    ticks = int(late_s > 0)
+    if state and late_s:
+        ticks += len([*islice(state.timing.between(state.next_ms, now_ms), TICKS_MAX - 1)])
+    behind = (Behind(subject.topic, 0, ticks, late_s, late_s),) if due_ms else ()
+    # A process of an earlier release does not report, and shows only by its ticks.
+    members = None if report else int(not late_s)
+    return Facts(subject, row, members, behind, writes=(subject.topic,), is_stored=bool(state))
+
+
+def of_connector(row: Reported) -> Facts:
+    """How many changes wait in its database is known only if there are none."""
+    report, feed = row.report, row.subject.topic
+    lag_ms = report.lag_ms if report else None
+    if not row.processes:
+        lag_ms = max(1, row.silent_ms + (lag_ms or 0))
+    seconds = None if lag_ms is None else lag_ms / 1000
+    return Facts(
+        row.subject,
+        row,
+        None,
+        (Behind(feed, 0, 0 if lag_ms == 0 else None, seconds),),
+        writes=(feed,),
+    )
+
+
+def as_reported(feed: str, message: Any, now_ms: int) -> Reported:
+    """Translate the status of a connector that does not report, as those of release 0.4."""
+    status, silent_ms = message.payload, max(0, now_ms - round(1000 * sent_at(message)))
+    role, error = status.get("role"), status.get("error")
+    is_alive = role != "stopped" and silent_ms <= 1000 * CONNECTOR_SILENT_S
+    fault = Fault("Error", fault_of(str(error)).text, not is_alive) if error else None
+    report = Report("failed" if fault else "stopped", client=str(status.get("holder", ""))[:255])
+    if is_alive and role == "running":
+        report.state, last_ms = "running", status.get("last_ms")
+        if status.get("is_current"):
+            report.lag_ms = 0
+        elif isinstance(last_ms, int) and last_ms > 0:
+            report.lag_ms = max(1, now_ms - last_ms)
+    elif is_alive:
+        report.state, report.trouble = ("waiting", fault.text) if fault else ("starting", "")
+    subject = Subject("connector", feed, "")
+    return Reported(subject, report, int(is_alive), silent_ms, 0, fault, silent_ms)

@@ -1,0 +1,37 @@
+"""Describes a processor for the monitoring. Its lag is that of its consumer group."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster.basics import arguments
+from aegis_cluster.databases.names import name_of
+from aegis_cluster.stream.runtime.commits import BUSY_INTERVALS
+from aegis_cluster.stream.tables.specs import TableSpec
+from aegis_cluster.stream.topology import WriteRows, WriteTable
+from aegis_cluster.wire.messages.reports import Report, Subject
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.settings import ProcessorSettings
+    from aegis_cluster.stream.topology import Topology
+
+
+def subject_of(topology: Topology) -> Subject:
+    return Subject("processor", "", topology.application_id)
+
+
+def report_of(topology: Topology, settings: ProcessorSettings) -> Report:
+    """Return what a processor reads and writes. One with a live table is a view."""
+    specs, writes = [node.spec for node in topology.nodes], topology.sink_topics
+    if settings.on_error == "dead_letter":
+        writes = [*writes, settings.dead_letter_topic(topology.application_id)]
+    sinks = {name_of(spec.target._place) for spec in specs if isinstance(spec, WriteTable)}
+    for target in (spec.target for spec in specs if isinstance(spec, WriteRows)):
+        sinks.add(name_of(getattr(target, "connect", target)))
+    return Report(
+        reads=tuple(topology.source_topics),
+        writes=tuple(writes),
+        sinks=tuple(sorted(sinks)),
+        patience_ms=round(1000 * BUSY_INTERVALS * arguments.seconds(settings.commit_interval)),
+        is_view=any(isinstance(spec, TableSpec) for spec in specs),
+    )

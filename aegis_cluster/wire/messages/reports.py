@@ -1,0 +1,139 @@
+"""What consumers say about themselves, for the monitoring. The coordinators of groups keep it."""
+
+from typing import Annotated, ClassVar, Final, NamedTuple
+
+from msgspec import Meta
+
+from aegis_cluster.ids import GROUPS_TOPIC
+from aegis_cluster.limits import REPORT_NAMES_MAX, REPORT_TEXT_CHARS_MAX, TOPIC_PARTITIONS_MAX
+from aegis_cluster.wire.messages.base import (
+    GroupName,
+    ListRequest,
+    Message,
+    Name,
+    Nothing,
+    Number,
+    ToCoordinator,
+    Token,
+    TopicName,
+)
+from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.protocol import Api
+
+Sentence = Annotated[str, Meta(max_length=REPORT_TEXT_CHARS_MAX)]
+Topics = Annotated[tuple[TopicName, ...], Meta(max_length=REPORT_NAMES_MAX)]
+Offsets = Annotated[tuple[tuple[Number, Number], ...], Meta(max_length=TOPIC_PARTITIONS_MAX)]
+
+IN_GROUP: Final = ("group", "processor", "outbox", "debezium")
+"""The kinds whose name is that of their consumer group. The others belong to their topic."""
+WRITERS: Final = ("schedule", "connector")
+"""The kinds that write their topic. The others read it."""
+ENDED: Final = ("stopped", "failed")
+SILENT: Final = "silent"
+
+
+class Subject(NamedTuple):
+    """A consumer, however many processes run it. topic: empty for a group or a processor."""
+
+    kind: Token
+    topic: TopicName
+    name: GroupName
+
+    @property
+    def anchor(self) -> str:
+        """The group or topic whose ACLs count, and whose name chooses the coordinator."""
+        return self.name if self.kind in IN_GROUP else self.topic
+
+    def partition_of(self, count: int) -> int:
+        """Return the partition of `__groups` that has its reports, out of `count`."""
+        return partition_for(self.anchor.encode(), count)
+
+
+class Report(Message):
+    """What one process says.
+
+    state: `running`; `starting`; `standby` for another process; `waiting` because of `trouble`; or
+    one of `ENDED`. source, sinks: databases, without passwords. offsets: partitions of its topic
+    with the next offset to read, if it stores them outside the cluster; None: not known yet.
+    identity: that of the topic. is_partial: it reads only these partitions. lag_ms: how far a
+    connector is behind its database. due_ms: a schedule's next tick. patience_ms: how long it may
+    work without a commit.
+    """
+
+    state: Token = "running"
+    trouble: Sentence = ""
+    client: Name = ""
+    reads: Topics = ()
+    writes: Topics = ()
+    source: Name = ""
+    sinks: Annotated[tuple[Name, ...], Meta(max_length=REPORT_NAMES_MAX)] = ()
+    offsets: Offsets | None = None
+    identity: Number = 0
+    is_partial: bool = False
+    is_view: bool = False
+    lag_ms: Number | None = None
+    due_ms: Number | None = None
+    patience_ms: Number = 0
+
+
+class Fault(Message):
+    """An error. type: the name of its class. is_fatal: it has ended the work of its process."""
+
+    type: Token
+    text: Sentence
+    is_fatal: bool = False
+
+
+class _AboutSubject(ToCoordinator[Nothing]):
+    home: ClassVar = GROUPS_TOPIC
+    subject: Subject
+
+    @property
+    def key(self) -> str:
+        return self.subject.anchor
+
+
+class SendReport(_AboutSubject):
+    """Tell the state of this connection's process, a new error, or both."""
+
+    api = Api.REPORT_SEND
+    report: Report | None
+    fault: Fault | None
+
+
+class ForgetReports(_AboutSubject):
+    """Forget a consumer. Refused while a process runs it."""
+
+    api = Api.REPORT_FORGET
+
+
+class Reported(Message):
+    """What is known of a consumer.
+
+    report: that of the process that is worst off, or the last one; its state may also be `SILENT`.
+    silent_ms, still_ms, fault_ms: the times since that report, since its offsets last changed, and
+    since the fault.
+    """
+
+    subject: Subject
+    report: Report | None
+    processes: Number
+    silent_ms: Number
+    still_ms: Number
+    fault: Fault | None
+    fault_ms: Number
+
+
+class Reports(Message):
+    """A page of consumers. last: where the next page continues; None if there is none."""
+
+    rows: tuple[Reported, ...]
+    last: Number | None
+
+
+class ListReports(ListRequest[Reports]):
+    """List the consumers in one partition of `__groups`, without the first `skip`."""
+
+    api = Api.REPORT_LIST
+    home = GROUPS_TOPIC
+    skip: Number = 0

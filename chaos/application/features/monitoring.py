@@ -1,0 +1,50 @@
+"""A monitor that watches the other programs."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.errors import RequestTimeout, Unavailable
+from aegis_cluster.monitoring.census import census_of
+from aegis_cluster.monitoring.states import judged
+from chaos.application.feature import Fact, Feature
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from aegis_cluster import StreamingEngine
+
+WATCHED: Final = (
+    "connector shop",
+    "mirror shop@copy.db",
+    "projection events/projection@projection",
+)
+
+
+class Monitoring(Feature):
+    """After the newest order, it finds each consumer running and without a lag. These are the ones
+    that it knows only by their reports."""
+
+    needs, acls = ("mirror", "projection"), ("--monitor",)
+    _seen: Sequence[Fact] = ()
+
+    async def run(self, engine: StreamingEngine) -> None:
+        async with census_of(engine.session) as census:
+            while True:
+                newest = len(self.shop.placed) - 1
+                with suppress(RequestTimeout, Unavailable):
+                    found = map(judged, (await census.take()).facts)
+                    self._seen = [
+                        (newest, (it.label, it.state, it.lag))
+                        for it in found
+                        if it.label in WATCHED
+                    ]
+                await asyncio.sleep(1)
+
+    def result(self) -> Iterable[Fact]:
+        return [fact for fact in self._seen if fact[0] >= 0]
+
+    def expected(self) -> Iterable[Fact]:
+        return [(len(self.shop.placed) - 1, (label, "running", 0)) for label in WATCHED]
