@@ -37,7 +37,7 @@ class Connector:
         elif address is not None:
             self._connect = partial(_connect_to_file, address.place)
         self._watch = watch.Watch(self._connect)
-        self._is_postgres = self._by_sql = False
+        self.is_postgres = self._by_sql = False
         self.is_file = False
         """Whether the last connection was to SQLite."""
         self.connection: Any = None
@@ -47,16 +47,16 @@ class Connector:
         """A program's function may have no timeout. Other drivers' connections may be bound to the
         thread that has opened them."""
         patient = partial(watch.within, watch.QUIET_S, self._connect)
-        with closing(patient() if self._is_postgres else self._connect()) as self.connection:
+        with closing(patient() if self.is_postgres else self._connect()) as self.connection:
             self._drivers = {
                 it.__module__.partition(".")[0] for it in type(self.connection).__mro__
             }
             version = getattr(getattr(self.connection, "info", None), "server_version", 0)
-            self._is_postgres = bool(self._drivers & {"psycopg", "psycopg2"}) and version >= 100_000
+            self.is_postgres = bool(self._drivers & {"psycopg", "psycopg2"}) and version >= 100_000
             self.is_file, self._watch.since = "sqlite3" in self._drivers, monotonic()
             if "pymysql" in self._drivers and (handle := getattr(self.connection, "_sock", None)):
                 system.probe_connection(handle, postgres.PATIENCE["tcp_user_timeout"])
-            with self._watch.over(self.connection) if self._is_postgres else nullcontext():
+            with self._watch.over(self.connection) if self.is_postgres else nullcontext():
                 yield
 
     def identity(self) -> str:
@@ -94,7 +94,7 @@ class Connector:
         self._watch.since, self._watch.pid = monotonic(), 0
         if self._by_sql:
             self.execute("BEGIN")
-        if self._is_postgres:
+        if self.is_postgres:
             self._watch.began(self.execute(postgres.beginning(self._settings))[0][0], connection)
 
     def commit(self) -> None:

@@ -279,6 +279,26 @@ def test_a_rebuild_spares_the_rows_of_other_tables(store_run, server):
     assert sql(url, "SELECT id, n FROM items ORDER BY 1") == [(1, 2), (2, 2), (3, 2)]
 
 
+@on_postgres
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("cascade", ["", "CASCADE"])
+def test_a_table_that_inherits_from_a_rebuilt_one_keeps_its_rows(store_run, server, cascade):
+    name = new_database(server)
+    url = url_of(server, name)
+
+    async def work(store):
+        await project(store, Items(), url)
+        sql(url, "CREATE TABLE old () INHERITS (items); INSERT INTO old VALUES (9, 'eve', 0)")
+        before = schema_dump(server, name)
+        await project(store, Items(2, cascade=cascade), url)
+        assert schema_dump(server, name) == before
+        with pytest.raises(Misuse, match="table old"):
+            await project(store, Items(3, ", added date", cascade), url)
+
+    store_run(work)
+    assert sql(url, "SELECT id, n FROM items ORDER BY 1") == [(1, 2), (2, 2), (3, 2), (9, 0)]
+
+
 class Ranks(Projection):
     """Its rows swap a unique value in the second revision."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.names import quoted
@@ -21,12 +21,14 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mirror.target import Target
 
     Row = Mapping[str, Any]
+    Names = tuple[str, ...]
 
 _BETWEEN_ROWS: Final = (
     "23503", "23505", "23P01", "SQLITE_CONSTRAINT_UNIQUE", "SQLITE_CONSTRAINT_PRIMARYKEY",
 )  # fmt: skip
 _SPELLED: Final = (str, Decimal)
 """The types of keys that may differ in a feed and be equal in the target: `Ab` and `ab`."""
+_STATEMENTS_KEPT: Final = 256
 
 
 def is_conflict(error: BaseException) -> bool:
@@ -176,19 +178,30 @@ class RowWriter:
         the change lacks."""
         known = {name: value for name, value in row.items() if value is not UNCHANGED}
         holes, values = self._target.bound(table, known)
-        names = ", ".join(map(quoted, known))
-        sql = (
-            f"INSERT INTO {self._target.named(table)} ({names}){self._target.overriding} VALUES"
-            f" ({', '.join(holes)})"
-        )
+        target = self._target
+        key = tuple(key)
+        unchangeable = target.counted(table)
+        sql = _insert(target.named(table), tuple(known), target.overriding, tuple(holes))
         if key:
-            rest = [name for name in known if name not in key]
-            counted = {name: known[name] for name in rest if name in self._target.counted(table)}
-            others = [quoted(name) for name in rest if name not in counted]
-            others += [quoted(name) for name in key if isinstance(known.get(name), _SPELLED)]
-            setting = ", ".join(f"{name} = excluded.{name}" for name in others)
-            doing = f"UPDATE SET {setting}" if setting else "NOTHING"
-            sql += f" ON CONFLICT ({', '.join(map(quoted, key))}) DO {doing}"
-        self._target.write(sql, values)
-        if key and counted:
-            self._check_counted(table, {name: known[name] for name in key}, counted)
+            spelled = [name for name in key if isinstance(known.get(name), _SPELLED)]
+            sql += _on_conflict(key, tuple(known), unchangeable, tuple(spelled))
+        target.write(sql, values)
+        if key and unchangeable:
+            counted = {n: v for n, v in known.items() if n in unchangeable and n not in key}
+            if counted:
+                self._check_counted(table, {name: known[name] for name in key}, counted)
+
+
+@lru_cache(maxsize=_STATEMENTS_KEPT)
+def _insert(table: str, columns: Names, overriding: str, holes: Names) -> str:
+    names = ", ".join(map(quoted, columns))
+    return f"INSERT INTO {table} ({names}){overriding} VALUES ({', '.join(holes)})"
+
+
+@lru_cache(maxsize=_STATEMENTS_KEPT)
+def _on_conflict(key: Names, columns: Names, unchangeable: frozenset[str], spelled: Names) -> str:
+    """Return the clause that updates an existing row, and the spelling of its key."""
+    others = [name for name in columns if name not in key and name not in unchangeable]
+    setting = ", ".join(f"{name} = excluded.{name}" for name in map(quoted, (*others, *spelled)))
+    doing = f"UPDATE SET {setting}" if setting else "NOTHING"
+    return f" ON CONFLICT ({', '.join(map(quoted, key))}) DO {doing}"

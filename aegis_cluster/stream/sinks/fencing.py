@@ -85,8 +85,7 @@ class _Fenced(Batch):
     def begin(self) -> None:
         super().begin()
         try:
-            self.connector.execute(f"UPDATE {FENCES} SET token = token WHERE task = '{self._task}'")
-            rows = _rows(self.connector, [self._task, self._count])
+            rows = self._locked_rows()
             token, written = rows[self._task][0], rows[self._count][1]
         except Exception as error:
             if is_unavailable(error):
@@ -101,6 +100,13 @@ class _Fenced(Batch):
         self.done = written - self.first
         while self.done in self.refused:
             self.done += 1
+
+    def _locked_rows(self) -> dict[str, tuple[str | None, int]]:
+        keys = [self._task, self._count]
+        if self.connector.is_postgres:  # one round trip, and no dead row
+            return _rows(self.connector, keys, " ORDER BY task FOR UPDATE")
+        self.connector.execute(f"UPDATE {FENCES} SET token = token WHERE task = '{self._task}'")
+        return _rows(self.connector, keys)
 
     def commit(self, done: int) -> None:
         written = self.first + max(done, self.done)
@@ -154,9 +160,12 @@ class _Fenced(Batch):
         return None
 
 
-def _rows(connector: Connector, keys: Iterable[str]) -> dict[str, tuple[str | None, int]]:
+def _rows(
+    connector: Connector, keys: Iterable[str], locking: str = ""
+) -> dict[str, tuple[str | None, int]]:
     listed = ", ".join(f"'{key}'" for key in keys)
-    rows = connector.execute(f"SELECT task, token, written FROM {FENCES} WHERE task IN ({listed})")
+    query = f"SELECT task, token, written FROM {FENCES} WHERE task IN ({listed})"
+    rows = connector.execute(query + locking)
     return {key: (token, int(written)) for key, token, written in rows}
 
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
 from hashlib import blake2b
+from types import NoneType
 from typing import Any, Final
 
 import msgspec
@@ -116,20 +117,25 @@ class TableSink:
             row = {**window, **(row or {})}
         if self.key:
             key_columns([name for name in self.key if name not in window], key, row)
-        self._check_value([key, row])
+        self._check_values([key, row])
         for item in (row or {}).values():
-            if not isinstance(item, str | int | float | None) and type_of(item) is None:
+            if not isinstance(item, (str, int, float, NoneType)) and type_of(item) is None:
                 as_json(item)  # after the commit, a failure could not be skipped
         return row
 
-    def _check_value(self, value: Any) -> None:
-        if value is UNCHANGED:
-            raise UnsupportedPayload("A value is UNCHANGED. Read its table with processor.table().")
-        if isinstance(value, str) and "\0" in value and self._place.is_postgres:
-            raise UnsupportedPayload(f"PostgreSQL cannot store the NUL in {value!r:.80}.")
-        if isinstance(value, dict | list | tuple):
-            for item in (*value, *value.values()) if isinstance(value, dict) else value:
-                self._check_value(item)
+    def _check_values(self, values: Iterable[Any]) -> None:
+        for value in values:
+            if isinstance(value, str):
+                if "\0" in value and self._place.is_postgres:
+                    raise UnsupportedPayload(f"PostgreSQL cannot store the NUL in {value!r:.80}.")
+            elif isinstance(value, dict):
+                self._check_values((*value, *value.values()))
+            elif isinstance(value, (list, tuple)):
+                self._check_values(value)
+            elif value is UNCHANGED:
+                raise UnsupportedPayload(
+                    "A value is UNCHANGED. Read its table with processor.table()."
+                )
 
 
 def as_json(value: Any, *, is_document: bool = False) -> str:
@@ -148,7 +154,7 @@ def as_json(value: Any, *, is_document: bool = False) -> str:
 
 def as_list(part: Any) -> Any:
     """Return a part of a key. An array is a tuple there."""
-    return [*map(as_list, part)] if isinstance(part, tuple | list) else plain_key(part)
+    return [*map(as_list, part)] if isinstance(part, (tuple, list)) else plain_key(part)
 
 
 def key_columns(names: Sequence[str], key: Any, row: Mapping[str, Any] | None) -> dict[str, Any]:
