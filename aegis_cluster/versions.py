@@ -499,6 +499,11 @@ REPORTS: Final = Addition(
 UNREAD_ENDS: Final = Addition(
     "replies with offsets", "the age of a batch, and its end if no reader gets it", 5, True
 )
+POLL_REPLIES: Final = Addition(
+    "commands in `__subscriptions`, and its snapshots",
+    "the last poll of each consumer that has got messages",
+    5,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

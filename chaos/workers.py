@@ -15,6 +15,7 @@ from aegis_cluster.errors import OutcomeUnknown, Refused
 from aegis_cluster.event import Event, EventStore, Outgoing
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.simulation import Report, Simulation
+from aegis_cluster.testing.simulator.network import NetworkFaults
 from chaos.later import LATE_US, patiently, plan_for
 
 if TYPE_CHECKING:
@@ -87,6 +88,53 @@ class Jobs(Workload):
             self.broken(f"the letter of job {number} has another one's error: {letter.error}")
 
 
+class SingleTries(Workload):
+    """With one try for each job, failovers and graceful stops of workers fail none, and run none
+    twice. Its plan only has faults that end a coordinator, since a consumer whose own connection
+    is closed counts as dead."""
+
+    troubles = ()
+    faults = ("kill", "power", "power_all", "step_down")
+
+    async def prepare(self, engine: StreamingEngine) -> None:
+        await engine.create_topic("jobs", partitions=2, exist_ok=True)
+        self._count = 600
+        await engine.publish_many("jobs", range(self._count))
+
+    def begin(self) -> None:
+        self._runs: Counter[int] = Counter()
+        for number in range(3):
+            self.keep(f"worker-{number}", self._work)
+
+    def _queue(self, engine: StreamingEngine) -> Any:
+        return engine.persistent_subscription(
+            "jobs", "workers", max_deliveries=1, ack_timeout="15s"
+        )
+
+    async def _work(self, engine: StreamingEngine) -> None:
+        while len(self._runs) < self._count:
+            async with self._queue(engine) as jobs:
+                asyncio.get_running_loop().call_later(3 * self.rng.random(), jobs.stop)
+                await jobs.run(self._handle, concurrency=2)
+            self.counts["stops"] = self.counts.get("stops", 0) + 1
+
+    async def _handle(self, job: LeasedMessage) -> None:
+        self._runs[job.payload] += 1
+        await asyncio.sleep(0.04)
+
+    async def finish(self, engine: StreamingEngine) -> None:
+        queue, until_us, lag = self._queue(engine), self.now_us + 2 * LATE_US, 1
+        while lag and self.now_us < until_us:
+            await asyncio.sleep(1)
+            lag = sum((await patiently(queue.lag)).values())
+        if never := set(range(self._count)) - self._runs.keys():
+            self.broken(f"jobs {sorted(never)} have never run; the lag is {lag}")
+        if twice := [number for number, count in self._runs.items() if count > 1]:
+            self.broken(f"jobs {twice} have run twice")
+        if parked := await patiently(queue.parked):
+            self.broken(f"{len(parked)} jobs are parked")
+
+
 class Orders(Workload):
     """Each stored event has its two messages once, and no other event has any."""
 
@@ -130,7 +178,11 @@ class Orders(Workload):
         self.counts["orders"] = len(stored)
 
 
-KINDS: Final[dict[str, type[Workload]]] = {"jobs": Jobs, "orders": Orders}
+KINDS: Final[dict[str, type[Workload]]] = {
+    "jobs": Jobs,
+    "single tries": SingleTries,
+    "orders": Orders,
+}
 
 
 class WorkerSimulation(Simulation):
@@ -139,4 +191,8 @@ class WorkerSimulation(Simulation):
 
 def run_seed(seed: int, workload: str = "jobs") -> Report:
     """Run one seed to its end."""
-    return WorkerSimulation(seed, plan_for(seed, workload)).run()
+    plan = plan_for(seed, workload)
+    if workload == "single tries":
+        plan.faults = dict.fromkeys(SingleTries.faults, 1)
+        plan.network, plan.interrupted = NetworkFaults(), 0
+    return WorkerSimulation(seed, plan).run()

@@ -2,6 +2,8 @@
 
 import pytest
 
+from aegis_cluster.broker.subscriptions.live import LiveSubscription
+from aegis_cluster.client.subscriptions import session
 from aegis_cluster.client.subscriptions.runner import Runner
 from aegis_cluster.event import EventStore
 from aegis_cluster.testing.simulation import Verdict
@@ -30,6 +32,15 @@ def the_first_failure_of_a_job_is_its_last(patch):
     patch.setattr(Runner, "_fail", fail)
 
 
+def a_reply_that_is_lost_with_its_coordinator_costs_a_try(patch):
+    patch.setattr(LiveSubscription, "repeated", lambda *_: [])
+
+
+def a_worker_that_stops_does_not_wait_for_a_failover(patch):
+    patch.setattr(session, "FAILOVER_S", 0)
+    patch.setattr(session, "LEAVE_S", 0.2)
+
+
 def messages_are_published_after_their_events(patch):
     right = EventStore.append
 
@@ -44,6 +55,8 @@ def messages_are_published_after_their_events(patch):
 MISTAKES = [
     (an_interrupted_job_is_acknowledged, "jobs", "neither done nor dead"),
     (the_first_failure_of_a_job_is_its_last, "jobs", "died after 1 tries"),
+    (a_reply_that_is_lost_with_its_coordinator_costs_a_try, "single tries", "have never run"),
+    (a_worker_that_stops_does_not_wait_for_a_failover, "single tries", "have never run"),
     (messages_are_published_after_their_events, "orders", "too many"),
 ]
 
@@ -58,7 +71,10 @@ def test_some_seed_finds_the_planted_mistake(mistake, workload, says, monkeypatc
 
 
 @pytest.mark.simulation
-@pytest.mark.parametrize(("workload", "counted"), [("jobs", "tracebacks"), ("orders", "orders")])
+@pytest.mark.parametrize(
+    ("workload", "counted"),
+    [("jobs", "tracebacks"), ("single tries", "stops"), ("orders", "orders")],
+)
 def test_without_a_mistake_all_promises_are_kept(workload, counted):
     report = run_seed(1, workload)
     assert report.verdict is Verdict.OK, report.problems

@@ -76,6 +76,13 @@ class Handed(NamedTuple):
     keys: tuple[int | None, ...] | None = None
 
 
+class Poll(NamedTuple):
+    """A consumer's request for messages."""
+
+    consumer: str
+    number: int
+
+
 class Later(NamedTuple):
     """A message that will be delivered again, but not before `at_ms`.
 
@@ -134,8 +141,12 @@ class Drop(Command, frozen=True, tag="drop"):
 
 
 class HandOut(Command, frozen=True, tag="hand_out"):
+    """Count a delivery of these messages. poll: the request whose reply has them."""
+
     key: Key
     runs: tuple[Handed, ...]
+    poll: Poll | None = None
+    omits_empty_end = True
 
 
 class Settle(Command, frozen=True, tag="settle"):

@@ -12,7 +12,8 @@ each delivery.
                                  └ no try left ──► parked, or to be written as a dead letter
 
 A message that a consumer reads ahead is *unseen* until its program gets it. If the program never
-does, the delivery does not count as an attempt.
+does, the delivery does not count as an attempt. Nor does one whose reply was lost with its
+coordinator: the consumer asks again, and gets the same delivery (`hold_again`).
 
 A message whose last attempt ended without a word is *suspect*: it may have killed its consumer, or
 only have run beside one that did. From its third try, or on its last, workers run it alone.
@@ -39,11 +40,11 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_PARKED_MAX,
     SUBSCRIPTION_UNSETTLED_MAX,
 )
-from aegis_cluster.wire.messages.subscriptions import DeadLetter
+from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetter
 from aegis_cluster.wire.messages.subscriptions import Run as DeliveredRun
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
+    from aegis_cluster.broker.subscriptions.table import Delivery, Sent, Subscription
     from aegis_cluster.ids import LogId
 
 NO_ROOM_MS: Final = 10_000
@@ -57,10 +58,7 @@ DEADLINES_KEPT: Final = 10_000
 FAILURE_CHARS_MAX: Final = 500_000
 """The limit for the errors and tracebacks in one reply."""
 SUSPECT_TRIES: Final = 3
-UNANSWERED: Final = Failure(
-    "The last attempt ended without a result: its worker died, or held it for longer than"
-    " ack_timeout."
-)
+UNANSWERED: Final = Failure(NO_RESULT)
 NOBODY: Final = ""
 """Stands for an unknown consumer, which got its messages from an earlier coordinator."""
 
@@ -272,6 +270,28 @@ class Dispatcher:
         for part in handed:
             self._lock(part.log, range(part.first, part.end), lock)
         return handed
+
+    def hold_again(self, consumer: str, runs: Iterable[Sent], now_ms: int) -> list[DeliveredRun]:
+        """Lock the messages of a reply that is repeated, without counting another delivery.
+
+        None counts as read ahead: the request may be a late copy of one whose reply has arrived.
+        """
+        held: list[Handed] = []
+        for log, first, end, count in runs:
+            for offset in range(first, end):
+                if not self._is_unchanged(log, offset, count):
+                    continue
+                if held and (held[-1].log, held[-1].end) == (log, offset):
+                    held[-1] = held[-1]._replace(end=offset + 1)
+                else:
+                    held.append(Handed(log, offset, offset + 1))
+        return self.hold_all(consumer, held, now_ms)
+
+    def _is_unchanged(self, log: LogId, offset: int, count: int) -> bool:
+        """Whether a delivery has neither failed nor lost its lock."""
+        if not self.holds(log, offset, count) or self.is_dead_letter(log, offset):
+            return False
+        return not self.state.of(log).open[offset].at_ms
 
     def _split(self, run: Handed) -> Iterator[DeliveredRun]:
         """Split a run where the delivery counts of its messages differ."""

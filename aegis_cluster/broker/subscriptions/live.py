@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -14,9 +15,11 @@ from aegis_cluster.broker.subscriptions.commands import (
     Create,
     Drop,
     Fail,
+    Handed,
     HandOut,
     Later,
     Park,
+    Poll,
     Post,
     Posted,
     Run,
@@ -45,6 +48,9 @@ ROOM_WAIT_MS: Final = 1_000
 """The longest time for which a report waits for room."""
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
+OUTDATED: Final = "A newer poll has taken this one's place."
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, eq=False)
@@ -109,16 +115,31 @@ class LiveSubscription:
     def poll(self, exchange: Exchange, poll: messages.PollSubscription) -> None:
         """Answer a poll once there are messages or changes, or after half of its time."""
         consumer = self.heard(poll, exchange.client.key)
-        consumer.refuse_poll(NotReady("A newer poll has taken this one's place."))
+        consumer.refuse_poll(NotReady(OUTDATED))
         if poll.number == consumer.poll.number and consumer.last is not None:
             self.answer(exchange, consumer.last, own=False)
             return
         consumer.poll, consumer.last = poll, None
         consumer.exchange = exchange
         consumer.wait_ms = self.now_ms + exchange.request.ms_left // 2
+        if repeated := self.repeated(poll):
+            self._reply_poll(consumer, repeated, [])
         self.serve()
         if (poll.at_once or not poll.want) and consumer.exchange is not None:
             self._reply_poll(consumer, [], [])
+
+    def repeated(self, poll: messages.PollSubscription) -> list[messages.Run]:
+        """Return the messages that an earlier copy of this poll has got, if they are still held."""
+        reply = self.state.replies.get(poll.consumer)
+        if reply is None or reply.number != poll.number:
+            return []
+        return self.dispatcher.hold_again(poll.consumer, reply.runs, self.now_ms)
+
+    def hand_out(self, poll: messages.PollSubscription, runs: Sequence[Handed]) -> None:
+        """Count the delivery of these messages."""
+        is_noted = versions.may_write(versions.POLL_REPLIES, self.coordinator.release())
+        noted = Poll(poll.consumer, poll.number) if is_noted else None
+        self.append([HandOut(self.state.key, tuple(runs), noted)])
 
     def report(
         self,
@@ -231,10 +252,13 @@ class LiveSubscription:
                 self._reply_poll(consumer, [], [])
 
     def heard(self, poll: messages.PollSubscription, origin: object) -> Consumer:
+        """Note a poll. Raises `NotReady` for one that a newer poll has overtaken."""
         if poll.consumer not in self.consumers:
             self.consumers.join(poll, self.now_ms)
             self.consumers_changed()
         consumer = self.consumers[poll.consumer]
+        if poll.number < consumer.poll.number:
+            raise NotReady(OUTDATED)
         consumer.polled(origin, self.now_ms)
         return consumer
 
@@ -271,7 +295,7 @@ class LiveSubscription:
             runs = self.dispatcher.take(consumer.name, min(consumer.poll.want, share))
             handed: list[messages.Run] = []
             if runs:
-                self.append([HandOut(self.state.key, tuple(runs))])
+                self.hand_out(consumer.poll, runs)
                 handed = self.dispatcher.hold(consumer.name, runs, consumer.poll.asked, self.now_ms)
             has_news = not self.readers.is_known_by(consumer.poll) or (
                 consumer.poll.era not in ("", self.era_of(consumer))
@@ -325,6 +349,9 @@ class LiveSubscription:
             later = tuple([change for change in changes if isinstance(change, Later)])
             parked = tuple([change for change in changes if isinstance(change, Park)])
             self._record_outcome(Settle(self.state.key, later=later, parked=parked))
+            if parked:
+                text = "The subscription %s has parked %d of its messages. %s"
+                logger.error(text, self.state.key, len(parked), messages.NO_RESULT)
 
     def _record_outcome(self, command: Settle, failures: Sequence[Fail] = ()) -> None:
         """Append the outcome of messages, in several batches if there are many reasons."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.subscriptions.commands import Handed, HandOut
 from aegis_cluster.broker.subscriptions.queues import RunQueue
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX
@@ -17,6 +16,7 @@ from aegis_cluster.wire.messages.subscriptions import Offer, Polled, PollSubscri
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.subscriptions.commands import Handed
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
     from aegis_cluster.broker.subscriptions.readers import Batches
@@ -28,23 +28,24 @@ def answer_poll(
 ) -> None:
     """Answer the poll of a gateway. Raises `ConfigError`, `NotReady`."""
     dispatcher, logs = live.dispatcher, {offer.log for offer in offered}
-    queue, known = run_queue_of(dispatcher), live.consumers.get(poll.consumer)
+    queue = run_queue_of(dispatcher)
     if not logs <= live.logs.keys():
         raise NotReady(f"This node does not know all partitions of {poll.topic} (yet).")
-    if known is not None and poll.number < known.poll.number:
-        raise NotReady("A newer poll has taken this one's place.")
     consumer = live.heard(poll, exchange.client.key)
     if poll.number != consumer.poll.number or consumer.last is None:
         consumer.poll, consumer.last = poll, None
         _take_offers(live, offered, queue.logs_with_new())
-        if runs := take(dispatcher, live.batches, logs, poll.want, whole=poll.whole):
-            live.append([HandOut(live.state.key, tuple(runs))])
-        handed = tuple(dispatcher.hold_all(consumer.name, runs, live.now_ms))
+        handed = live.repeated(poll)
+        if not handed and (
+            runs := take(dispatcher, live.batches, logs, poll.want, whole=poll.whole)
+        ):
+            live.hand_out(poll, runs)
+            handed = dispatcher.hold_all(consumer.name, runs, live.now_ms)
         stocked = queue.logs_with_new()
         scans = tuple((dispatcher.scan_from(row.log), row.log not in stocked) for row in offered)
         rules = Rules(*live.state.rules)
         consumer.last = Polled(
-            reading=(), runs=handed, dead_letters=(), era="", rules=rules, scans=scans
+            reading=(), runs=tuple(handed), dead_letters=(), era="", rules=rules, scans=scans
         )
     live.answer(exchange, consumer.last, own=False)
     live.serve()

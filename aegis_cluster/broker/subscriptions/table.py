@@ -31,6 +31,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Handed,
     HandOut,
     Key,
+    Poll,
     Post,
     Posted,
     Remember,
@@ -72,6 +73,7 @@ SHELF: Final = "shelf"
 RETURNED: Final = "returned"
 OUTBOX: Final = "outbox"
 REMEMBERED: Final = "remembered"
+REPLY: Final = "reply"
 SLICE_ROWS = 1_000
 SLICE_FAILURES: Final = 20
 
@@ -123,6 +125,22 @@ class Settled(NamedTuple):
 
     number: int
     refused: tuple[Run, ...]
+
+
+class Sent(NamedTuple):
+    """The offsets [first, end) of a log in a reply, with their delivery count."""
+
+    log: LogId
+    first: int
+    end: int
+    count: int  # type: ignore[assignment] # hides tuple.count
+
+
+class Reply(NamedTuple):
+    """The last poll of a consumer that has got messages."""
+
+    number: int
+    runs: tuple[Sent, ...]
 
 
 @dataclass(slots=True)
@@ -195,7 +213,7 @@ class LogProgress:
         """The number of messages that are open again after they were settled."""
         return sum(offset < self.position or offset in self.ahead for offset in self.open)
 
-    def hand_out(self, run: Handed) -> None:
+    def hand_out(self, run: Handed) -> list[Sent]:
         opened = self.open
         offsets = range(run.first, run.end)
         is_fresh = opened.keys().isdisjoint(offsets)
@@ -203,8 +221,15 @@ class LogProgress:
             self._check_unsettled(run)
         if is_fresh and run.keys is None:
             opened.update(dict.fromkeys(offsets, FIRST))
-            return
-        for index, offset in enumerate(offsets):
+        else:
+            self._count_each(run)
+        if is_fresh:
+            return [Sent(run.log, run.first, run.end, FIRST.count)]
+        return [Sent(run.log, offset, offset + 1, opened[offset].count) for offset in offsets]
+
+    def _count_each(self, run: Handed) -> None:
+        opened = self.open
+        for index, offset in enumerate(range(run.first, run.end)):
             known = opened.get(offset)
             if known is not None:
                 opened[offset] = known._replace(count=known.count + 1, at_ms=0)
@@ -269,6 +294,7 @@ class Subscription:
         "parked",
         "periods",
         "progress",
+        "replies",
         "rules",
         "settled",
         "skipped",
@@ -286,6 +312,8 @@ class Subscription:
         self.progress: dict[LogId, LogProgress] = {}
         self.settled: dict[str, Settled] = {}
         """The last settle request of each session, the oldest first."""
+        self.replies: dict[str, Reply] = {}
+        """By consumer. The next coordinator repeats a reply that has not arrived."""
         self.skipped = 0
         """The number of messages that were given up because retention had removed them."""
         self.parked = 0
@@ -301,6 +329,7 @@ class Subscription:
         made.progress = {log: progress.copy() for log, progress in self.progress.items()}
         made.periods = self.periods
         made.settled = dict(self.settled)
+        made.replies = dict(self.replies)
         made.skipped, made.parked = self.skipped, self.parked
         made.taken_back = {log: offsets.copy() for log, offsets in self.taken_back.items()}
         return made
@@ -359,8 +388,9 @@ class Subscription:
             case Reset():
                 self._reset(command)
             case HandOut():
-                for run in command.runs:
-                    self.of(run.log).hand_out(run)
+                sent = [part for run in command.runs for part in self.of(run.log).hand_out(run)]
+                if command.poll is not None:
+                    self._note_reply(command.poll, tuple(sent))
             case Settle():
                 self._settle(command, time_ms)
             case SettleOnCommit():
@@ -385,6 +415,18 @@ class Subscription:
                     self.take_back(*letters)
                 for log, offset, count, key in command.messages:
                     self.of(log).open[offset] = Delivery(count, count, command.at_ms, key)
+
+    def _note_reply(self, poll: Poll, runs: tuple[Sent, ...]) -> None:
+        if self.replies.pop(poll.consumer, None) is None:  # others may have left meanwhile
+            kept = [entry for entry in self.replies.items() if self._may_be_lost(entry[1])]
+            self.replies = dict(kept[-SUBSCRIPTION_SESSIONS_KEPT:])
+        self.replies[poll.consumer] = Reply(poll.number, runs)
+
+    def _may_be_lost(self, reply: Reply) -> bool:
+        """False once a message of the reply is settled or delivered again."""
+        log, offset, _, count = reply.runs[0]
+        delivery = self.of(log).open.get(offset)
+        return delivery is not None and delivery.count == count
 
     def take_back(self, log: LogId, first: int, end: int) -> None:
         """Note that these offsets have no dead letter that is still to be replayed."""
@@ -417,6 +459,7 @@ class Subscription:
         self.token = command.token
         self.transactions.clear()
         self.settled.clear()
+        self.replies.clear()
         if not command.keeps_others:
             self.skipped = 0
             self.progress.clear()
@@ -527,6 +570,11 @@ class SubscriptionTable:
             periods = msgspec.convert(values[0], tuple[Period, ...])
             self.apply(Remember(Key(*key), periods, tuple(Run(*run) for run in values[1])), 0)
             return
+        if kind == REPLY:
+            consumer, number, runs = values
+            reply = Reply(number, tuple(Sent(*run) for run in runs))
+            self.subscriptions[Key(*key)].replies[consumer] = reply
+            return
         log, rows = values
         if kind == TRANSACTIONS:
             self._add_transaction(Key(*key), ProducerId(log), rows)
@@ -616,6 +664,8 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
         yield [SUBSCRIPTION, subscription.key, *_to_fields(subscription)]
         if subscription.periods:
             yield [REMEMBERED, subscription.key, subscription.periods, ()]
+        for consumer, reply in subscription.replies.items():
+            yield [REPLY, subscription.key, consumer, *reply]
         for log, progress in sorted(subscription.progress.items()):
             opened = [[offset, *message] for offset, message in sorted(progress.open.items())]
             parked = [[offset, *message] for offset, message in sorted(progress.parked.items())]

@@ -143,6 +143,7 @@ class Reporter:
                 runner.opened.rules.max_deliveries,
                 runner.time_limit_s,
                 runner.retries,
+                runner.opened.rules.dead_letter,
             )
             for runner, (number, queue) in list(self._queues.items())
         }

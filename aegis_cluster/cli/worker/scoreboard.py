@@ -56,6 +56,7 @@ class Queue(NamedTuple):
     max_deliveries: int
     time_limit_s: float
     retries: Backoff
+    dead_letter: str = ""
 
 
 class Status(msgspec.Struct):

@@ -13,7 +13,7 @@ from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.delays import check_delay
 from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
-from aegis_cluster.client.subscriptions.runner import FAILED, TimeLimitExceeded, retry_delay_s
+from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded, log_failure, retry_delay_s
 from aegis_cluster.client.subscriptions.settling import EXTEND, Decision, settle_as_nobody
 from aegis_cluster.errors import AegisError, ConfigError
 
@@ -68,7 +68,7 @@ class Settler:
     async def _fail(self, job: RunningJob, trace: str) -> None:
         queue, count = job.queue, job.lock.deliveries
         why = in_one_line(TimeLimitExceeded.after(queue.time_limit_s))
-        log.warning(FAILED, count, job, why)
+        log_failure(job, count, queue, why)
         calls = await self._calls(queue)
         deadline = calls.cluster.now() + FAIL_S
         await calls.cluster.topic(queue.topic, deadline)

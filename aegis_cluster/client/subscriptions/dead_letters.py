@@ -18,7 +18,7 @@ from aegis_cluster.client.subscriptions.settling_transaction import WRITE_S, tra
 from aegis_cluster.errors import AegisError, Forbidden, TopicNotFound
 from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
-from aegis_cluster.wire.messages.subscriptions import Letter, SettleDeadLetters
+from aegis_cluster.wire.messages.subscriptions import NO_RESULT, Letter, SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.payload import true_headers
 
@@ -68,6 +68,10 @@ async def write_dead_letters(
         return
     for lock in _lost(session, letters):
         session.tell_lost([lock])
+    for original, _, _ in letters:
+        if original.error == NO_RESULT:  # so no worker has logged it
+            partition = session.partition_of(original.lock.log)
+            session.notices.abandoned(partition, original.lock.offset, info.name)
 
 
 def _park(session: SubscriptionSession, original: Unwritten, why: str) -> None:

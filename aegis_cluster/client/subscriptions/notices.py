@@ -20,6 +20,7 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_UNSETTLED_MAX,
 )
+from aegis_cluster.wire.messages.subscriptions import NO_RESULT
 
 LOST_AGAIN_MS: Final = 500
 """With `lost="raise"`, the error comes again after this time. Other messages pass meanwhile."""
@@ -114,6 +115,11 @@ class Notices:
             f"The message at offset {offset} of {self._topic}/{partition} cannot be decoded:"
             f" {error}. The subscription {self._name} makes it a dead letter, or parks it.",
         )
+
+    def abandoned(self, partition: int, offset: int, dead_letter: str) -> None:
+        """Tell of a dead letter whose last attempt has ended without a result."""
+        job = f"{self._topic}/{partition}/{offset}"
+        log.error("The job %s is a dead letter in %s. %s", job, dead_letter, NO_RESULT)
 
     def waits(self, why: str) -> None:
         self._warning.warn("waits", f"Messages of the {self._label} wait: {why}")

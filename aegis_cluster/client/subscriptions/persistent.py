@@ -436,6 +436,8 @@ class PersistentSubscription(Generic[ModelT]):
                 runner.stop()
             await runner.run(await self._start(self._session.deadline(None)), self)
             self._ended = "The worker has stopped."
+            if self._consumer is not None and not self._closed:
+                await self._consumer.close(awaits_failover=True)
         except BaseException as error:
             self._failure.raised(error)
             self._report(error, is_fatal=True)

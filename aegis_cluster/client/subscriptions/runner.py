@@ -59,7 +59,6 @@ DOUBT_S: Final = 600.0
 """Where nobody can replace the process, a job waits so long for work that may not be its own."""
 HELD_BACK_S: Final = 5.0
 """If a suspect holds back other queues for this time, they need another process."""
-FAILED: Final = "Try %d of the job %s has failed: %s"
 
 log = logging.getLogger(__name__)
 
@@ -88,8 +87,32 @@ def retry_delay_s(retries: Backoff, deliveries: int, max_deliveries: int) -> flo
     return retries.pause_s((deliveries - 1) % max_deliveries if max_deliveries else deliveries - 1)
 
 
+class Limits(Protocol):
+    """The options of a queue that say what happens to a job that keeps failing."""
+
+    @property
+    def max_deliveries(self) -> int: ...
+
+    @property
+    def dead_letter(self) -> str: ...
+
+
+def log_failure(
+    job: object, attempt: int, rules: Limits, why: str, error: BaseException | None = None
+) -> None:
+    """Log a failed attempt. The last one is an error, which is what error trackers report."""
+    text = f"Try {attempt} of the job {job} has failed: {why}"
+    if rules.max_deliveries and attempt % rules.max_deliveries == 0:
+        fate = f"becomes a dead letter in {rules.dead_letter}" if rules.dead_letter else "is parked"
+        log.error(
+            "%s. It was the last, so the job %s.", text.removesuffix("."), fate, exc_info=error
+        )
+    else:
+        log.warning("%s", text, exc_info=error)
+
+
 class Watcher(Protocol):
-    """Whoever can replace the process of a worker."""
+    """Reports a worker's jobs to the parent process, which can replace this one."""
 
     def started(self, runner: Runner, subscription: Any) -> None:
         """A worker is about to take its first message."""
@@ -440,7 +463,7 @@ class Runner:
     async def _fail(self, job: Job, error: BaseException) -> None:
         message, most = job.message, self._consumer.opened.rules.max_deliveries
         count, why = message.delivery_count, in_one_line(error)
-        log.warning(FAILED, count, job, why, exc_info=error)
+        log_failure(job, count, self.opened.rules, why, error)
         self._engine.job_failed(str(job), error)
         delay_s = retry_delay_s(self.retries, count, most)
         try:

@@ -71,6 +71,8 @@ TRY_S: Final = 0.25
 LONG_TRY_EVERY: Final = 8
 """One in so many of these attempts gets the usual time, because the way may just be slow."""
 LEAVE_S: Final = 2.0
+FAILOVER_S: Final = 15.0
+"""A worker that stops waits for a new coordinator, until this time after the last reply."""
 GIVEN_BACK_LOOK_S: Final = 0.01
 LETTERS_S: Final = 5.0
 """How long a consumer that closes goes on to write dead letters."""
@@ -129,6 +131,7 @@ class SubscriptionSession:
         """The smallest number of messages that the present poll has requested."""
         self._answered = 0
         """The number of the last poll with a reply."""
+        self._answered_at = self._loop.time()
         self._is_all = False
         """Whether that reply had all messages that were available for this consumer."""
         self._runs: deque[tuple[Run, float]] = deque()
@@ -300,8 +303,11 @@ class SubscriptionSession:
         what = f"messages at offsets {first} to {last}"
         self.notices.lost(self.partition_of(log), what, have=first, log_start=start)
 
-    async def close(self) -> None:
-        """Send the last acknowledgements, give back all other messages, and leave."""
+    async def close(self, *, awaits_failover: bool = False) -> None:
+        """Send the last acknowledgements, give back all other messages, and leave.
+
+        awaits_failover: wait for the next coordinator, which would count those as attempts.
+        """
         if self._closed:
             await self._tasks.wait()
             return
@@ -310,16 +316,16 @@ class SubscriptionSession:
         self._news.set()
         try:
             if not isinstance(self._failure, FINAL):
-                await self._say_goodbye()
+                await self._say_goodbye(self._answered_at + FAILOVER_S if awaits_failover else 0)
         finally:  # also if the caller is cancelled: this consumer must not get more messages
             self._tasks.cancel()
             self.settling.end(LockLost("The subscription is closed."))
         await self._tasks.wait()
 
-    async def _say_goodbye(self) -> None:
+    async def _say_goodbye(self, deadline: float) -> None:
         """Give back all messages and leave. Only messages that the program has got count as
         delivered."""
-        deadline = self._loop.time() + LEAVE_S
+        deadline = max(deadline, self._loop.time() + LEAVE_S)
         await _end(self._looking)
         await self._polled_out(deadline)
         self._is_left = False
@@ -462,6 +468,7 @@ class SubscriptionSession:
     def _hear(self, reply: Polled) -> None:
         """Handle the reply to the present poll."""
         self._answered, self._heard_over = self._polls, self.calls.connection
+        self._answered_at = self._loop.time()
         is_new = reply.era != self._era
         if is_new:
             self._era, self.opened.rules = reply.era, reply.rules

@@ -266,6 +266,11 @@ class ReportMessages(ConsumerRequest[Reported]):
 
 NO_KEY: Final = 0xFFFFFFFF
 """Marks a message without a key in a report. Hashes of keys only have 31 bits."""
+NO_RESULT: Final = (
+    "The last attempt ended without a result: its worker died, or held it for longer than"
+    " ack_timeout."
+)
+"""The error of a dead letter whose consumer has not settled it."""
 LOST: Final = "lost"
 """The reason of an `ack` for messages that retention has removed."""
 

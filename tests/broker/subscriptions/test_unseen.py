@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgpack
+import msgspec
 import pytest
 
 from aegis_cluster.broker import command_log
 from aegis_cluster.broker.subscriptions import live, settling
+from aegis_cluster.broker.subscriptions.table import SubscriptionTable
 from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.wire.messages.subscriptions import Mark, ReplayParked
 from aegis_cluster.wire.protocol import NUMBER_MAX
@@ -207,3 +210,45 @@ def test_a_consumer_that_wants_no_wait_is_answered_without_messages() -> None:
     assert exchange.answer is not None
     assert exchange.answer[1] == []
     assert model.poll("a").answer is None
+
+
+@pytest.mark.parametrize("rules", [ONCE, ONCE._replace(ordered=True)], ids=["plain", "ordered"])
+def test_the_next_coordinator_repeats_a_reply_that_was_lost(rules: Rules) -> None:
+    model = filled(rules, 4, [1, 2, 3, 4])
+    assert taken(model, "a", 1) == {0: 1}
+    assert taken(model, "a", 2) == {1: 1, 2: 1}
+    lost = model.polls
+    assert taken(model, "b", 1) == {3: 1}
+    model.fail_over()
+    model.pass_time(TIMEOUT_MS - 100)
+    again = model.poll("a", 2, number=lost)
+    model.partition.commit()
+    assert deliveries_in(again) == {1: (1, False), 2: (1, False)}
+    model.pass_time(200)
+    assert parked(model) == [0, 3], "the repeated messages have new locks"
+    assert accepted(model, "a", "ack", 1, 1)
+
+
+def test_a_reply_is_not_repeated_for_messages_that_another_consumer_has_got_since() -> None:
+    model = filled(count=2)
+    assert taken(model, "a") == {0: 1, 1: 1}
+    lost = model.polls
+    model.pass_time(TIMEOUT_MS + 100)
+    assert taken(model, "b") == {0: 2, 1: 2}
+    model.fail_over()
+    again = model.poll("a", number=lost, at_once=True)
+    model.partition.commit()
+    assert deliveries_in(again) == {}
+
+
+def test_replies_are_in_snapshots_and_those_of_settled_messages_go() -> None:
+    model = filled()
+    taken(model, "a", 1)
+    taken(model, "b", 1)
+    assert accepted(model, "a", "ack", 0, 1)
+    taken(model, "c", 1)
+    table, copy = model.partition.fold.table, SubscriptionTable()
+    for piece in table.slices():
+        copy.add(msgpack.unpackb(msgspec.msgpack.encode(piece)))
+    assert [*table.subscriptions[KEY].replies] == ["b", "c"]
+    assert copy.subscriptions[KEY].replies == table.subscriptions[KEY].replies
