@@ -2,56 +2,112 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from dataclasses import fields
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import check_names
-from aegis_cluster.client.started import Started
+from aegis_cluster.basics.payload_types import NO_TYPE, ModelT
+from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors resolve the keys
+from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.subscriptions.descriptions import PersistentConfig, PersistentOptions
 from aegis_cluster.client.subscriptions.handlers import check_handler
-from aegis_cluster.client.subscriptions.persistent import PersistentConfig, _MessageInThread
+from aegis_cluster.client.subscriptions.persistent import _MessageInThread
 from aegis_cluster.client.subscriptions.runner import RunConfig
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.payload_types import TypeOf
+    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.client.health import Health
+    from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
     from aegis_cluster.engine import StreamingEngine
 
 
-class Worker:
+class WorkerOptions(PersistentOptions, total=False):
+    """Keywords of `Worker`: those of its queue, and those of `PersistentSubscription.run`."""
+
+    concurrency: int
+    time_limit: Seconds | None
+    retry_delay: Seconds
+    max_retry_delay: Seconds
+
+
+class Worker(Part, Generic[ModelT]):
     """A queue with its handler: `jobs = Worker("mails", "senders", send, concurrency=20)`.
 
-    Options are those of `engine.persistent_subscription` and of its `run`. Raises `ConfigError` and
-    `Misuse` for wrong ones.
+    type: that of the payloads, as in `engine.subscribe`.
+    options: those of `engine.persistent_subscription` and of its `run`.
+
+    Raises `ConfigError` and `Misuse` for wrong options.
     """
 
     def __init__(
-        self, topic: str, name: str, handler: Callable[[Any], object], **options: Any
+        self,
+        topic: str,
+        name: str,
+        handler: Callable[[LeasedMessage[ModelT]], object],
+        *,
+        type: TypeOf[ModelT] = NO_TYPE,
+        **options: Unpack[WorkerOptions],
     ) -> None:
         self.topic = arguments.name(topic)
         self.name = arguments.name(name, "name")
         check_handler(handler)
         self.handler = handler
+        given: dict[str, Any] = dict(options)
         of_run = [item.name for item in fields(RunConfig)]
-        check_names(options, [*of_run, "type", *(item.name for item in fields(PersistentConfig))])
-        self._of_run = {name: options.pop(name) for name in of_run if name in options}
-        self._of_queue = options
+        check_names(given, [*of_run, "type", *(item.name for item in fields(PersistentConfig))])
+        self._of_run = {name: given.pop(name) for name in of_run if name in given}
+        self._of_queue = given | {"type": type}
         RunConfig(**self._of_run)
-        PersistentConfig(**{name: options[name] for name in options if name != "type"})
+        PersistentConfig(**given)
 
     def __repr__(self) -> str:
         return f"<Worker {self.name} of {self.topic}>"
 
     async def run(self, engine: StreamingEngine) -> None:
         """Open the queue, and handle its messages; see `PersistentSubscription.run`."""
-        engine = arguments.engine(engine, "Worker")
-        async with engine.persistent_subscription(self.topic, self.name, **self._of_queue) as jobs:
+        async with self._queue(arguments.engine(engine, "Worker")) as jobs:
             await jobs.run(self.handler, **self._of_run)
 
-    @asynccontextmanager
-    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
-        async with engine.persistent_subscription(self.topic, self.name, **self._of_queue) as jobs:
-            # Not `run`, which would keep SIGTERM from the rest of the application.
-            run = partial(jobs._run, self.handler, RunConfig(**self._of_run), _MessageInThread)
-            yield Started(run, jobs.healthy, jobs.stop, jobs)
+    def as_service(self) -> Service:
+        """Return the object by which a `Background` runs this worker."""
+        name = f"Worker {self.name} of {self.topic}"
+        return _WorkerService(name, self._queue, self.handler, RunConfig(**self._of_run))
+
+    def _queue(self, engine: StreamingEngine) -> PersistentSubscription[ModelT]:
+        return engine.persistent_subscription(self.topic, self.name, **self._of_queue)
+
+
+class _WorkerService(Service):
+    finishes = True
+    running: PersistentSubscription[Any]
+
+    def __init__(
+        self,
+        name: str,
+        queue: Callable[[StreamingEngine], PersistentSubscription[Any]],
+        handler: Callable[[Any], object],
+        config: RunConfig,
+    ) -> None:
+        super().__init__(name)
+        self._queue = queue
+        self._handler = handler
+        self._config = config
+
+    async def start(self, engine: StreamingEngine) -> None:
+        jobs = self._queue(engine)
+        jobs._check_concurrency(self._config)
+        self.running = await self.block.enter_async_context(jobs)
+
+    async def wait(self) -> None:
+        # Not `run`, which would keep SIGTERM from the rest of the application.
+        await self.running._run(self._handler, self._config, _MessageInThread)
+
+    def stop(self) -> None:
+        if self.running is not None:
+            self.running.stop()
+
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        return await self.running.healthy(timeout=timeout)

@@ -49,7 +49,7 @@ CLIENTS = (
     "client", "kafka", "schemas", "query", "backup", "founding", "embedded", "shared_directory",
     "engine_calls", "channel",
     "engine", "databases", "worker", "event",
-    "scheduling", "background",
+    "background", "scheduling",
     "explain", "cdc", "stream", "monitoring",
     "sync", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",

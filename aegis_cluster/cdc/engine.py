@@ -6,16 +6,15 @@ import asyncio
 import contextlib
 import logging
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure, end_block
+from aegis_cluster.basics.failure import Failure
 from aegis_cluster.basics.options import given
-from aegis_cluster.basics.tasks import Tasks, meanwhile, watch
+from aegis_cluster.basics.tasks import meanwhile, watch
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
@@ -33,7 +32,7 @@ from aegis_cluster.cdc.verify.requests import ConnectorLink, Responder, digest_o
 from aegis_cluster.cdc.verify.schedule import verify_regularly
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.started import Started
+from aegis_cluster.client.service import BlockTask
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import ConfigError, Misuse, SourceUnavailable, TopicExists
 
@@ -65,7 +64,7 @@ Follower = TypeVar("Follower", bound="FeedFollower")
 log = logging.getLogger(__name__)
 
 
-class CDCEngine:
+class CDCEngine(BlockTask):
     """Captures one database into its feed, and reads the feed; an async context manager.
 
         async with CDCEngine(engine, SQLiteSource("shop.db")) as cdc:
@@ -112,11 +111,10 @@ class CDCEngine:
         for table_config in self._tables.values():
             arguments.instance(table_config, CDCConfig, "tables", _TABLES_HINT)
         self._connector: Connector | None = None
-        self._running: asyncio.Task[None] | None = None
         self._control: Control | None = None
-        self._tasks = Tasks()
         self._was_running = False
-        self._failure = Failure(f"The connector of feed {self.feed}", log, engine.session.failures)
+        name = f"The connector of feed {self.feed}"
+        super().__init__(engine, Failure(name, log, engine.session.failures))
         self._news = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -180,15 +178,12 @@ class CDCEngine:
             raise
         return self
 
-    async def __aexit__(self, kind: object = None, *_: object) -> None:
-        await self.close()
-        if self._connector is not None:
-            end_block(kind, self._failure, self._connector.helpers)
+    def _failures(self) -> list[Failure]:
+        return [] if self._connector is None else [self._failure, self._connector.helpers]
 
     async def close(self) -> None:
         """Stop the connector; a waiting process takes over. Subscriptions stay open."""
-        self._running = None
-        await self._tasks.close()
+        await super().close()
         if self._control is not None:
             control, self._control = self._control, None
             if self._was_running:
@@ -343,14 +338,6 @@ class CDCEngine:
         publisher = DebeziumPublisher(self._engine, self.feed, self._source, form)
         return self._watched(publisher, publisher._name)
 
-    async def stopped(self) -> None:
-        """Wait until this process's connector stops. Raises the error that stopped it."""
-        if self._running is not None:
-            await asyncio.wait([self._running])
-        self._failure.check()
-
-    wait = stopped
-
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether this process's connector captures changes, or stands by for another one."""
         name, connector = self._failure.name, self._connector
@@ -361,20 +348,7 @@ class CDCEngine:
         trouble += f" {state.error}" if trouble and state.error else ""
         return Health.of(self._failure.reason or trouble, connector.helpers.reason)
 
-    @asynccontextmanager
-    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
-        async with self:
-            yield Started(self._until_failure, self.healthy)
-
-    async def _until_failure(self) -> None:
-        """Also end with the crash of a helper, which only a restart brings back."""
-        if self._connector is not None:
-            async with meanwhile(self.stopped(), self._connector.helpers.happened.wait()) as tasks:
-                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            self._failure.check()
-            self._connector.helpers.check()
-
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         assert self._connector is not None
         state = self._connector.state
         if state.role != "running":

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Self
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure, end_block
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.failure import Failure
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.started import Started
+from aegis_cluster.client.service import BlockTask
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.wire.messages.reports import Report
 
@@ -23,7 +20,6 @@ if TYPE_CHECKING:
 
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.messages.reports import Subject
 
 log = logging.getLogger(__name__)
@@ -32,7 +28,7 @@ LOOK_S: Final = 0.5
 RESTARTS: Final = Backoff(1.0, 1.0)
 
 
-class FeedFollower:
+class FeedFollower(BlockTask):
     """Follows a feed while its `async with` block runs. Subclasses implement `_follow`."""
 
     _passing: tuple[type[AegisError], ...] = ()
@@ -45,13 +41,11 @@ class FeedFollower:
         self.on_trouble: Callable[[AegisError], None] = lambda _: None
         """Called with a temporary error, before the next attempt."""
         self._engine, self._feed = engine, feed
-        self._failure = Failure(repr(self).strip("<>"), log)
+        super().__init__(engine, Failure(f"{type(self).__name__} of feed {feed}", log))
         self._trouble = ""
-        self._tasks = Tasks(self._failure.report)
-        self._running: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of feed {self._feed}>"
+        return f"<{self.label}>"
 
     async def __aenter__(self) -> Self:
         """Start to follow the feed. Raises the errors of `_open`."""
@@ -69,20 +63,10 @@ class FeedFollower:
         self._running = self._tasks.start(self._run(), name=f"cdc {self._feed}")
         return self
 
-    async def __aexit__(self, kind: object = None, *_: object) -> None:
-        await self.close()
-        end_block(kind, self._failure)
-
-    async def close(self) -> None:
-        """Stop following the feed. Committed work stays."""
-        self._running = None
-        await self._tasks.close()
-
     async def stopped(self) -> None:
         """Wait until it stops. Raises the error that stopped it."""
         if self._running is not None:
-            await asyncio.wait([self._running])
-            self._failure.check()
+            await super().stopped()
 
     wait = stopped
 
@@ -90,14 +74,6 @@ class FeedFollower:
         """Whether it follows the feed, or stands by for another process."""
         ended = "" if self._tasks else f"{self._failure.name} is not running."
         return Health.of(self._failure.reason or ended or self._trouble)
-
-    @asynccontextmanager
-    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
-        async with self:
-            yield Started(self.stopped, self.healthy)
-
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
-        raise NotImplementedError
 
     def _as_report(self) -> Report:
         return Report("waiting" if self._trouble else "running", self._trouble)

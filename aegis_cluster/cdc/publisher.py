@@ -178,7 +178,7 @@ class FeedPublisher(FeedFollower):
             raise
         self.published += sum(sent)
 
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if self._stands_by:
             return await self._has_members()
         if (reader := self._reader) is None or not await is_caught_up(reader, ends):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -68,11 +70,24 @@ class Sending(Protocol):
     def _is_sending(self) -> bool: ...
 
 
-class Work(Protocol):
+class Work(ABC):
     """Work that goes on by itself, and for which a test can wait."""
 
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    @property
+    @abstractmethod
+    def label(self) -> str:
+        """What messages call it."""
+
+    @abstractmethod
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         """Whether it has nothing left to do, if the partitions end at these offsets."""
+
+    def due_in_ms(self) -> float:
+        """The time after which it has work again without any new record."""
+        return math.inf
+
+    async def end_idle_timeout(self) -> None:  # noqa: B027 - only processors have one
+        """Go on as if it had waited long enough for partitions without records."""
 
 
 class Observer:
@@ -173,6 +188,10 @@ class Session:
 
     def is_sending(self) -> bool:
         return any(producer._is_sending() for producer in self.producers)
+
+    def is_writing(self) -> bool:
+        """Whether messages or events wait for their acknowledgement."""
+        return self.is_sending() or any(queue.is_busy for queue in self.append_queues.values())
 
     @property
     def is_open(self) -> bool:

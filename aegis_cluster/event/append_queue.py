@@ -80,6 +80,10 @@ class AppendQueue:
         return await find(deadline)
 
     @property
+    def is_busy(self) -> bool:
+        return bool(self._streams)
+
+    @property
     def _is_open(self) -> bool:
         return self._has_stamps and self.link.topic in self._cluster.metadata.topics
 

@@ -27,7 +27,7 @@ import logging
 import math
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypeVar, cast
 
@@ -41,7 +41,8 @@ from aegis_cluster.client.connection.retries import RESTART, outlast
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check, has_lost_records
-from aegis_cluster.client.started import Started
+from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.session import Work
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, Address, Place
 from aegis_cluster.databases.catalog import Lost
@@ -226,7 +227,7 @@ class StateProjection(Projection):
         db.execute(self._sql(_PUT_STATE, db), (key, kept))
 
 
-class ProjectionRunner:
+class ProjectionRunner(Part, Work):
     """Runs a projection on a target; an async context manager. Several runners may run the same
     projection at the same time."""
 
@@ -280,7 +281,7 @@ class ProjectionRunner:
         self._news = asyncio.Event()
         """Set at the next commit, and then replaced by a new event."""
         self._outage = ""
-        self._failure = Failure(repr(self).strip("<>"), log)
+        self._failure = Failure(self.label, log)
         self._is_open = False
         self._database = name_of(self._target)
         name = f"{projection.name}@{short(self._database)}"
@@ -293,7 +294,12 @@ class ProjectionRunner:
         """The number of those at which `apply` has failed; see `on_error`."""
 
     def __repr__(self) -> str:
-        return f"<ProjectionRunner {self._projection.name}>"
+        return f"<{self.label}>"
+
+    @property
+    def label(self) -> str:
+        """What logs and errors call it."""
+        return f"ProjectionRunner {self._projection.name}"
 
     async def __aenter__(self) -> Self:
         try:
@@ -421,16 +427,15 @@ class ProjectionRunner:
         with self._store.engine.session.work.having(self), self._failure.reporting():
             await self._follow(None, {}, live=True)
 
-    @asynccontextmanager
-    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
-        async with nullcontext() if self._is_open else self:
-            yield Started(self.run, self.healthy)
+    def as_service(self) -> Service:
+        """Return the object by which a `Background` runs this projection."""
+        return ProjectionService(self)
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether the last `run` has not failed, and the target answers."""
         return Health.of(self._failure.reason or self._outage)
 
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if self._postgres is not None and self._postgres.is_rebuilding:
             return False
         chosen = Filter.of(self._projection.streams, self._projection.event_types)
@@ -862,3 +867,21 @@ class ProjectionRunner:
     async def _has_lost(self, partitions: Collection[int]) -> bool:
         info, engine = await self._store.info(), self._store.engine
         return await has_lost_records(engine.cluster, info, partitions, engine.deadline(None))
+
+
+class ProjectionService(Service):
+    """Runs a projection, and opens its runner unless the application has."""
+
+    def __init__(self, runner: ProjectionRunner) -> None:
+        super().__init__(runner.label, runner._store.engine)
+        self.runner = runner
+
+    async def start(self, engine: StreamingEngine) -> None:
+        if not self.runner._is_open:
+            await self.block.enter_async_context(self.runner)
+
+    async def wait(self) -> None:
+        await self.runner.run()
+
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        return await self.runner.healthy(timeout=timeout)

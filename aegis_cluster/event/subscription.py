@@ -24,6 +24,7 @@ from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span, point_
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, RETRY
 from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.session import Work
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
 from aegis_cluster.event.present import Present, present_of
@@ -64,7 +65,7 @@ class Position(NamedTuple):
         return ",".join(f"{partition}:{offset}" for partition, offset in self.offsets)
 
 
-class EventSubscription:
+class EventSubscription(Work):
     """Reads events, stored and new ones; made by `EventStore.subscribe`. Iterate over it; `async
     with` closes it at the end.
 
@@ -254,7 +255,12 @@ class EventSubscription:
         if pieces is not None:
             await pieces.aclose()
 
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    @property
+    def label(self) -> str:
+        """What messages call it."""
+        return f"A subscription to {self._store.topic}"
+
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         """See `Work`."""
         return self._is_waiting and await is_at_end(self._store, self._filter, self.checkpoint)
 

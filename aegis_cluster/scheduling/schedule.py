@@ -5,24 +5,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from cronsim import CronSimError
 
+from aegis_cluster.background.block import Background
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure, end_block
+from aegis_cluster.basics.failure import Failure
 from aegis_cluster.basics.options import Options, duration, one_of, option, refusal, text
-from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
-from aegis_cluster.client.started import Started
-from aegis_cluster.client.subscriptions.runner import WATCHER
+from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.session import Work
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedVersion
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
@@ -63,7 +62,7 @@ class _ScheduleOptions(Options):
     grace: Seconds = option(duration(1_000, LONGEST_MS))
 
 
-class Schedule:
+class Schedule(Part):
     """A periodic job: `Schedule("reports", "nightly", {"full": True}, cron="30 2 * * *")`.
 
     It publishes `payload` to `topic` exactly once for each tick, however many processes run it.
@@ -106,7 +105,7 @@ class Schedule:
         self._headers = {**(headers or {}), NAME_HEADER: name}
 
     def __repr__(self) -> str:
-        return f"<Schedule {self.name} of {self.topic}>"
+        return f"<{_name_of(self)}>"
 
     async def run(self, engine: StreamingEngine) -> None:
         """Publish the ticks until cancelled, and wait out failures of the cluster. Raises lasting
@@ -115,12 +114,18 @@ class Schedule:
         async with advising(engine.cluster, "scheduler", topic=[self.topic]):
             await ticker.run()
 
-    @asynccontextmanager
-    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
-        ticker = _Ticker(self, engine)
-        async with advising(engine.cluster, "scheduler", topic=[self.topic]):
-            await ticker.publish_due()
-            yield Started(ticker.run)
+    def as_service(self) -> Service:
+        """Return the object by which a `Background` runs this schedule."""
+        return _ScheduleService(self)
+
+    @classmethod
+    def check_together(cls, parts: Sequence[Self]) -> None:
+        """Raise `Misuse` for two schedules that would take each other's ticks."""
+        for (topic, name), count in Counter((it.topic, it.name) for it in parts).items():
+            if count > 1:
+                raise Misuse(
+                    f"{count} schedules of {topic} are named {name!r}; give each its own name."
+                )
 
     def _message(self, tick_ms: int) -> Outgoing:
         message = Message(payload=self._payload, timestamp=from_ms(tick_ms))
@@ -148,16 +153,26 @@ def _check_timing(timing: Timing) -> None:
         ) from error
 
 
-def check_distinct(schedules: Iterable[Schedule]) -> None:
-    """Raise `Misuse` for two schedules that would take each other's ticks."""
-    for (topic, name), count in Counter((it.topic, it.name) for it in schedules).items():
-        if count > 1:
-            raise Misuse(
-                f"{count} schedules of {topic} are named {name!r}; give each its own name."
-            )
+def _name_of(schedule: Schedule) -> str:
+    return f"Schedule {schedule.name} of {schedule.topic}"
 
 
-class _Ticker:
+class _ScheduleService(Service):
+    def __init__(self, schedule: Schedule) -> None:
+        super().__init__(_name_of(schedule))
+        self._schedule = schedule
+
+    async def start(self, engine: StreamingEngine) -> None:
+        advice = advising(engine.cluster, "scheduler", topic=[self._schedule.topic])
+        await self.block.enter_async_context(advice)
+        self._ticker = _Ticker(self._schedule, engine)
+        await self._ticker.publish_due()
+
+    async def wait(self) -> None:
+        await self._ticker.run()
+
+
+class _Ticker(Work):
     """Runs one schedule in one process."""
 
     def __init__(self, schedule: Schedule, engine: StreamingEngine) -> None:
@@ -171,20 +186,23 @@ class _Ticker:
         self.next_ms = 0
         """The next tick, as it was last read or written."""
 
-    def __repr__(self) -> str:
-        return repr(self._schedule)
+    @property
+    def label(self) -> str:
+        return _name_of(self._schedule)
+
+    def due_in_ms(self) -> float:
+        return self.next_ms - self.now_ms()
 
     def now_ms(self) -> int:
         return self._session.time_at(now_ms())
 
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if is_due := self.next_ms <= self.now_ms():  # `run` sleeps through skipped time
             await self.publish_due()
         return not is_due
 
     async def run(self) -> None:
-        failure = Failure(repr(self).strip("<>"), log)
-        telling = nullcontext() if WATCHER.get() else failure.reporting()
+        telling = Failure(self.label, log).reporting()
         reported = self._session.reporter.running(self._subject, self._look)
         with self._session.work.having(self), telling, reported:
             await self._run()
@@ -264,38 +282,23 @@ async def _sleep_until(time_ms: int, clock: Callable[[], int]) -> None:
             await asyncio.sleep(min(left_ms / 1000, NAP_S))
 
 
-class Scheduler:
-    """Runs schedules in the background of a block: `async with Scheduler(engine, nightly):`.
+class Scheduler(Background):
+    """A `Background` of schedules: `async with Scheduler(engine, nightly):`.
 
     Entering raises the errors of `Schedule.run`. A later one is logged immediately, ends only that
     schedule, and is raised at the end of the block.
     """
 
     def __init__(self, engine: StreamingEngine, *schedules: Schedule) -> None:
-        self._engine = arguments.engine(engine, "Scheduler")
-        hint = "give each Schedule(…) as an argument of its own"
-        check_distinct(arguments.instance(it, Schedule, "schedule", hint) for it in schedules)
-        self._tickers = [_Ticker(schedule, engine) for schedule in schedules]
-        self._failure = Failure("A schedule", log, engine.session.failures)
-        self._tasks = Tasks(self._failure.report)
-
-    async def __aenter__(self) -> Self:
-        self._failure.clear()
-        await together(_Ticker.publish_due, self._tickers)
-        self._engine.session.users.add(self)
-        for ticker in self._tickers:
-            self._tasks.once(ticker, ticker.run)
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await self.close()
-        end_block(kind, self._failure)
-
-    async def close(self) -> None:
-        """Stop publishing in this process. Closing the engine does so, too."""
-        self._engine.session.users.discard(self)
-        await self._tasks.close()
+        arguments.engine(engine, "Scheduler")
+        for given in schedules:
+            hint = "give each Schedule(…) as an argument of its own"
+            arguments.instance(given, Schedule, "schedule", hint)
+        super().__init__(engine, *schedules)
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether all of its schedules run."""
-        return Health.of(self._failure.reason or ("" if self._tasks else "No schedule runs."))
+        supervisors = self._group.supervisors
+        if not (self._group.is_open and supervisors):
+            return Health.of("No schedule runs.")
+        return Health.of(*(supervisor.failure.reason for supervisor in supervisors))

@@ -7,16 +7,15 @@ refused at once.
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.client.started import Started
+from aegis_cluster.client.service import Part, Service
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream import describe
@@ -27,10 +26,10 @@ from aegis_cluster.stream.deployments.deploy import planned
 from aegis_cluster.stream.deployments.deployment import has_message_keys
 from aegis_cluster.stream.event_time import time_reader
 from aegis_cluster.stream.other_sources import feed_source
-from aegis_cluster.stream.running import start
+from aegis_cluster.stream.running import ProcessorService, start
 from aegis_cluster.stream.runtime.columns import Columns, check_form
 from aegis_cluster.stream.runtime.pool import check_pooled
-from aegis_cluster.stream.settings import ProcessorSettings
+from aegis_cluster.stream.settings import ProcessorOptions, ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink
 from aegis_cluster.stream.tables import keys, specs
 from aegis_cluster.stream.tables.ordering import canonical
@@ -57,7 +56,7 @@ NO_GRACE: Final = timedelta(0)
 _NAME_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-")
 
 
-class StreamProcessor:
+class StreamProcessor(Part):
     """An application that reads and writes topics. Processes with the same `application_id` share
     its work.
 
@@ -67,14 +66,17 @@ class StreamProcessor:
     """
 
     def __init__(
-        self, engine: StreamingEngine | None, application_id: str, **settings: Any
+        self,
+        engine: StreamingEngine | None,
+        application_id: str,
+        **settings: Unpack[ProcessorOptions],
     ) -> None:
         if engine is not None:
             arguments.engine(engine, "StreamProcessor", ", or None to test")
         check_name("application_id", application_id)
         self.engine = engine
         self.application_id = application_id
-        self.settings = ProcessorSettings.of(settings)
+        self.settings = ProcessorSettings.of(dict(settings))
         self._nodes: list[Node] = []
 
     def __repr__(self) -> str:
@@ -190,10 +192,13 @@ class StreamProcessor:
         """
         return await start(self.topology, self.settings, self._chosen(engine), on_restore)
 
-    @asynccontextmanager
-    async def _in_background(self, engine: StreamingEngine) -> AsyncIterator[Started]:
-        async with await start(self.topology, self.settings, engine) as running:
-            yield Started(running.wait, running.healthy, value=running)
+    def as_service(self) -> Service:
+        """Return the object by which a `Background` runs this processor."""
+        return ProcessorService(self.application_id, self._start_on)
+
+    async def _start_on(self, engine: StreamingEngine) -> Running:
+        """Not `start`, which blocks in a subclass."""
+        return await start(self.topology, self.settings, engine)
 
     async def plan(self, engine: StreamingEngine | None = None) -> Plan:
         """Return which state `start` would keep, fill and drop, or why it would be rejected. This

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster.basics import system
 from aegis_cluster.basics.names import made
+from aegis_cluster.client.service import Service
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
 from aegis_cluster.stream.deployments.deploy import deployed
 from aegis_cluster.stream.runtime.pool import check_program
@@ -21,6 +22,7 @@ from aegis_cluster.wire.values import plain_key
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.client.health import Health
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.changelog import Progress
@@ -73,6 +75,27 @@ class Running(Worker):
             name: dict(sorted(rows, key=lambda row: key_order(row[0])))
             for name, rows in entries.items()
         }
+
+
+class ProcessorService(Service):
+    """Runs a processor. start: starts it on an engine."""
+
+    running: Running
+
+    def __init__(
+        self, application_id: str, start: Callable[[StreamingEngine], Awaitable[Running]]
+    ) -> None:
+        super().__init__(f"StreamProcessor {application_id}")
+        self._start = start
+
+    async def start(self, engine: StreamingEngine) -> None:
+        self.running = await self.block.enter_async_context(await self._start(engine))
+
+    async def wait(self) -> None:
+        await self.running.wait()
+
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        return await self.running.healthy(timeout=timeout)
 
 
 async def start(

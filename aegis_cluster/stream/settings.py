@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from aegis_cluster.basics.arguments import WHOLE_MAX
 from aegis_cluster.basics.options import Kind, Options, integer, one_of, option, refusal
@@ -41,6 +42,21 @@ def span(least_ms: int) -> Kind:
         return timedelta(milliseconds=span_ms)
 
     return Kind(f"{SECONDS_ALLOWED}, {least_ms} ms or more", parse, is_kept=True)
+
+
+class ProcessorOptions(TypedDict, total=False):
+    """Keywords of `StreamProcessor`; each as in `ProcessorSettings`."""
+
+    on_error: Literal["stop", "skip", "dead_letter"]
+    dead_letter: str | None
+    commit_interval: Seconds
+    idle_timeout: Seconds
+    standby_replicas: int
+    state_dir: str | Path | None
+    max_ahead: Seconds | None
+    revision: int
+    drop: str | Sequence[str]
+    partial: str | Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)

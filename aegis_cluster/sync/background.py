@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import background, worker
+from aegis_cluster.background.parts import flattened
 from aegis_cluster.basics import process_end
+from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.portal import Blocking, Job, Portal, closing, probing
 from aegis_cluster.errors import Misuse
 from aegis_cluster.sync.engine import StreamingEngine
@@ -13,10 +15,17 @@ from aegis_cluster.sync.engine import parts as parts_of
 from aegis_cluster.sync.queues import PersistentSubscription
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from typing import TypeAlias
+
+    from aegis_cluster.background.parts import OnePart
     from aegis_cluster.basics.quantities import Seconds
 
+    _One: TypeAlias = OnePart | Blocking[Any]
+    BlockingParts: TypeAlias = _One | Sequence[_One | Sequence[_One]]
 
-class Worker(worker.Worker):
+
+class Worker(worker.Worker[ModelT]):
     """See `aegis_cluster.Worker`."""
 
     def run(self, engine: StreamingEngine) -> Any:  # type: ignore[override]
@@ -36,7 +45,11 @@ class Background(Job[background.Background]):
     close = closing(background.Background.close)
 
     def __init__(
-        self, engine: StreamingEngine, *parts: object, restart: bool = False, grace: Seconds = "20s"
+        self,
+        engine: StreamingEngine,
+        *parts: BlockingParts,
+        restart: bool = False,
+        grace: Seconds = "20s",
     ) -> None:
         portal, inner = parts_of(engine)
         made = background.Background(
@@ -68,9 +81,9 @@ class Background(Job[background.Background]):
         return Running(self._portal.branch(), found)
 
 
-def inner_parts(portal: Portal, parts: tuple[object, ...]) -> list[object]:
+def inner_parts(portal: Portal, parts: tuple[object, ...]) -> list[Any]:
     """The asyncio forms of parts that are to run on the event loop of this portal."""
-    given = list(background.flattened(parts))
+    given = list(flattened(parts))
     for part in given:
         if isinstance(part, Blocking) and part._portal._loop is not portal._loop:
             raise Misuse(f"{part!r} belongs to another engine; run it in a Background there.")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
 from aegis_cluster import stream
 from aegis_cluster.client.portal import NO_PORTAL, Blocking, blocking, closing, plain, probing
@@ -11,9 +11,12 @@ from aegis_cluster.stream import running
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 if TYPE_CHECKING:
+    from typing import Unpack
+
     from aegis_cluster.stream.deployments.plan import Plan
     from aegis_cluster.stream.runtime.notices import Totals
     from aegis_cluster.stream.runtime.worker import WorkerStats
+    from aegis_cluster.stream.settings import ProcessorOptions
     from aegis_cluster.stream.stores.changelog import Progress
 
 
@@ -63,7 +66,10 @@ class StreamProcessor(stream.StreamProcessor):
     """
 
     def __init__(
-        self, engine: StreamingEngine | None, application_id: str, **settings: Any
+        self,
+        engine: StreamingEngine | None,
+        application_id: str,
+        **settings: Unpack[ProcessorOptions],
     ) -> None:
         """See `aegis_cluster.stream.StreamProcessor`."""
         self._blocking_engine = engine

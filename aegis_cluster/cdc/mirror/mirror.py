@@ -179,7 +179,7 @@ class Mirror(FeedFollower):
             return True
         return False
 
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         feed = (partition for partition in ends if partition.topic == self._feed)
         return all(self._next.get(p.partition, 0) >= ends[p] for p in feed)
 

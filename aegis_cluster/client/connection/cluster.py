@@ -26,6 +26,7 @@ from aegis_cluster.client.connection.bundles import Bundles
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.failures import better, is_answer, is_undecided
 from aegis_cluster.client.connection.first_answer import first_answer
+from aegis_cluster.client.connection.in_flight import IN_FLIGHT
 from aegis_cluster.client.connection.link import Link, NotAccepted, WrongPort
 from aegis_cluster.client.connection.metadata import (
     NO_NODE,
@@ -492,8 +493,9 @@ class ClusterClient:
         """Send a request to one shard, once. Raises its refusal; `Unavailable` if nothing was sent;
         `OutcomeUnknown` if no reply came."""
         link = self.link(endpoint)
-        await link.ready(min(deadline, self.now() + connect_s))
-        return await link.ask(request, parts, deadline=deadline)
+        with IN_FLIGHT.get():
+            await link.ready(min(deadline, self.now() + connect_s))
+            return await link.ask(request, parts, deadline=deadline)
 
     # ---- the controller
 

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.client.connection.failures import better, is_passing
+from aegis_cluster.client.connection.in_flight import IN_FLIGHT
 from aegis_cluster.errors import AegisError, OutcomeUnknown, StreamHeld
 
 T = TypeVar("T")
@@ -55,27 +56,29 @@ async def ask_until(
     """
     now, failures = asyncio.get_running_loop().time, Failures()
     pauses, held_pauses = Pauses(RETRY, deadline), Pauses(RETRY_HELD, deadline)
-    while now() < deadline:
-        try:
-            return await ask(failures)
-        except AegisError as error:
-            if not passes(error):
-                if failures.is_unsure and not knows_repeats:
-                    raise OutcomeUnknown(
-                        f"An earlier try was not answered, and now: {error}", now=str(error)
-                    ) from error
-                raise
-            failures.count, failures.last = failures.count + 1, error
-            failures.is_unsure |= isinstance(error, OutcomeUnknown) and not is_read
-            if failures.best is not None and now() >= deadline:
-                failures.best = better(
-                    error, failures.best
-                )  # an attempt that was cut short says less
-            else:
-                failures.best = better(failures.best, error)
-        await (held_pauses if isinstance(failures.last, StreamHeld) else pauses).wait(failures.last)
-        if before_again is not None and now() < deadline:
-            await before_again(failures)
+    with IN_FLIGHT.get():
+        while now() < deadline:
+            try:
+                return await ask(failures)
+            except AegisError as error:
+                if not passes(error):
+                    if failures.is_unsure and not knows_repeats:
+                        raise OutcomeUnknown(
+                            f"An earlier try was not answered, and now: {error}", now=str(error)
+                        ) from error
+                    raise
+                failures.count, failures.last = failures.count + 1, error
+                failures.is_unsure |= isinstance(error, OutcomeUnknown) and not is_read
+                if failures.best is not None and now() >= deadline:
+                    # An attempt that was cut short says less.
+                    failures.best = better(error, failures.best)
+                else:
+                    failures.best = better(failures.best, error)
+            await (held_pauses if isinstance(failures.last, StreamHeld) else pauses).wait(
+                failures.last
+            )
+            if before_again is not None and now() < deadline:
+                await before_again(failures)
     verdict = late(failures)
     raise verdict from (verdict.__cause__ if verdict is failures.best else failures.best)
 

@@ -25,6 +25,7 @@ from aegis_cluster.basics.tasks import meanwhile, watch
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import better, is_answer, is_passing
+from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.errors import AegisError, Misuse, NotLeader, OutcomeUnknown, Throttled
 from aegis_cluster.wire.messages.groups import (
     Assignment,
@@ -143,6 +144,7 @@ class GroupSession:
             self._changed.set()
 
     async def _run(self, session: str) -> None:
+        stop_counting()
         self._changed = changed = asyncio.Event()
         heard = 0
         while True:

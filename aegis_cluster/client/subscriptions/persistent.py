@@ -421,11 +421,7 @@ class PersistentSubscription(Generic[ModelT]):
     ) -> None:
         check_handler(handler)
         add_framework_hooks()
-        most = (self._config or self._default).max_in_flight
-        if config.concurrency > most:
-            raise refusal(
-                "concurrency", config.concurrency, f"up to max_in_flight, which is {most}"
-            )
+        self._check_concurrency(config)
         if self._runner is not None:
             raise Misuse("The subscription runs a handler already; raise its concurrency instead.")
         runner = self._runner = Runner(
@@ -450,6 +446,13 @@ class PersistentSubscription(Generic[ModelT]):
             finally:
                 self._session.users.discard(self)
                 self._consumer, self._runner, self._is_stopped_early = None, None, False
+
+    def _check_concurrency(self, config: RunConfig) -> None:
+        most = (self._config or self._default).max_in_flight
+        if config.concurrency > most:
+            raise refusal(
+                "concurrency", config.concurrency, f"up to max_in_flight, which is {most}"
+            )
 
     def stop(self) -> None:
         """Let `run` give back the messages that it has not begun, finish the others, and return.

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.basics import task_process
 from aegis_cluster.basics.failure import caused_by
 from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, Portion
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
@@ -580,6 +581,7 @@ class SubscriptionSession:
 
     async def _keep_on(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Begin the work again after each failure, for as long as the subscription exists."""
+        stop_counting()
         while True:
             try:
                 await work()

@@ -19,6 +19,7 @@ from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.read.subscriber import transactional_positions
+from aegis_cluster.client.session import Work
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
@@ -72,7 +73,7 @@ class WorkerStats:
     watermarks: dict[str, int]
 
 
-class Worker:
+class Worker(Work):
     """A member of the application's consumer group. It belongs to one event loop."""
 
     def __init__(
@@ -105,7 +106,12 @@ class Worker:
         self._main: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<StreamProcessor {self._tasks.application_id}>"
+        return f"<{self.label}>"
+
+    @property
+    def label(self) -> str:
+        """What logs and errors call it."""
+        return f"StreamProcessor {self._tasks.application_id}"
 
     # ---- from outside
 
@@ -235,7 +241,7 @@ class Worker:
 
     # ---- for tests of applications
 
-    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if self._paused or not await is_caught_up(self._member._subscriber, ends):
             return self._paused
         tasks = self._tasks.values()
@@ -246,7 +252,7 @@ class Worker:
             for task in tasks
         )
 
-    async def _end_idle_timeout(self) -> None:
+    async def end_idle_timeout(self) -> None:
         """Let all partitions count as idle, and wait until event time has followed."""
         if any(node.follows_event_time for node in self._tasks.layout.topology.nodes):
             async with self._tasks.lock:

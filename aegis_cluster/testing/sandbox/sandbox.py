@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from unittest.mock import patch
 
 from aegis_cluster import sync
-from aegis_cluster.background import Background, flattened
+from aegis_cluster.background import Background
+from aegis_cluster.background.parts import flattened
 from aegis_cluster.basics import arguments, system
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE
 from aegis_cluster.client.portal import Blocking

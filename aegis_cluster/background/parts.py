@@ -1,0 +1,88 @@
+"""What a `Background` accepts, and the service that runs an application's own function."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from aegis_cluster.client.connection.in_flight import IN_FLIGHT, RequestCount
+from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.session import FUNCTION
+from aegis_cluster.client.subscriptions.handlers import is_async
+from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.errors import Misuse
+
+if TYPE_CHECKING:
+    from aegis_cluster.ids import TopicPartition
+
+OnePart: TypeAlias = (
+    Part
+    | Callable[[StreamingEngine], Awaitable[object]]
+    | Callable[[], Awaitable[object]]
+    | Coroutine[Any, Any, object]
+)
+Parts: TypeAlias = OnePart | Sequence[OnePart | Sequence[OnePart]]
+
+
+def flattened(parts: Iterable[object]) -> Iterator[Any]:
+    for part in parts:
+        yield from flattened(part) if isinstance(part, list | tuple) else [part]
+
+
+def is_part(given: object) -> bool:
+    is_function = is_async(given) and (takes(given) or takes(given, "engine"))
+    return isinstance(given, Part) or is_function or inspect.iscoroutine(given)
+
+
+def checked_parts(parts: Iterable[object]) -> list[OnePart]:
+    """Return the parts in these values and lists. Raises `Misuse`."""
+    listed = list(flattened(parts))
+    for given in listed:
+        if not is_part(given):
+            raise Misuse(
+                f"{given!r:.60} cannot run in this Background. Give a Worker, Schedule,"
+                " StreamProcessor, ProjectionRunner, CDCEngine, outbox or mirror that is not"
+                " started yet, or an async function that takes the engine or nothing. Blocking"
+                " objects need aegis_cluster.sync.Background."
+            )
+    for kind in dict.fromkeys(type(given) for given in listed if isinstance(given, Part)):
+        kind.check_together([given for given in listed if isinstance(given, kind)])
+    return listed
+
+
+def takes(function: Any, *arguments: object) -> bool:
+    try:
+        inspect.signature(function).bind(*arguments)
+    except TypeError:
+        return False
+    return True
+
+
+class Function(Service):
+    """Runs an async function, or a coroutine. adopt: runs the parts that it returns."""
+
+    def __init__(self, work: Any, adopt: Callable[[list[OnePart]], Awaitable[None]]) -> None:
+        name = getattr(work.func if isinstance(work, partial) else work, "__name__", None)
+        super().__init__(f"{name}()" if name else repr(work))
+        self._work = work
+        self._adopt = adopt
+        self._requests = RequestCount()
+
+    async def start(self, engine: StreamingEngine) -> None:
+        self._engine = engine
+
+    async def wait(self) -> None:
+        FUNCTION.set(self.name)
+        IN_FLIGHT.set(self._requests)
+        work = self._work
+        if not inspect.iscoroutine(work):
+            work = work() if takes(work) else work(self._engine)
+        result = await work
+        if any(isinstance(given, Part) for given in flattened([result])):
+            await self._adopt(checked_parts([result]))
+
+    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+        """Whether it waits for no request, as it does before it subscribes."""
+        return not (self._requests.count or self._engine.session.is_writing())
