@@ -59,7 +59,7 @@ class Worker(Part, Generic[ModelT]):
         of_run = [item.name for item in fields(RunConfig)]
         check_names(given, [*of_run, "type", *(item.name for item in fields(PersistentConfig))])
         self._of_run = {name: given.pop(name) for name in of_run if name in given}
-        self._of_queue = given | {"type": type}
+        self._of_queue: dict[str, Any] = given | {"type": type}
         RunConfig(**self._of_run)
         PersistentConfig(**given)
 

@@ -20,7 +20,7 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -531,6 +531,37 @@ def exit_code(child: int) -> int | None:
     """The exit code of a process that this one has started; None while it runs."""
     pid, status = os.waitpid(child, _of_nodes(os, "WNOHANG"))
     return os.waitstatus_to_exitcode(status) if pid else None
+
+
+def end_now(code: int) -> None:
+    """End this process with what it has printed, and without waiting for its other threads."""
+    with suppress(OSError, ValueError, RuntimeError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(code)
+
+
+def is_init() -> bool:
+    """Whether this is the first process of a container, which inherits all orphans there."""
+    return os.getpid() == 1 and hasattr(os, "waitid")
+
+
+def reap_children(but: Container[int]) -> None:
+    """Remove the children that have ended, up to the first whose exit code another thread reads."""
+    with suppress(ChildProcessError):
+        while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            if ended.si_pid in but:
+                return
+            os.waitpid(ended.si_pid, 0)
+
+
+def has_terminal() -> bool:
+    """Whether this process has a controlling terminal that is not closed."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | getattr(os, "O_NONBLOCK", 0)))
+    except OSError:
+        return False
+    return True
 
 
 def kill_me_with_parent() -> bool:

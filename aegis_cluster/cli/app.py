@@ -107,7 +107,10 @@ COMMANDS: Final = {
         "consumers.subscription_commands:subscription",
         "Manage queues (subscriptions).",
     ),
-    "worker": ("worker.command:worker", "Handle the jobs of queues until Ctrl-C or SIGTERM."),
+    "worker": (
+        "worker_command:worker",
+        "Run workers and other background work until Ctrl-C or SIGTERM.",
+    ),
     "schedule": (
         "consumers.schedule_commands:schedule",
         "List and delete the schedules of periodic jobs.",

@@ -3,39 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import unlogged
-from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
-from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster, until_stopped
+from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster
 from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 from aegis_cluster.errors import RequestTimeout, SourceError
 from aegis_cluster.explain.findings import counted, seconds
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.cdc import CDCEngine
     from aegis_cluster.cdc.configuration import ConnectorConfig
-    from aegis_cluster.cdc.feed_follower import FeedFollower
 
 LOOK_S: Final = 0.2
-AGAIN: Final = Backoff(1.0, 60.0)
-"""The pauses before a mirror or a publisher that has failed is started again."""
 SKIPPED_SHOWN: Final = 10
 
 
@@ -53,16 +44,16 @@ def _connector(
     return None if context.resilient_parsing else load_connector(file)
 
 
-@cdc.command()
-@click.argument("config", type=UserPath(dir_okay=False, path_type=Path), callback=_connector)
+@cdc.command(cls=LongRunning)
+@click.argument("config", type=UserPath(dir_okay=False, path_type=Path))
 @click.option(
     "--skip",
     multiple=True,
     metavar="ID",
     help="Skip the bad row or event whose id an error has named, and record that.",
 )
-@on_cluster(with_json=False)
-async def run(engine: StreamingEngine, config: ConnectorConfig, skip: tuple[str, ...]) -> None:
+@long_running
+def run(*, config: Path, skip: tuple[str, ...]) -> Launch:
     """Capture the database that CONFIG names into its feed, until the command is stopped.
 
     You can start it on several machines: one of them works, and another takes over if it dies.
@@ -85,80 +76,9 @@ async def run(engine: StreamingEngine, config: ConnectorConfig, skip: tuple[str,
     Example:
       aegis cdc run shop.toml
     """
-    from aegis_cluster.cdc.engine import CDCEngine, log
+    from aegis_cluster.cli.programs.connector import ConnectorProgram
 
-    click.get_current_context().with_resource(unlogged(log))
-    async with CDCEngine(
-        engine,
-        config.source,
-        topic=config.topic,
-        tables=config.tables,
-        skip=[*config.skip, *skip],
-        verify=config.verify,
-    ) as capture:
-        async with meanwhile(_report(capture), *_followers(capture, config, skip)):
-            await until_stopped(capture.stopped(), by=(signal.SIGTERM,))
-        say(f"feed {capture.feed}: stopped")
-
-
-def _followers(
-    capture: CDCEngine, config: ConnectorConfig, skip: Sequence[str]
-) -> Iterator[Coroutine[Any, Any, None]]:
-    """The mirrors and publishers that the file asks for."""
-    yield _check_names(capture, config)
-    for name, target, tables, own in config.mirrors:
-        mirror = partial(capture.apply_to, target, tables, skip=[*own, *skip])
-        yield _follow(capture, f"the mirror in {name}", mirror)
-    for outbox in config.outboxes:
-        yield _follow(capture, f"the router of {outbox.table}", partial(capture.outbox, outbox))
-    if config.debezium is not None:
-        form = replace(config.debezium, skip=[*config.debezium.skip, *skip])
-        yield _follow(capture, "publishing for Debezium", partial(capture.debezium, form))
-
-
-async def _check_names(capture: CDCEngine, config: ConnectorConfig) -> None:
-    """Warn while a mirror or an outbox names a table that is not captured; it may come later."""
-    checked = None
-    while True:
-        tables = capture._connector.tables if capture._connector else None
-        if tables and tables is not checked:
-            checked = tables
-            capture._warn("names", config.unmatched(tables))
-        await asyncio.sleep(LOOK_S)
-
-
-async def _follow(capture: CDCEngine, what: str, make: Callable[[], FeedFollower]) -> None:
-    """Run a mirror or a publisher. If it fails, say why and start it again later, since its target
-    may be mended; the capture goes on."""
-    pauses, said = Pauses(AGAIN), None
-    while True:
-        try:
-            async with make() as follower:
-                follower._failure.on_change = lambda _: None  # it gets the name from the file
-                follower.on_progress = partial(capture._warn, what, None)
-                follower.on_trouble = lambda error: capture._warn(what, f"{what} waits: {error}")
-                await follower.stopped()
-        except Exception as error:  # noqa: BLE001 - it is reported
-            warning = f"{what} has stopped: {error}"
-            capture._warn(what, warning)
-            if warning != said:
-                note(f"feed {capture.feed}: {(said := warning)}")
-        await pauses.wait()
-
-
-async def _report(capture: CDCEngine) -> None:
-    """Print a line when the connector's role or error changes; show a bar during a snapshot."""
-    last = None
-    with Bars("rows") as bars:
-        while True:
-            state = capture.state
-            if state is not None and (state.role, state.error) != last:
-                last = (state.role, state.error)
-                reason = f": {state.error}" if state.error else ""
-                say(f"feed {capture.feed}: {state.role}{reason}")
-            progress = capture.progress()
-            _show(bars, None if progress is None else progress._asdict())
-            await asyncio.sleep(LOOK_S)
+    return Launch(ConnectorProgram(config, skip))
 
 
 def _show(bars: Bars, snapshot: dict[str, Any] | None) -> None:

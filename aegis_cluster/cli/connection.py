@@ -21,7 +21,6 @@ import click
 
 from aegis_cluster.basics import system
 from aegis_cluster.basics.quantities import duration_ms, number_from_text
-from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
@@ -55,15 +54,19 @@ def prints(command: Callable[..., Output]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def printing(*, as_json: bool, **arguments: Any) -> None:
-        value, text = command(**arguments)
-        if as_json:
-            write_json(value, default=datetime.isoformat)
-        elif callable(text):
-            text()
-        else:
-            say(*([text] if isinstance(text, str) else text))
+        print_output(command(**arguments), as_json=as_json)
 
     return json_option(printing)
+
+
+def print_output(output: Output, *, as_json: bool) -> None:
+    value, text = output
+    if as_json:
+        write_json(value, default=datetime.isoformat)
+    elif callable(text):
+        text()
+    else:
+        say(*([text] if isinstance(text, str) else text))
 
 
 def on_cluster(
@@ -294,20 +297,14 @@ def connect(bootstrap: str | None, timeout: float) -> StreamingEngine:
     )
 
 
-async def until_stopped(
-    *works: Coroutine[Any, Any, Any],
-    by: tuple[signal.Signals, ...] = (signal.SIGINT, signal.SIGTERM),
-) -> None:
-    """Run these until one of them ends or a signal comes, then cancel them. Raises the error that
-    ended one. A shell lets background processes ignore SIGINT, which is respected."""
+async def until_stopped() -> None:
+    """Wait for Ctrl-C or SIGTERM. A shell lets background processes ignore SIGINT, which is
+    respected."""
     stop = asyncio.Event()
-    for number in by:
+    for number in (signal.SIGINT, signal.SIGTERM):
         if signal.getsignal(number) is not signal.SIG_IGN:
             system.on_signal(asyncio.get_running_loop(), number, stop.set)
-    async with meanwhile(stop.wait(), *works) as tasks:
-        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in ended:
-            task.result()
+    await stop.wait()
 
 
 def none_seen(engine: StreamingEngine, what: str, advice: str = "") -> str:

@@ -2,36 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import inspect
 import json
-import logging
-from collections.abc import Sequence
 from dataclasses import asdict
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.failure import unlogged
-from aegis_cluster.basics.tasks import meanwhile
-from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
+from aegis_cluster.cli.connection import Output, json_option, on_cluster
 from aegis_cluster.cli.event_rows import events_of
-from aegis_cluster.cli.loading import load_variable, users_code
-from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.terminal import note, write, write_exactly
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 from aegis_cluster.client.message_json import readable
-from aegis_cluster.errors import Misuse
 from aegis_cluster.event import (
     TOPIC,
     Event,
     EventStore,
     ExpectedVersion,
-    PostgresTarget,
-    Projection,
-    ProjectionRunner,
     StreamInfo,
 )
 from aegis_cluster.event.event_json import event_to_json, shown
@@ -219,68 +206,8 @@ async def list_streams(
         note(f"The topic {topic} has no {'such ' if prefix or after else ''}streams.")
 
 
-class Projections(NamedTuple):
-    """Projections of a user's module, and the name by which they were given."""
-
-    target: str
-    listed: Sequence[Projection]
-
-
-def _load_projections(
-    context: click.Context, _argument: click.Parameter, target: str
-) -> Projections | None:
-    if context.resilient_parsing:  # a shell completes a command
-        return None
-    loaded = load_variable(target, example="views:balances")
-    listed = list(loaded) if isinstance(loaded, list | tuple) else [loaded]
-    with users_code(target):
-        made = [given() if isinstance(given, type) else given for given in listed]
-    if not made or not all(isinstance(projection, Projection) for projection in made):
-        raise click.BadParameter(f"{target} is not a Projection or a list of them")
-    return Projections(target, made)
-
-
-def _load_store(context: click.Context, _option: click.Parameter, target: str | None) -> Any:
-    if target is None or context.resilient_parsing:
-        return None
-    return load_variable(target, example="app:make_store")
-
-
-async def _store_of(given: Any, engine: StreamingEngine) -> EventStore:
-    """Return a store like the application's, on the command's engine."""
-    with users_code("--store"):
-        store = given(engine) if callable(given) else given
-        store = await store if inspect.isawaitable(store) else store
-    store = getattr(store, "_inner", store)  # of `aegis_cluster.sync`
-    if not isinstance(store, EventStore):
-        raise click.UsageError("--store is an EventStore, or a function from an engine to one.")
-    if store.engine is engine:
-        return store
-    return EventStore(engine, store.topic, upcasters=store._upcasters, subject_keys=store._keys)
-
-
-async def _require_plain_store(runner: ProjectionRunner, name: str, topic: str) -> None:
-    """Refuse to read events in another way than the application that has built the tables."""
-    try:
-        await runner._once(runner._target.open)
-        stored = await runner._on_target(runner._stored_decoding)
-    finally:
-        await runner._once(runner._target.close)
-    if stored is None:
-        note(
-            f"An earlier release has built {name}. If its application has upcasters or"
-            " subject_keys, give --store."
-        )
-    elif stored.options or (topic == TOPIC and stored.topic != topic):
-        how = f"with {stored.options}" if stored.options else f"from the topic {stored.topic}"
-        raise Misuse(
-            f"The tables of projection {name!r} were built {how}, and are unchanged. Name the"
-            " application's store with --store MODULE:FUNCTION."
-        )
-
-
-@event.command()
-@click.argument("projections", metavar="MODULE:PROJECTION", callback=_load_projections)
+@event.command(cls=LongRunning)
+@click.argument("target", metavar="MODULE:PROJECTION")
 @click.option("--file", "path", type=UserPath(dir_okay=False), help="The SQLite file.")
 @click.option("--postgres", metavar="ADDRESS", help="The PostgreSQL database, instead of a file.")
 @click.option("--in-place", is_flag=True, help="In PostgreSQL, begin a rebuild with empty tables.")
@@ -289,9 +216,7 @@ async def _require_plain_store(runner: ProjectionRunner, name: str, topic: str) 
 @click.option("--follow", is_flag=True, help="Keep applying new events until Ctrl-C or SIGTERM.")
 @click.option(
     "--store",
-    "given_store",
     metavar="MODULE:FUNCTION",
-    callback=_load_store,
     help="Returns the application's EventStore for an engine, with its topic, upcasters and keys.",
 )
 @click.option(
@@ -302,21 +227,9 @@ async def _require_plain_store(runner: ProjectionRunner, name: str, topic: str) 
 )
 @click.option("--dead-letter", metavar="TOPIC", help="The topic for those; by default NAME.dead.")
 @topic_option
-@on_cluster()
-async def project(
-    engine: StreamingEngine,
-    projections: Projections,
-    path: str | None,
-    postgres: str | None,
-    in_place: bool,
-    rebuild: bool,
-    accept_loss: bool,
-    follow: bool,
-    given_store: Any,
-    on_error: Literal["stop", "skip", "dead_letter"],
-    dead_letter: str | None,
-    topic: str,
-) -> Output:
+@json_option
+@long_running
+def project(*, target: str, topic: str, **given: Any) -> Launch:
     """Build tables in SQLite or PostgreSQL from events, by one projection or several.
 
     PROJECTION is a variable of MODULE: a Projection, or a list of them. The current directory is
@@ -326,63 +239,13 @@ async def project(
     Example, with `balances = Balances()` in views.py:
       aegis event project views:balances --file views.sqlite --rebuild
     """
-    if rebuild and accept_loss:
+    from aegis_cluster.cli.programs.projections import ProjectionsProgram, ProjectOptions
+
+    options = ProjectOptions(topic=None if topic == TOPIC else topic, **given)
+    if options.rebuild and options.accept_loss:
         raise click.UsageError(
             "--rebuild empties the tables and --accept-loss keeps them; give one."
         )
-    if bool(path) == bool(postgres):
+    if bool(options.path) == bool(options.postgres):
         raise click.UsageError("Give a SQLite file with --file, or an address with --postgres.")
-
-    def target() -> str | PostgresTarget:
-        return path or PostgresTarget(postgres or "", rebuild_in_place=in_place)
-
-    store = (
-        EventStore(engine, topic) if given_store is None else await _store_of(given_store, engine)
-    )
-    if topic not in (TOPIC, store.topic):
-        raise click.UsageError(f"--store reads the topic {store.topic}; leave --topic out.")
-    with users_code(f"{projections.target} on {path or 'PostgreSQL'}"), Bars("events") as bars:
-        runners = {
-            each.name: ProjectionRunner(
-                store, each, target(), on_error=on_error, dead_letter=dead_letter
-            )
-            for each in projections.listed
-        }
-        for name, runner in runners.items() if given_store is None else ():
-            await _require_plain_store(runner, name, topic)
-        applied = await _project(
-            runners, bars, rebuild=rebuild, accept_loss=accept_loss, follow=follow
-        )
-    lines = []
-    for name, runner in runners.items():
-        skipped = f", {runner.skipped:,} skipped" if runner.skipped else ""
-        lines.append(
-            f"{name}: {counted(runner.applied - runner.skipped, 'event')} applied{skipped}."
-        )
-    return applied, lines
-
-
-async def _project(
-    runners: dict[str, ProjectionRunner],
-    bars: Bars,
-    *,
-    rebuild: bool,
-    accept_loss: bool,
-    follow: bool,
-) -> dict[str, int]:
-    """The number of events that each projection has applied, by its name."""
-    async with contextlib.AsyncExitStack() as stack:
-        for runner in runners.values():
-            await stack.enter_async_context(runner)
-            if accept_loss:
-                await runner.accept_loss()
-        works = [
-            (runner.rebuild if rebuild else runner.catch_up)(partial(bars.show, name))
-            for name, runner in runners.items()
-        ]
-        async with meanwhile(*works) as tasks:
-            await asyncio.gather(*tasks)
-        if follow:
-            stack.enter_context(unlogged(logging.getLogger("aegis_cluster.event.projection")))
-            await until_stopped(*(runner.run() for runner in runners.values()))
-        return {name: runner.applied for name, runner in runners.items()}
+    return Launch(ProjectionsProgram(target, options))

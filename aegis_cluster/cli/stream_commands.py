@@ -1,14 +1,8 @@
-"""`aegis stream run | describe | plan | reset | delete`: the commands for stream processors.
-
-Workers share the work through the application's consumer group, so `--workers` starts the same
-command several times. The parent stops all workers when it is stopped or one of them fails.
-"""
+"""`aegis stream run | describe | plan | reset | delete`: the commands for stream processors."""
 
 from __future__ import annotations
 
-import signal
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import wraps
@@ -16,30 +10,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics import children
-from aegis_cluster.basics.failure import unlogged
 from aegis_cluster.basics.printable import visible
-from aegis_cluster.basics.process_tree import guarded_descendants
-from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
+from aegis_cluster.cli.connection import Output, json_option, on_cluster
 from aegis_cluster.cli.loading import load_variable, users_code
-from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.tables import show
-from aegis_cluster.cli.output.terminal import note, say, write, write_json
+from aegis_cluster.cli.output.terminal import say, write, write_json
 from aegis_cluster.cli.positions import START_HELP, both_readings, parse_start
+from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 
 if TYPE_CHECKING:
     from aegis_cluster import Offset, StreamingEngine
-    from aegis_cluster.stream import StreamProcessor, Totals
+    from aegis_cluster.stream import StreamProcessor
 
 WORKERS_MAX: Final = 64
-STOP_S: Final = 30.0
-"""The time that workers have to commit and end before they are killed, in seconds."""
 REFUSED: Final = 3
 """The exit code of a plan whose start would be rejected."""
-_POLL_S: Final = 0.2
-_AEGIS: Final = children.python_command("aegis_cluster.cli")
-"""Made before a user's module puts the current directory on the path."""
 
 
 @click.group()
@@ -50,9 +35,12 @@ def stream() -> None:
 def _load(
     context: click.Context, _argument: click.Parameter, target: str
 ) -> Callable[[StreamingEngine | None], StreamProcessor] | None:
-    """A function that makes the processor for an engine. Raises `BadParameter`."""
-    if context.resilient_parsing:  # a shell completes a command
-        return None
+    """Load the processor, unless a shell completes a command."""
+    return None if context.resilient_parsing else _maker_of(target)
+
+
+def _maker_of(target: str) -> Callable[[StreamingEngine | None], StreamProcessor]:
+    """Return a function that makes the processor for an engine. Raises `BadParameter`."""
     from aegis_cluster.stream import StreamProcessor
 
     loaded = load_variable(target, example="metrics:processor")
@@ -74,21 +62,12 @@ def _load(
     return make
 
 
-def _share(context: click.Context, _option: click.Parameter, workers: int) -> None:
-    """With several workers, this process only starts and stops them."""
-    if workers > 1 and not context.resilient_parsing:
-        _run_several(workers)
-        context.exit()
-
-
-@stream.command()
-@click.argument("make", metavar="MODULE:PROCESSOR", callback=_load, is_eager=True)
+@stream.command(cls=LongRunning)
+@click.argument("target", metavar="MODULE:PROCESSOR")
 @click.option(
     "--workers",
     type=click.IntRange(1, WORKERS_MAX),
     default=1,
-    callback=_share,
-    expose_value=False,
     help="The number of processes that share the work.",
 )
 @click.option(
@@ -101,8 +80,8 @@ def _share(context: click.Context, _option: click.Parameter, workers: int) -> No
     is_flag=True,
     help="With --until-end: leave the last windows and timers to the next run.",
 )
-@on_cluster(with_json=False)
-async def run(engine: StreamingEngine, make: Any, until_end: bool, keep_windows_open: bool) -> None:
+@long_running
+def run(*, target: str, workers: int, until_end: bool, keep_windows_open: bool) -> Launch:
     """Run a processor until Ctrl-C or SIGTERM.
 
     PROCESSOR is a variable of MODULE: a StreamProcessor (created with None as its engine), or a
@@ -112,35 +91,14 @@ async def run(engine: StreamingEngine, make: Any, until_end: bool, keep_windows_
     Example, with `processor = StreamProcessor(None, "metrics")` in metrics.py:
       aegis stream run metrics:processor --workers 2
     """
-    from aegis_cluster.stream.runtime.membership import LOG
+    from aegis_cluster.cli.programs.processor import ProcessorProgram
 
     if keep_windows_open and not until_end:
         raise click.UsageError("--keep-windows-open needs --until-end.")
-    click.get_current_context().with_resource(guarded_descendants())
-    processor = make(engine)
-    click.get_current_context().with_resource(unlogged(LOG))
-    with Bars("records") as bars:
-        running = await processor.start(
-            engine, on_restore=lambda name, at: bars.show(f"restoring {name}", at.done, at.total)
-        )
-    note(f"{processor.application_id} is running; Ctrl-C stops it.")
-    try:
-        await until_stopped(
-            running.finish(close_windows=not keep_windows_open) if until_end else running.wait()
-        )
-    finally:
-        try:
-            await running.stop()
-        finally:
-            note(_summary(processor.application_id, running.totals))
-
-
-def _summary(application_id: str, totals: Totals) -> str:
-    unmatched = f", {totals.unmatched:,} without a row to join" if totals.unmatched else ""
-    return (
-        f"{application_id} has stopped: {totals.read:,} read, {totals.written:,} written,"
-        f" {totals.late:,} late, {totals.skipped:,} skipped{unmatched}."
+    program = ProcessorProgram(
+        target, _maker_of, until_end=until_end, closes_windows=not keep_windows_open
     )
+    return Launch(program, workers)
 
 
 @stream.command()
@@ -261,25 +219,3 @@ async def delete(engine: StreamingEngine, app: str, dry_run: bool) -> Output:
         "dry_run": dry_run,
         "topics": topics,
     }, lines if topics else nothing
-
-
-def _run_several(workers: int) -> None:
-    """Run the same command in several processes, with one worker each."""
-    command = [*_AEGIS, *sys.argv[1:], "--workers", "1"]
-    options = {"stdin": None, "stdout": None, "start_new_session": True}
-    processes = [children.start(command, **options) for _ in range(workers)]
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    codes: list[int | None] = [None]
-    try:
-        while None in codes and not any(codes):
-            time.sleep(_POLL_S)
-            codes = [process.poll() for process in processes]
-    except KeyboardInterrupt:
-        codes = []
-    for process in processes:
-        process.terminate()
-    for process in processes:
-        children.wait_or_kill(process, STOP_S)
-    for code in filter(None, codes):
-        why = f"was killed by signal {-code}" if code < 0 else "failed, and said why above"
-        raise CommandFailed(f"A worker {why}; the others are stopped.")

@@ -15,11 +15,13 @@ from aegis_cluster.sync.engine import parts as parts_of
 from aegis_cluster.sync.queues import PersistentSubscription
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from typing import TypeAlias
+    from collections.abc import Callable, Sequence
+    from typing import TypeAlias, Unpack
 
     from aegis_cluster.background.parts import OnePart
+    from aegis_cluster.basics.payload_types import NO_TYPE, TypeOf
     from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.sync.queues import LeasedMessage
 
     _One: TypeAlias = OnePart | Blocking[Any]
     BlockingParts: TypeAlias = _One | Sequence[_One | Sequence[_One]]
@@ -27,6 +29,18 @@ if TYPE_CHECKING:
 
 class Worker(worker.Worker[ModelT]):
     """See `aegis_cluster.Worker`."""
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            topic: str,
+            name: str,
+            handler: Callable[[LeasedMessage[ModelT]], object],
+            *,
+            type: TypeOf[ModelT] = NO_TYPE,
+            **options: Unpack[worker.WorkerOptions],
+        ) -> None: ...
 
     def run(self, engine: StreamingEngine) -> Any:  # type: ignore[override]
         """Open the queue, and block while it handles messages; see `PersistentSubscription.run`."""
@@ -69,12 +83,12 @@ class Background(Job[background.Background]):
 
     def running(self, part: object) -> Any:
         """See `aegis_cluster.Background.running`."""
-        found = self._inner.running(_inner_of(part))
+        found = self._inner.running(inner_of(part))
         if isinstance(part, worker.Worker):
             jobs: PersistentSubscription = PersistentSubscription(self._portal, found)
             jobs._portal.release()  # the block closes it
             return jobs
-        if found is _inner_of(part):
+        if found is inner_of(part):
             return part
         from aegis_cluster.sync.processors import Running  # only processors need its imports
 
@@ -87,8 +101,8 @@ def inner_parts(portal: Portal, parts: tuple[object, ...]) -> list[Any]:
     for part in given:
         if isinstance(part, Blocking) and part._portal._loop is not portal._loop:
             raise Misuse(f"{part!r} belongs to another engine; run it in a Background there.")
-    return list(map(_inner_of, given))
+    return list(map(inner_of, given))
 
 
-def _inner_of(part: object) -> object:
+def inner_of(part: object) -> object:
     return part._inner if isinstance(part, Blocking) else part

@@ -57,7 +57,11 @@ class Trial:
 
     def _version(self, revision: int) -> tuple[StreamProcessor, dict[str, queries.Query]]:
         """Each revision edits a function of the money, and draws one other pipeline anew."""
-        settings = {"state_dir": self._directory, "commit_interval": "1ms", "revision": revision}
+        settings: Any = {
+            "state_dir": self._directory,
+            "commit_interval": "1ms",
+            "revision": revision,
+        }
         app = StreamProcessor(None, "live", **settings)
         tables = cache(lambda name: app.table(changes(FEED, name)))
         table, sql = queries.money(tables)

@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig, sync
+from aegis_cluster import Background, Offset, StreamingEngine, SubscribeConfig, TopicConfig, sync
 from aegis_cluster.basics.backoff import Backoff
-from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cdc import (
     CDCEngine,
     DebeziumConfig,
@@ -22,7 +21,7 @@ from aegis_cluster.cdc import (
     PostgresSource,
     SQLiteSource,
 )
-from aegis_cluster.cli.cdc_commands import _follow
+from aegis_cluster.cli.programs.connector import Follower
 from aegis_cluster.errors import ConfigError, OutcomeUnknown, TransactionAborted
 from aegis_cluster.testing import mariadb_server
 from aegis_cluster.testing.postgres_server import postgres
@@ -223,10 +222,13 @@ def test_tables_that_would_share_a_topic_are_refused(
                     await publisher.stopped()
             assert "one topic" in str(cdc.state.warning)
             # `aegis cdc run` reports the error and continues.
-            async with meanwhile(_follow(cdc, "publishing", cdc.debezium)):
+            async with Background(
+                engine, Follower(cdc, "publishing", cdc.debezium), restart=True
+            ) as retrying:
                 await asyncio.to_thread(
                     wait_until, lambda: "publishing has" in str(cdc.state.warning), "a warning"
                 )
+                retrying._group.supervisors[0].failure.dismiss()
             assert "feed shop: publishing has stopped: " in capsys.readouterr().err
 
     run(tmp_path, work)

@@ -9,14 +9,12 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from aegis_cluster import Message, Offset, SubscribeConfig, TopicConfig
-from aegis_cluster.cli.app import CommandFailed, run
-from aegis_cluster.cli.stream_commands import _run_several
+from aegis_cluster.cli.app import run
 from tests.integration.cluster import cluster
 from tests.pages.blocks import ROOT
 from tests.waiting import wait_until
@@ -75,26 +73,6 @@ def test_invalid_processor_targets_are_refused(
 ) -> None:
     assert run(["stream", "run", target.format(module)]) == 2
     assert told in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("ends", "told"),
-    [
-        (["", "raise SystemExit(1)"], "A worker failed, and said why above"),
-        (["", "import os; os.kill(os.getpid(), 9)"], "A worker was killed by signal 9"),
-        (["", ""], None),
-    ],
-)
-def test_workers_run_until_one_fails(
-    ends: list[str], told: str | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    begin, left = subprocess.Popen, iter(ends)
-    monkeypatch.setattr(
-        subprocess, "Popen", lambda *_, **__: begin([sys.executable, "-c", next(left)])
-    )
-    monkeypatch.setattr(signal, "signal", lambda *_: None)
-    with nullcontext() if told is None else pytest.raises(CommandFailed, match=told):
-        _run_several(2)
 
 
 @pytest.mark.slow

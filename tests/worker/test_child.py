@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from unittest.mock import Mock
 
 import click
 import pytest
 
-from aegis_cluster import StreamingEngine, TopicNotFound, Worker, sync
+from aegis_cluster import Schedule, StreamingEngine, TopicNotFound, Worker, sync
 from aegis_cluster.basics.process_tree import ProcessTree
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.worker import child, reporter
-from aegis_cluster.cli.worker.scoreboard import Scoreboard, Settings, Status
-from aegis_cluster.cli.worker.settler import Settler
+from aegis_cluster.cli.programs import worker as worker_program
+from aegis_cluster.cli.programs.worker import WorkerProgram
+from aegis_cluster.cli.runner import host, reporter
+from aegis_cluster.cli.runner.scoreboard import Orders, Scoreboard, Settings, Status
+from aegis_cluster.cli.runner.settler import Settler
 from aegis_cluster.client.subscriptions.runner import WATCHER
+from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjection
+from aegis_cluster.stream import StreamProcessor
 from tests.waiting import PATIENCE_S
 from tests.worker.helpers import until, with_jobs
 
@@ -27,16 +32,17 @@ pytestmark = pytest.mark.slow
 def outside(monkeypatch):
     """Takes all that a child does to its process."""
     outside = Mock(**{"os.environ": {}})
-    for name in (
+    for name in [
         "os",
+        "system",
+        "task_process",
         "Scoreboard",
-        "prepare_logging",
         "kill_with_descendants",
-        "load_variable",
         "cluster_meant",
-        "connect",
-    ):
-        monkeypatch.setattr(child, name, getattr(outside, name))
+    ]:
+        monkeypatch.setattr(host, name, getattr(outside, name))
+    monkeypatch.setattr(host, "prepared_logging", lambda *_: nullcontext())
+    monkeypatch.setattr(worker_program, "load_variable", outside.load_variable)
     monkeypatch.setattr(reporter, "finish_logging", Mock())
     monkeypatch.setattr(reporter.Reporter, "programs", lambda _: [])
     monkeypatch.setattr(reporter, "psutil", outside.psutil)
@@ -46,20 +52,22 @@ def outside(monkeypatch):
 
 
 def exits(outside):
-    return [call.args[0] for call in outside.os._exit.mock_calls]
+    return [call.args[0] for call in outside.system.end_now.mock_calls]
 
 
 def board(**settings):
     made, descriptor = Scoreboard.create(Status(Settings(**settings), ProcessTree.new()))
     os.close(descriptor)
+    made.write_orders(Orders(may_start=True))
     return made
 
 
 def serving(engine, workers, **settings):
     """Start a child's workers. Returns their task and the scoreboard."""
     WATCHER.set(watcher := reporter.Reporter(shared := board(**settings)))
-    work = child._Child("app:jobs", watcher).serve(engine, lambda: asyncio.sleep(0, workers))
-    return asyncio.create_task(work), shared
+    program = WorkerProgram("app:jobs")
+    program._loaded = workers
+    return asyncio.create_task(host.ProgramHost(program, watcher).run(engine)), shared
 
 
 def runs_itself(worker):
@@ -70,12 +78,20 @@ def runs_itself(worker):
     return program
 
 
+class Subclass(Worker):
+    async def run(self, engine):
+        await Worker("jobs", self.name, self.handler).run(engine)
+
+
 FORMS = {
     "a worker": lambda worker: worker,
     "a plain function": lambda worker: lambda _: (worker,),
     "a function that hides a coroutine": lambda worker: lambda _: asyncio.sleep(0, [worker]),
     "an async function that runs": lambda worker: worker.run,
     "a plain function that runs": runs_itself,
+    "a listed function that runs": lambda worker: [worker.run],
+    "a listed function that returns": lambda worker: [partial(asyncio.sleep, 0, worker)],
+    "a subclass that runs": lambda worker: Subclass("other", "workers", worker.handler),
 }
 
 
@@ -85,10 +101,10 @@ def start(outside, tmp_path):
         engine.create_topic("jobs")
         engine.publish("jobs", "mail")
 
-    def start(loaded, bootstrap=None):
+    def start(loaded):
         outside.connect.return_value = StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S)
         outside.load_variable.return_value = loaded
-        child.run_child("app:jobs", bootstrap, 5)
+        host.run_child(WorkerProgram("app:jobs"), outside.connect)
 
     return start
 
@@ -116,7 +132,7 @@ def test_a_program_without_workers_is_refused(start, outside):
 
 
 def test_a_signal_ends_it_immediately_before_its_first_queue(outside):
-    child._Child("app:jobs", reporter.Reporter(board())).signalled()
+    host.ProgramHost(WorkerProgram("app:jobs"), reporter.Reporter(board())).signalled()
     assert exits(outside) == [1]
 
 
@@ -180,7 +196,7 @@ def test_a_failing_queue_is_named_and_restarted_while_the_others_go_on(is_first,
         await until(lambda: shared.status.is_ready)
         if is_first:
             await engine.delete_topic("mails")
-        await until(lambda: "others of mails has failed with TopicNot" in shared.status.trouble)
+        await until(lambda: "others of mails has stopped: " in shared.status.trouble)
         await engine.publish("jobs", "job")
         await until(lambda: done)
         await engine.create_topic("mails")
@@ -191,4 +207,51 @@ def test_a_failing_queue_is_named_and_restarted_while_the_others_go_on(is_first,
         assert (done, len(shared.status.queues)) == (["job", "mail"], 2)
 
     done = []
+    with_jobs(world, [], work)
+
+
+def test_it_takes_only_the_slots_that_its_predecessors_leave_free(world):
+    async def handle(job):
+        begun.append(job.payload)
+        await over.wait()
+
+    async def work(engine, _):
+        task, shared = serving(engine, Worker("jobs", "workers", handle, concurrency=3))
+        for taken in (3, 2, 0):
+            shared.write_orders(Orders(may_start=True, taken={"jobs/workers": taken, "a/b": 9}))
+            await asyncio.sleep(5)
+            assert len(begun) == 3 - taken
+        shared.write_orders(Orders(may_start=True, is_dismissed=True))
+        await until(lambda: shared.status.is_leaving)
+        over.set()
+        await task
+
+    begun, over = [], asyncio.Event()
+    with_jobs(world, range(9), work)
+    assert begun == [0, 1, 2]
+
+
+def test_it_runs_all_that_background_does_and_opens_their_engines(world, tmp_path):
+    class Counts(StateProjection):
+        name = "counts"
+
+        def fold(self, state, event):
+            return {"events": state.get("events", 0) + 1}
+
+    async def append(job):
+        await EventStore(own).append("all", Event("Seen", job.payload))
+
+    async def work(engine, _):
+        await engine.create_topic("copies")
+        counts = ProjectionRunner(EventStore(own), Counts(), tmp_path / "views.db")
+        copier = StreamProcessor(None, "copier", state_dir=tmp_path).source("jobs").sink("copies")
+        parts = [Schedule("jobs", "tick", every=1), [copier, Worker("copies", "w", append)], counts]
+        task, shared = serving(engine, parts, is_probed=True, is_first=True)
+        await until(lambda: task.done() or counts.applied > 1)
+        await until(lambda: task.done() or not shared.status.trouble)
+        WATCHER.get().stop()
+        await task
+        assert not own.session.is_open
+
+    own = StreamingEngine.connect(world.bootstrap)
     with_jobs(world, [], work)

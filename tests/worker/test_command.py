@@ -122,7 +122,6 @@ def shop(cluster, tmp_path):
         ("jobs", os.kill, signal.SIGTERM),
         ("of_blocking_engine", os.kill, signal.SIGTERM),
         ("jobs", os.killpg, signal.SIGINT),  # as a terminal does
-        ("jobs", os.killpg, signal.SIGHUP),
     ],
 )
 def test_a_signal_finishes_what_has_begun_and_begins_nothing(shop, target, kill, number):

@@ -8,7 +8,7 @@ import json
 import random
 import signal
 import socket
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -17,13 +17,15 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import click
 import pytest
 
+from aegis_cluster.basics import system
 from aegis_cluster.cli.app import CommandFailed, run
-from aegis_cluster.cli.worker import command, parent
-from aegis_cluster.cli.worker.probe import probe_address, serving_probes
-from aegis_cluster.cli.worker.scoreboard import Settings
+from aegis_cluster.cli.programs.worker import WorkerProgram
+from aegis_cluster.cli.runner import command, parent
+from aegis_cluster.cli.runner.probe import probe_address, serving_probes
+from aegis_cluster.cli.runner.scoreboard import Settings
 from tests.places import run_simulated
 from tests.waiting import PATIENCE_S
-from tests.worker.test_watchdog import JOB, status
+from tests.worker.test_watchdog import ENDLESS, JOB, status
 
 FOR_EVER = 10**6
 
@@ -38,12 +40,14 @@ class Process:
         self.ends = self.leaves if code is not None else FOR_EVER
         self.board, self.pid, self.trouble = self, len(machine.started), ""
         self.jobs, self.read_status = lambda: list(frozen), lambda: self.status
+        self.error, self.orders = None, []
         machine.started.append(self)
 
     @property
     def status(self):
         now = self.machine.now()
-        fields = {"is_ready": True} if self.ready <= min(now, self.leaves) else {"queues": {}}
+        is_ready = self.ready <= min(now, self.leaves)
+        fields = {"is_ready": True, "is_loaded": True} if is_ready else {"queues": {}}
         return status(
             is_leaving=self._code is None and now >= self.leaves, trouble=self.trouble, **fields
         )
@@ -56,6 +60,19 @@ class Process:
     def code(self):
         return (self._code or 0) if self.machine.now() >= self.ends else None
 
+    def write_orders(self, orders):
+        self.orders.append((self.machine.now(), orders))
+        if orders.is_dismissed:
+            self._code, self.leaves = None, self.machine.now()
+            self.terminate()
+
+    @property
+    def may_start_at(self):
+        return next((round(at) for at, orders in self.orders if orders.may_start), None)
+
+    async def wait(self, seconds):
+        await asyncio.sleep(seconds)
+
     def terminate(self):
         self.ends = min(self.ends, self.machine.now() + 2)
 
@@ -66,12 +83,16 @@ class Process:
 class Machine:
     """events: by time, what is called then."""
 
-    def __init__(self, scripts, events, count=1):
+    def __init__(self, scripts, events, count=1, restarts=True, sources=None):
         def start(given):
             return Process(self, given, *next(scripts, ()))
 
         self.started, self.events, self.settler, scripts = [], events, AsyncMock(), iter(scripts)
-        self.parent = parent.Parent("app:jobs", start, Settings(), self.settler, count)
+        program = WorkerProgram("app:jobs")
+        program.restarts = restarts
+        self.parent = parent.Parent(
+            program, start, Settings(), self.settler, count, sources=sources
+        )
 
     def run(self):
         async def main():
@@ -153,32 +174,99 @@ def test_a_first_process_that_ends_fails_the_command(code):
     if code in (1, 2):
         assert (raised.type, raised.value.exit_code) == (click.exceptions.Exit, code)
     else:
-        assert f"ended with code {code} before it opened a queue" in str(raised.value)
+        assert f"ended with code {code} before it was ready" in str(raised.value)
     assert len(machine.started) == 1
+
+
+def sighup():
+    signal.getsignal(signal.SIGHUP)(signal.SIGHUP, None)
+
+
+def test_sighup_ends_each_process_after_its_successor_has_loaded_the_new_code():
+    started = Machine([(), (), (3,), (3,)], {10: sighup, 30: sigterm}, count=2).run()
+    times = [(round(p.begun), p.may_start_at, round(p.ends)) for p in started]
+    assert times == [(0, 0, 15), (0, 0, 15), (10, 15, 32), (10, 15, 32)]
+
+
+def test_code_that_cannot_be_loaded_leaves_the_old_process_at_work(caplog):
+    def look():
+        assert machine.parent.troubles() == []
+        looks.append(len(machine.started))
+
+    looks = []
+    machine = Machine(
+        [(), (FOR_EVER, 2, 1)], {10: sighup, 11: look, 19: look, 20: sighup, 30: sigterm}
+    )
+    assert [round(p.ends) for p in machine.run()] == [22, 12, 32]
+    assert looks == [2, 2]
+    assert "process 0 goes on with the old code" in caplog.text
+
+
+def test_a_successor_is_told_how_many_jobs_its_predecessors_run():
+    machine = Machine([(0, 1, None, [ENDLESS, ENDLESS._replace(partition=7)])], {20: sigterm})
+    machine.events[5] = lambda: machine.started[0].kill()
+    _, successor = machine.run()
+    assert {(at < 5, *orders.taken.values()) for at, orders in successor.orders} == {
+        (True, 2),
+        (False,),
+    }
+
+
+def test_sighup_from_a_closed_terminal_stops(monkeypatch):
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    monkeypatch.setattr(system, "has_terminal", has_terminal := Mock(return_value=True))
+    events = {5: sighup, 9: lambda: has_terminal.configure_mock(return_value=False), 10: sighup}
+    try:
+        assert [round(p.ends) for p in Machine([], events | {10.5: sighup}).run()] == [7, 12]
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+@pytest.mark.parametrize(
+    ("code", "told"),
+    [(1, "A worker failed, and said why above"), (-9, "A worker was killed by signal 9"), (0, "")],
+)
+def test_processes_that_do_not_restart_run_until_one_fails(code, told):
+    machine = Machine([(0, 9, 0), (0, 3, code)], {}, count=2, restarts=False)
+    with pytest.raises(CommandFailed, match=told) if told else nullcontext():
+        machine.run()
+    assert [round(p.ends) for p in machine.started] == [5 if told else 9, 3]
+
+
+@pytest.mark.parametrize("first", [(FOR_EVER, 1, 1), (0, 1, 1), (0, 1, 0)])
+def test_with_reload_a_program_that_has_ended_waits_for_a_change(first):
+    async def watch(changed):
+        await asyncio.sleep(10)
+        changed("app.py")
+
+    machine = Machine([first], {20: sigterm}, restarts=False, sources=Mock(watch=watch))
+    assert [round(p.begun) for p in machine.run()] == [0, 10]
 
 
 @pytest.fixture
 def made(monkeypatch):
-    monkeypatch.setattr(parent, "Parent", made := Mock(return_value=Mock(run=AsyncMock())))
-    monkeypatch.setattr("aegis_cluster.cli.worker.log.prepare_logging", Mock())
+    monkeypatch.setattr(
+        parent, "Parent", made := Mock(return_value=Mock(run=AsyncMock(return_value=0)))
+    )
     return made
 
 
 def test_the_options_of_the_command_reach_its_children(made, monkeypatch):
     monkeypatch.setattr(command, "serving_probes", probes := MagicMock())
-    monkeypatch.setattr("aegis_cluster.cli.worker.child.run_child", run_child := Mock())
+    monkeypatch.setattr("aegis_cluster.cli.runner.host.run_child", run_child := Mock())
     options = "--health=80 --processes=2 --max-jobs=9 --max-memory=1GiB --log-level=debug"
     words = ["worker", "app:jobs", "--bootstrap=127.0.0.1:1", "--timeout=3s"]
     assert run([*words, *options.split()]) == 0
     for wrong in ("--max-jobs=0", "--max-memory=500", "--max-memory=much", "--log-level=loud"):
         assert run([*words, wrong]) == 2
-    target, start, settings, _, count = made.call_args.args
-    assert (target, settings, count) == ("app:jobs", Settings(True, "DEBUG", 9, 2**30), 2)
+    program, start, settings, _, count = made.call_args.args
+    assert (program.name, settings, count) == ("app:jobs", Settings(True, "DEBUG", 9, 2**30), 2)
     assert probes.call_args.args[0] == ("127.0.0.1", 80)
     words, variables = start.args
     monkeypatch.setenv("AEGIS_BOOTSTRAP", variables["AEGIS_BOOTSTRAP"])
     assert (run(words[words.index("worker") :]), made.call_count) == (0, 1)
-    run_child.assert_called_once_with("app:jobs", "127.0.0.1:1", 3)
+    ((program, connect),) = [call.args for call in run_child.call_args_list]
+    assert (program.name, connect.args) == ("app:jobs", ("127.0.0.1:1", 3))
 
 
 def test_the_address_of_probes():

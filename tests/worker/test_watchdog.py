@@ -1,14 +1,15 @@
 """What the parent reads in a child's scoreboard, and what it decides from that."""
 
 import math
+import mmap
 import os
 
 import pytest
 
 from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.basics.process_tree import ProcessTree
-from aegis_cluster.cli.worker.scoreboard import Queue, RunningJob, Scoreboard, Settings, Status
-from aegis_cluster.cli.worker.watchdog import Watchdog
+from aegis_cluster.cli.runner.scoreboard import Queue, RunningJob, Scoreboard, Settings, Status
+from aegis_cluster.cli.runner.watchdog import Watchdog
 from aegis_cluster.client.subscriptions.holdings import MessageLock
 
 QUEUE = Queue("jobs", "workers", "token", 8, 5, 20, Backoff(1, 2))
@@ -36,6 +37,7 @@ def status(**fields):
         (True, [], {}, None, []),
         (False, [], {}, 31, []),
         (False, [], {"queues": {}}, None, []),
+        (False, [], {"queues": {}, "is_ready": True}, None, []),
         (False, [], {"queues": {}, "is_exiting": True}, 11, []),
     ],
 )
@@ -66,7 +68,7 @@ def test_locks_are_extended_only_while_the_child_is_silent():
 
 def test_the_parent_sees_the_jobs_and_only_whole_statuses():
     parent, descriptor = Scoreboard.create(status())
-    child = Scoreboard(descriptor)
+    child = Scoreboard(mmap.mmap(descriptor, 0))
     os.close(descriptor)
     assert child.read_status() == status()
     slots = [child.add(queue, 0, JOB.lock) for queue in (0, 0, 1)]

@@ -117,6 +117,9 @@ class Watcher(Protocol):
     def started(self, runner: Runner, subscription: Any) -> None:
         """A worker is about to take its first message."""
 
+    def taken(self, runner: Runner) -> int:
+        """Return how many of a worker's slots the processes before this one still use."""
+
     def admits(self, runner: Runner, job: Job) -> bool:
         """Note that a job begins, or return False if this process takes no more."""
 
@@ -292,6 +295,11 @@ class Runner:
     def is_busy(self) -> bool:
         return bool(self._held)
 
+    def wake(self) -> None:
+        """Look for free slots again. Any thread may call this."""
+        with suppress(RuntimeError):  # the event loop is closed
+            self._loop.call_soon_threadsafe(self._changed.set)
+
     def pause(self) -> None:
         self._consumer.pause()
 
@@ -309,13 +317,16 @@ class Runner:
     async def _feed(self) -> None:
         consumer = self._consumer
         while not (consumer.is_closed or self._stopping.is_set()):
-            while len(self._running) >= self._concurrency:
+            while (free := self._free_slots()) <= 0:
                 await self._until_changed()
-            free = self._concurrency - len(self._running)
             messages = await consumer.next(free, None, skips_suspects=True)
             self._begin(messages)
             if not messages and not consumer.is_closed:
                 await self._run_suspect()
+
+    def _free_slots(self) -> int:
+        taken = 0 if self._watcher is None else self._watcher.taken(self)
+        return self._concurrency - len(self._running) - taken
 
     async def _run_suspect(self) -> None:
         consumer, must_wait = self._consumer, self._isolation.is_busy

@@ -70,7 +70,7 @@ class Executor:
         if not (queues := sorted(set(queues) or backend.queues)):
             raise ConfigError("QUEUES is empty, which allows any name. Name each with --queue.")
         dead, *topics = (backend.with_store(TaskStore.topic_of, q) for q in ("_dead", *queues))
-        options = backend.worker_options | {"type": TaskRecord, "dead_letter": dead}
+        options: dict[str, Any] = backend.worker_options | {"type": TaskRecord, "dead_letter": dead}
         return [
             *(Worker(topic, QUEUE, self.run, **options) for topic in topics),
             Worker(dead, QUEUE, self.record_dead_letter, lost="skip"),

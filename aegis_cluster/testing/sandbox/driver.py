@@ -145,6 +145,6 @@ async def _check_ticks(session: Session, ms: int) -> None:
             ticks = work._schedule._timing.between(work.now_ms(), work.now_ms() + ms)
             if any(islice(ticks, TICKS_MAX, None)):
                 raise Misuse(
-                    f"{work.label} would run more than {TICKS_MAX:,} times. Advance by less, or pass"
-                    " jump=True, which misses ticks as an outage does."
+                    f"{work.label} would run more than {TICKS_MAX:,} times. Advance by less, or"
+                    " pass jump=True, which misses ticks as an outage does."
                 )

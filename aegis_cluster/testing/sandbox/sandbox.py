@@ -124,7 +124,7 @@ class Sandbox:
         for part in flattened(parts):
             if isinstance(part, Blocking) and part._portal._loop is not self.engine._portal._loop:
                 return part._portal.run(self._beside(inner_parts(part._portal, parts), drive))
-        with sync.Background(self.engine, *parts, grace=0):
+        with sync.Background(self.engine, *flattened(parts), grace=0):
             return self.engine._portal.run(drive())
 
     async def run_until_idle_async(
@@ -149,7 +149,7 @@ class Sandbox:
         async with AsyncExitStack() as stack:
             if parts:
                 engine = await stack.enter_async_context(StreamingEngine.connect(self.bootstrap))
-                await stack.enter_async_context(Background(engine, *parts, grace=0))
+                await stack.enter_async_context(Background(engine, *flattened(parts), grace=0))
             return await drive()
 
     def _prepared(self, time: Seconds, jump: bool, allow_failures: bool, timeout: Seconds) -> Drive:

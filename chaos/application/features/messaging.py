@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import Background, Schedule, Worker
 from aegis_cluster.client.message import from_ms, to_ms
@@ -80,8 +80,8 @@ class Queue(Feature):
             else:
                 await engine.publish("parcels", job.payload)
 
-        options = {"ack_timeout": "3s", "retry_delay": 0.1, "dead_letter": "dead"}
-        await Worker("orders", "packers", pack, lost=self.lost, **options).run(engine)
+        options: Any = {"ack_timeout": "3s", "retry_delay": 0.1, "dead_letter": "dead"}
+        await Worker("orders", "packers", pack, **options | {"lost": self.lost}).run(engine)
 
     def result(self) -> Iterable[Fact]:
         return {(number, end) for end in self.topics for number in self.cluster.payloads(end)}

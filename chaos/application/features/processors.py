@@ -51,7 +51,11 @@ class Processor(Feature):
 
     async def run(self, engine: StreamingEngine) -> None:
         self.running = None
-        settings = {"revision": self.shop.version, "drop": self.dropped, "partial": self.partial}
+        settings: Any = {
+            "revision": self.shop.version,
+            "drop": self.dropped,
+            "partial": self.partial,
+        }
         app = StreamProcessor(engine, self.group, state_dir=self.shop.directory / STATE, **settings)
         self.steps(app).sink(self.sink())
         async with await app.start() as self.running:

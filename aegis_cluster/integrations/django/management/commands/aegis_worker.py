@@ -15,7 +15,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
 from aegis_cluster.cli.app import run
-from aegis_cluster.cli.worker.command import worker
+from aegis_cluster.cli.worker_command import worker
 from aegis_cluster.client.location import locate
 from aegis_cluster.errors import AegisError
 from aegis_cluster.integrations.django import WORKER_VARIABLE

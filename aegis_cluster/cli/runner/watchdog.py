@@ -12,7 +12,7 @@ from aegis_cluster.client.subscriptions.lock_keeper import TIMES_IN_A_LOCK
 from aegis_cluster.client.subscriptions.runner import BLOCKED_S
 
 if TYPE_CHECKING:
-    from aegis_cluster.cli.worker.scoreboard import Queue, RunningJob, Status
+    from aegis_cluster.cli.runner.scoreboard import Queue, RunningJob, Status
 
 STEP_S_MAX: Final = 1.0
 EXIT_S: Final = 10.0
@@ -28,6 +28,7 @@ class Watchdog:
 
     def __init__(self) -> None:
         self._now = self._heard_at = self._worked_at = self._served_at = self._stayed_at = 0.0
+        self._excused_at = 0.0
         self._beats = 0
         self._begun: dict[RunningJob, float] = {}
         self._extended: dict[Queue, float] = {}
@@ -36,8 +37,13 @@ class Watchdog:
         """Take in the scoreboard, this time after the last look."""
         now = self._now = self._now + min(passed_s, STEP_S_MAX)
         self._begun = {job: self._begun.get(job, now) for job in jobs}
-        if beats != self._beats or not status.queues:  # a start may take any time
+        if beats != self._beats or not (
+            status.queues or status.is_ready
+        ):  # a start may take any time
             self._beats, self._heard_at = beats, now
+        # Without queues, nothing says how long its work may block it.
+        if not (status.queues and all(job.is_stuck for job in jobs)):
+            self._excused_at = now
         if not all(job.is_stuck for job in jobs):
             self._worked_at = now
         if not status.is_leaving:
@@ -58,7 +64,7 @@ class Watchdog:
                 return f"does not respond, and the job {job} is beyond its time_limit of {limit}"
         if now - self._served_at > EXIT_S:
             return "does not exit, probably because of a thread that is not a daemon"
-        if now - max(self._heard_at, self._worked_at) > (BLOCKED_S if self._begun else FROZEN_S):
+        if now - max(self._heard_at, self._excused_at) > (BLOCKED_S if self._begun else FROZEN_S):
             return f"has not responded for {self.silent_s:.0f} s"
         if now - max(self._stayed_at, self._worked_at) > LEAVE_S:
             return "does not exit after its last job"

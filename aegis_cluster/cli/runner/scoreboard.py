@@ -1,4 +1,4 @@
-"""The memory that a worker process shares with its parent: a heartbeat, a status, and its jobs.
+"""The memory that a process shares with its parent: a heartbeat, a status, its jobs, and orders.
 
 A child notes each job before it begins. So the parent knows what a frozen child was doing, and a
 job costs no system call. The child gets the file as its standard input, because that is the one
@@ -7,12 +7,14 @@ descriptor which every system passes on and a worker does not need.
 
 from __future__ import annotations
 
+import asyncio
 import mmap
 import os
 import struct
 import threading
 import zlib
-from typing import Final, NamedTuple
+from collections.abc import Callable
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -28,15 +30,17 @@ SLOTS_MAX: Final = 2**18
 FREE, RUNNING, STUCK = range(3)
 
 _NUMBER: Final = struct.Struct("Q")
-_STATUS_HEAD: Final = struct.Struct("II")
-"""The size and checksum of the status, which the parent may read while it is written."""
+_HEAD: Final = struct.Struct("II")
+"""The size and checksum of a value, which one process may read while the other writes it."""
 _SLOT: Final = struct.Struct("Bqqqqqq")
-_BEATS_AT, _USED_AT, _STATUS_AT, _SLOTS_AT = 0, 8, 16, 4 * MIB
+_BEATS_AT, _USED_AT, _STATUS_AT, _ORDERS_AT, _SLOTS_AT = 0, 8, 16, 4 * MIB, 5 * MIB
 _BYTES: Final = _SLOTS_AT + SLOTS_MAX * _SLOT.size
+
+T = TypeVar("T")
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What a child is told. is_first: a queue that cannot be opened fails the command."""
+    """What a child is told. is_first: a part that cannot start fails the command."""
 
     is_probed: bool = False
     log_level: str | None = None
@@ -58,6 +62,10 @@ class Queue(NamedTuple):
     retries: Backoff
     dead_letter: str = ""
 
+    @property
+    def key(self) -> str:
+        return f"{self.topic}/{self.name}"
+
 
 class Status(msgspec.Struct):
     """The state of a child that changes seldom. The parent writes the first one."""
@@ -65,8 +73,9 @@ class Status(msgspec.Struct):
     settings: Settings
     tree: ProcessTree
     queues: dict[int, Queue] = {}
+    is_loaded: bool = False
     is_ready: bool = False
-    """The child has opened its queues, so neither the application nor the settings are wrong."""
+    """The child has started its parts, so neither the application nor the settings are wrong."""
     is_leaving: bool = False
     """The child finishes its jobs and ends, and needs a successor now."""
     is_exiting: bool = False
@@ -74,6 +83,19 @@ class Status(msgspec.Struct):
     trouble: str = "It is starting."
     tracebacks: dict[str, str] = {}
     """Where stuck jobs are, by their names."""
+
+
+class Orders(msgspec.Struct, frozen=True):
+    """What the parent wants of a child.
+
+    may_start: it may go on after it has loaded the program.
+    is_dismissed: it has to finish its jobs, and end.
+    taken: the number of jobs that its predecessors still run, by `Queue.key`.
+    """
+
+    may_start: bool = False
+    is_dismissed: bool = False
+    taken: dict[str, int] = {}
 
 
 class RunningJob(NamedTuple):
@@ -88,14 +110,43 @@ class RunningJob(NamedTuple):
         return f"{self.queue.topic}/{self.partition}/{self.lock.offset}"
 
 
+class _Shared(Generic[T]):
+    """A value at a place of the shared memory. One process writes it, and the other reads it."""
+
+    def __init__(self, memory: mmap.mmap, at: int, kind: type[T]) -> None:
+        self._memory = memory
+        self._at = at
+        self._kind = kind
+        self._checksum = 0
+
+    def write(self, value: T) -> None:
+        body = msgspec.msgpack.encode(value)
+        data = _HEAD.pack(len(body), zlib.crc32(body)) + body
+        self._memory[self._at : self._at + len(data)] = data
+
+    def read_new(self) -> T | None:
+        """Return the value if it has changed and is complete."""
+        size, checksum = _HEAD.unpack_from(self._memory, self._at)
+        if checksum == self._checksum:
+            return None
+        start = self._at + _HEAD.size
+        body = self._memory[start : start + size]
+        if zlib.crc32(body) != checksum:
+            return None
+        self._checksum = checksum
+        return msgspec.msgpack.decode(body, type=self._kind)
+
+
 class Scoreboard:
     """One process's view of the shared memory."""
 
     status: Status
 
-    def __init__(self, descriptor: int) -> None:
-        self._memory = mmap.mmap(descriptor, _BYTES)
-        self._checksum: int | None = None
+    def __init__(self, memory: mmap.mmap) -> None:
+        self.orders = Orders()
+        self._memory = memory
+        self._status = _Shared(memory, _STATUS_AT, Status)
+        self._orders = _Shared(memory, _ORDERS_AT, Orders)
         self._writing = threading.RLock()
         self._free: list[int] = []
 
@@ -104,15 +155,28 @@ class Scoreboard:
         """Return a new scoreboard, and a descriptor for the child, which the caller closes."""
         descriptor = system.anonymous_file()
         os.ftruncate(descriptor, _BYTES)
-        board = cls(descriptor)
+        return cls._with(mmap.mmap(descriptor, _BYTES), status), descriptor
+
+    @classmethod
+    def pair(cls, status: Status) -> tuple[Scoreboard, Scoreboard]:
+        """Return both views of a new scoreboard, for a program in the parent's own process."""
+        memory = mmap.mmap(-1, _BYTES)
+        ours = cls._with(memory, status)
+        theirs = cls(memory)
+        theirs.read_status()
+        return ours, theirs
+
+    @classmethod
+    def _with(cls, memory: mmap.mmap, status: Status) -> Scoreboard:
+        board = cls(memory)
         board.status = status
         board.write_status()
-        return board, descriptor
+        return board
 
     @classmethod
     def inherited(cls) -> Scoreboard:
         """Return this child's scoreboard, and leave it an empty standard input."""
-        board = cls(0)
+        board = cls(mmap.mmap(0, _BYTES))
         with open(os.devnull, "rb") as nothing:
             os.dup2(nothing.fileno(), 0)
         board.read_status()
@@ -125,9 +189,11 @@ class Scoreboard:
 
     def write_status(self) -> None:
         with self._writing:
-            body = msgspec.msgpack.encode(self.status)
-            data = _STATUS_HEAD.pack(len(body), zlib.crc32(body)) + body
-            self._memory[_STATUS_AT : _STATUS_AT + len(data)] = data
+            self._status.write(self.status)
+
+    def read_orders(self) -> Orders:
+        self.orders = self._orders.read_new() or self.orders
+        return self.orders
 
     def add(self, queue: int, partition: int, lock: MessageLock) -> int:
         """Note a job, and return its slot."""
@@ -160,13 +226,11 @@ class Scoreboard:
 
     def read_status(self) -> Status:
         """Return the newest status that is complete."""
-        size, checksum = _STATUS_HEAD.unpack_from(self._memory, _STATUS_AT)
-        if checksum != self._checksum:
-            start = _STATUS_AT + _STATUS_HEAD.size
-            body = self._memory[start : start + size]
-            if zlib.crc32(body) == checksum:
-                self.status, self._checksum = msgspec.msgpack.decode(body, type=Status), checksum
+        self.status = self._status.read_new() or self.status
         return self.status
+
+    def write_orders(self, orders: Orders) -> None:
+        self._orders.write(orders)
 
     def jobs(self) -> list[RunningJob]:
         queues = self.read_status().queues
@@ -180,3 +244,12 @@ class Scoreboard:
     def _number(self, at: int) -> int:
         number: int = _NUMBER.unpack_from(self._memory, at)[0]
         return number
+
+
+async def until(holds: Callable[[], object], *tasks: asyncio.Future[Any]) -> None:
+    """Wait for a condition, or the end of a task. Signals and shared memory have no events."""
+    while not (holds() or any(task.done() for task in tasks)):
+        if tasks:
+            await asyncio.wait(tasks, timeout=BEAT_S, return_when=asyncio.FIRST_COMPLETED)
+        else:
+            await asyncio.sleep(BEAT_S)

@@ -1,4 +1,4 @@
-"""The log of `aegis worker`: each line has the time, level, process, job and logger."""
+"""The log of a long-running command: each line has the time, level, process, job and logger."""
 
 from __future__ import annotations
 
@@ -42,9 +42,11 @@ class JsonLines(logging.Formatter):
 FORMATS: Final = {"text": Lines, "json": JsonLines}
 
 
-def prepare_logging(level: str | None, form: str = "text") -> None:
-    """Set the defaults, before the application's code can choose others."""
+@contextmanager
+def prepared_logging(level: str | None, form: str = "text") -> Iterator[None]:
+    """Set the defaults for a block, before the application's code can choose others."""
     make = logging.getLogRecordFactory()
+    level_before, last_resort = logging.root.level, logging.lastResort
 
     def with_job(*arguments: Any, **options: Any) -> logging.LogRecord:
         record, job = make(*arguments, **options), JOB.get()
@@ -55,6 +57,11 @@ def prepare_logging(level: str | None, form: str = "text") -> None:
     logging.root.setLevel(level or logging.INFO)
     logging.lastResort = logging.StreamHandler()
     logging.lastResort.setFormatter(FORMATS[form]())
+    try:
+        yield
+    finally:
+        logging.root.setLevel(level_before)
+        logging.lastResort = last_resort
 
 
 def finish_logging(level: str | None, form: str = "text") -> None:

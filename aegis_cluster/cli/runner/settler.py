@@ -19,7 +19,7 @@ from aegis_cluster.errors import AegisError, ConfigError
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.cli.worker.scoreboard import Queue, RunningJob
+    from aegis_cluster.cli.runner.scoreboard import Queue, RunningJob
     from aegis_cluster.client.connection.cluster import ClusterClient
 
 EXTEND_S: Final = 3.0

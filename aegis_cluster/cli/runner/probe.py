@@ -1,4 +1,4 @@
-"""Answers the HTTP probes of `aegis worker --health`."""
+"""Answers the HTTP probes of `--health`."""
 
 from __future__ import annotations
 

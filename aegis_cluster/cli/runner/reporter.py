@@ -1,4 +1,4 @@
-"""Keeps the scoreboard of a worker process, and decides when the process asks to be replaced."""
+"""Keeps the scoreboard of a process, and decides when the process asks to be replaced."""
 
 from __future__ import annotations
 
@@ -6,21 +6,25 @@ import asyncio
 import itertools
 import logging
 import os
+import time
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 import psutil
 
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.basics.quantities import size_text
-from aegis_cluster.cli.worker.log import finish_logging
-from aegis_cluster.cli.worker.scoreboard import BEAT_S, Queue
+from aegis_cluster.cli.runner.log import finish_logging
+from aegis_cluster.cli.runner.scoreboard import BEAT_S, Queue
+from aegis_cluster.client.session import FUNCTION
 from aegis_cluster.client.subscriptions.failures import texts_of
 from aegis_cluster.client.subscriptions.leftovers import descendants
 from aegis_cluster.limits import MIB
 
 if TYPE_CHECKING:
     from aegis_cluster import PersistentSubscription
-    from aegis_cluster.cli.worker.scoreboard import Scoreboard
+    from aegis_cluster.cli.runner.scoreboard import Scoreboard
+    from aegis_cluster.client.health import Health
     from aegis_cluster.client.subscriptions.job import Job
     from aegis_cluster.client.subscriptions.runner import Runner
 
@@ -39,10 +43,9 @@ class Reporter:
         self.settings = board.status.settings
         self.is_stopped = False
         self.has_stuck_jobs = False
-        self.unopened: set[tuple[str, str]] = set()
-        """The topics and names of the queues that it has to open before it is ready."""
-        self.failures: dict[object, str] = {}
-        """The errors of workers that are being restarted."""
+        self._check_parts: Callable[[], Awaitable[Health]] | None = None
+        self._own_workers: list[Runner] = []
+        """The workers that functions of the application run themselves."""
         self._board = board
         self._process = psutil.Process()
         self._numbers = itertools.count()
@@ -56,10 +59,25 @@ class Reporter:
         for runner in list(self._queues):
             runner.stop()
 
-    def check_ready(self) -> None:
-        if not self.unopened:
-            self.status.is_ready = True
+    @property
+    def has_own_workers(self) -> bool:
+        return not all(runner.has_ended for runner in self._own_workers)
+
+    def wait_for_turn(self) -> None:
+        """Tell the parent that the program is loaded, and wait until it may start."""
+        self.status.is_loaded = True
+        self._board.write_status()
+        while not self._board.read_orders().may_start:
+            time.sleep(BEAT_S / 5)
+
+    def starts(self, check_parts: Callable[[], Awaitable[Health]]) -> None:
+        """Note that a list of parts starts, so that its first queue does not make it ready."""
+        self._check_parts = check_parts
         finish_logging(self.settings.log_level, self.settings.log_format)
+
+    def ready(self) -> None:
+        finish_logging(self.settings.log_level, self.settings.log_format)
+        self.status.is_ready = True
         self._board.write_status()
 
     def exiting(self) -> None:
@@ -68,22 +86,31 @@ class Reporter:
 
     def keep_beating(self) -> None:
         """Show the parent that the running event loop is alive, for as long as it is."""
+        if self.status.is_exiting:
+            return
         asyncio.get_running_loop().call_later(BEAT_S, self.keep_beating)
         self._board.beat()
         self._note_queues()  # their options may have changed
         self._check_memory()
+        self._follow_orders()
 
     async def keep_reporting_health(self) -> None:
         while self.settings.is_probed:
             if self.status.is_ready:
-                reasons = list(self.failures.values()) or [
-                    f"The queue {queue.name} of {queue.topic}: {health.reason}"
-                    for _, queue in list(self._queues.values())
-                    if not (health := await queue.healthy())
-                ]
-                self.status.trouble = visible(" ".join(reasons)[:TROUBLE_CHARS_MAX])
+                reasons = " ".join(await self._troubles())
+                self.status.trouble = visible(reasons[:TROUBLE_CHARS_MAX])
                 self._board.write_status()
             await asyncio.sleep(HEALTH_EVERY_S if self.status.is_ready else BEAT_S)
+
+    async def _troubles(self) -> list[str]:
+        if self._check_parts is not None and not (health := await self._check_parts()):
+            return [health.reason]
+        queues = [self._queues[runner][1] for runner in self._own_workers]
+        return [
+            f"The queue {queue.name} of {queue.topic}: {health.reason}"
+            for queue in queues
+            if not (health := await queue.healthy())
+        ]
 
     # ---- for workers
 
@@ -93,11 +120,20 @@ class Reporter:
             if earlier.has_ended and (queue.topic, queue.name) == key and not self.has_stuck_jobs:
                 del self._queues[earlier]
         self._queues[runner] = next(self._numbers), subscription
-        self.unopened.discard(key)
+        self._own_workers = [known for known in self._own_workers if known in self._queues]
+        if FUNCTION.get():
+            self._own_workers.append(runner)
         self._note_queues()
-        self.check_ready()
+        if self._check_parts is None:
+            self.ready()
         if self.is_stopped:
             runner.stop()
+
+    def taken(self, runner: Runner) -> int:
+        if not (taken := self._board.orders.taken):
+            return 0
+        number, _ = self._queues[runner]
+        return taken.get(self.status.queues[number].key, 0)
 
     def admits(self, runner: Runner, job: Job) -> bool:
         if self.status.is_leaving:
@@ -133,6 +169,15 @@ class Reporter:
 
     # ---- internals
 
+    def _follow_orders(self) -> None:
+        before = self._board.orders
+        orders = self._board.read_orders()
+        if orders.is_dismissed:
+            self._leave("has to restart")
+        if orders.taken != before.taken:
+            for runner in list(self._queues):
+                runner.wake()
+
     def _note_queues(self) -> None:
         queues = {
             number: Queue(
@@ -162,6 +207,6 @@ class Reporter:
             self.status.is_leaving = True
             self._board.write_status()
             log.log(
-                level, "Process %d %s. It finishes its jobs, and is replaced.", os.getpid(), why
+                level, "Process %d %s. It finishes its work, and is replaced.", os.getpid(), why
             )
             self.stop()

@@ -1,0 +1,1 @@
+"""What each long-running command runs; see `runner.program`."""

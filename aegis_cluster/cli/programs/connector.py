@@ -1,0 +1,162 @@
+"""The program of `aegis cdc run`: a connector, with the mirrors and publishers of its file."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from signal import SIGINT
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.basics.failure import unlogged
+from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.cdc.configuration import load_connector
+from aegis_cluster.cdc.engine import CDCEngine, log
+from aegis_cluster.cli.output.bars import Bars
+from aegis_cluster.cli.output.terminal import note, say
+from aegis_cluster.cli.runner.program import SIGNALLED, Program
+from aegis_cluster.client.service import Service
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from aegis_cluster import StreamingEngine
+    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.cdc.configuration import ConnectorConfig
+    from aegis_cluster.cdc.feed_follower import FeedFollower
+    from aegis_cluster.cli.runner.program import Host
+    from aegis_cluster.client.health import Health
+
+LOOK_S: Final = 0.2
+
+
+class ConnectorProgram(Program):
+    """Runs the connector of a file. skip: the ids of bad changes to continue without."""
+
+    def __init__(self, file: Path, skip: Sequence[str]) -> None:
+        super().__init__(str(file))
+        self.files = [file]
+        self._file = file
+        self._skip = skip
+
+    def load(self) -> None:
+        self._config = load_connector(self._file)
+
+    async def run(self, engine: StreamingEngine, host: Host) -> None:
+        config = self._config
+        capture = CDCEngine(
+            engine,
+            config.source,
+            topic=config.topic,
+            tables=config.tables,
+            skip=[*config.skip, *self._skip],
+            verify=config.verify,
+        )
+        with unlogged(log):
+            followers = list(_followers(capture, config, self._skip))
+            await host.serve(engine, [_Capture(capture, config)], followers)
+        say(f"feed {capture.feed}: stopped")
+
+    def exit_code(self, signal: int, *, was_ready: bool) -> int:
+        return SIGNALLED + signal if signal == SIGINT or not was_ready else 0
+
+
+def _followers(
+    capture: CDCEngine, config: ConnectorConfig, skip: Sequence[str]
+) -> Iterator[Follower]:
+    for name, target, tables, own in config.mirrors:
+        mirror = partial(capture.apply_to, target, tables, skip=[*own, *skip])
+        yield Follower(capture, f"the mirror in {name}", mirror)
+    for outbox in config.outboxes:
+        yield Follower(capture, f"the router of {outbox.table}", partial(capture.outbox, outbox))
+    if config.debezium is not None:
+        form = replace(config.debezium, skip=[*config.debezium.skip, *skip])
+        yield Follower(capture, "publishing for Debezium", partial(capture.debezium, form))
+
+
+class _Capture(Service):
+    """Runs the connector, and shows what it does."""
+
+    def __init__(self, capture: CDCEngine, config: ConnectorConfig) -> None:
+        super().__init__(capture.label)
+        self._capture = capture
+        self._config = config
+
+    async def start(self, engine: StreamingEngine) -> None:
+        await self.block.enter_async_context(self._capture)
+        await self.block.enter_async_context(meanwhile(self._report(), self._check_names()))
+
+    async def wait(self) -> None:
+        await self._capture.stopped()
+
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        return await self._capture.healthy(timeout=timeout)
+
+    async def _report(self) -> None:
+        """Print a line when its role or error changes, and show a bar during a snapshot."""
+        capture = self._capture
+        last = None
+        with Bars("rows") as bars:
+            while True:
+                state = capture.state
+                if (
+                    state is not None
+                    and state.role != "stopped"
+                    and (state.role, state.error) != last
+                ):
+                    last = (state.role, state.error)
+                    reason = f": {state.error}" if state.error else ""
+                    say(f"feed {capture.feed}: {state.role}{reason}")
+                if (progress := capture.progress()) is None:
+                    bars.clear()
+                else:
+                    bars.show(progress.table, progress.rows, progress.estimate)
+                await asyncio.sleep(LOOK_S)
+
+    async def _check_names(self) -> None:
+        """Warn while a mirror or outbox names a table that is not captured. It may come later."""
+        capture = self._capture
+        checked = None
+        while True:
+            tables = capture._connector.tables if capture._connector else None
+            if tables and tables is not checked:
+                checked = tables
+                capture._warn("names", self._config.unmatched(tables))
+            await asyncio.sleep(LOOK_S)
+
+
+class Follower(Service):
+    """Runs a mirror or a publisher, and shows its troubles in the connector's state."""
+
+    running: FeedFollower
+
+    def __init__(self, capture: CDCEngine, name: str, make: Callable[[], FeedFollower]) -> None:
+        super().__init__(name)
+        self._capture = capture
+        self._make = make
+        self._said = ""
+
+    async def start(self, engine: StreamingEngine) -> None:
+        self.block.push(self._ended)
+        follower = self.running = await self.block.enter_async_context(self._make())
+        follower._failure.on_change = lambda _: None  # it gets the name from the file
+        follower.on_progress = partial(self._warn, None)
+        follower.on_trouble = lambda error: self._warn(f"{self.name} waits: {error}")
+
+    async def wait(self) -> None:
+        await self.running.stopped()
+
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        return await self.running.healthy(timeout=timeout)
+
+    def _warn(self, warning: str | None) -> None:
+        self._capture._warn(self.name, warning)
+
+    def _ended(self, _kind: Any, error: BaseException | None, _trace: Any) -> None:
+        if isinstance(error, Exception):
+            warning = f"{self.name} has stopped: {error}"
+            self._warn(warning)
+            if warning != self._said:
+                self._said = warning
+                note(f"feed {self._capture.feed}: {warning}")

@@ -1,0 +1,103 @@
+"""The program of `aegis worker`: a user's parts, or a function that makes or runs them."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from aegis_cluster.cli.loading import load_variable, users_code
+from aegis_cluster.cli.runner.program import Program, with_engine
+
+if TYPE_CHECKING:
+    from aegis_cluster import StreamingEngine, sync
+    from aegis_cluster.background.parts import OnePart
+    from aegis_cluster.cli.runner.program import Host, Main
+
+_WANTED: Final = "a Worker, a list of what Background runs, or a function of the engine"
+
+
+class WorkerProgram(Program):
+    """The parent needs none of the client, so its methods import that."""
+
+    restarts = True
+
+    def __init__(self, target: str) -> None:
+        super().__init__(target)
+        self.stop_note = f"{target} finishes the jobs that have begun; a second signal ends them."
+        self._loaded: Any = None
+        self._blocking: sync.StreamingEngine | None = None
+
+    def load(self) -> None:
+        self._loaded = load_variable(self.name, example="app:jobs")
+        if not callable(self._loaded):
+            self._parts_in(self._loaded)
+
+    def run_loop(self, engine: StreamingEngine, main: Main) -> None:
+        """Blocking objects belong to the event loop of a blocking engine."""
+        from aegis_cluster import sync
+        from aegis_cluster.background.parts import flattened
+        from aegis_cluster.client.portal import Blocking
+        from aegis_cluster.client.subscriptions.handlers import is_async
+        from aegis_cluster.sync.engine import parts
+
+        blocking = [given for given in flattened([self._loaded]) if isinstance(given, Blocking)]
+        with users_code(self.name):
+            if callable(self._loaded) and not is_async(self._loaded):
+                with sync.StreamingEngine(engine) as self._blocking:
+                    parts(self._blocking)[0].run(main(engine))
+            elif blocking:
+                blocking[0]._portal.run(with_engine(engine, main))
+            else:
+                super().run_loop(engine, main)
+
+    async def run(self, engine: StreamingEngine, host: Host) -> None:
+        made = self._loaded
+        if callable(made):
+            made = await self._call(made, engine)
+            if made is None and host.reporter.status.queues:  # it has run them itself
+                return
+        await host.serve(engine, self._parts_in(made))
+
+    def exit_code(self, signal: int, *, was_ready: bool) -> int:
+        return 0
+
+    async def _call(self, function: Any, engine: StreamingEngine) -> object:
+        from aegis_cluster.background.parts import takes
+        from aegis_cluster.client.session import FUNCTION
+
+        given = [self._blocking or engine] if takes(function, engine) else []
+        before = FUNCTION.set(self.name)
+        try:
+            made = await asyncio.to_thread(function, *given) if self._blocking else function(*given)
+            while inspect.isawaitable(made):
+                made = await made
+        finally:
+            FUNCTION.reset(before)
+        return made
+
+    def _parts_in(self, made: object) -> list[OnePart]:
+        """Return the parts in a user's value. Raises `BadParameter`, `Misuse`."""
+        from aegis_cluster.background.parts import checked_parts, flattened, is_part
+        from aegis_cluster.sync.background import inner_of
+
+        listed = [inner_of(given) for given in flattened([made])]
+        if not listed or not all(map(is_part, listed)):
+            raise click.BadParameter(f"{self.name} gives {made!r:.60}, not {_WANTED}")
+        if any(map(inspect.iscoroutine, listed)):
+            raise click.BadParameter("a coroutine cannot restart; list `work`, not `work()`")
+        return [_with_own_run(part) for part in checked_parts(listed)]
+
+
+def _with_own_run(part: OnePart) -> OnePart:
+    """Run an application's subclass of `Worker` or `Schedule` by the `run` that it defines."""
+    from aegis_cluster import Schedule, Worker
+
+    if isinstance(part, Worker | Schedule):
+        run = type(part).run
+        if not run.__module__.startswith("aegis_cluster."):
+            return partial(run, part)  # type: ignore[arg-type]
+    return part

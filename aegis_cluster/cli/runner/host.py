@@ -1,0 +1,161 @@
+"""Runs a command's program in this process, which is a child or the command's own."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.background import supervisor
+from aegis_cluster.background.group import ServiceGroup
+from aegis_cluster.basics import process_end, system, task_process
+from aegis_cluster.basics.failure import unlogged
+from aegis_cluster.basics.process_tree import kill_with_descendants
+from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.cli.app import FAILED
+from aegis_cluster.cli.connection import BOOTSTRAP_VARIABLE, cluster_meant
+from aegis_cluster.cli.runner.log import prepared_logging
+from aegis_cluster.cli.runner.reporter import Reporter
+from aegis_cluster.cli.runner.scoreboard import Scoreboard, until
+from aegis_cluster.client.service import Part
+from aegis_cluster.client.subscriptions.runner import WATCHER
+from aegis_cluster.errors import ConfigError
+
+if TYPE_CHECKING:
+    from aegis_cluster import StreamingEngine
+    from aegis_cluster.background.parts import OnePart
+    from aegis_cluster.cli.runner.program import Program
+
+GRACE_S: Final = 365 * 86_400.0
+"""Running jobs have their own time limits, and a second signal ends them."""
+
+
+def run_child(program: Program, connect: Callable[[], StreamingEngine]) -> int:
+    """Be a child of the command. Returns its exit code."""
+    task_process.dedicate_to_tasks()
+    reporter = Reporter(Scoreboard.inherited())
+    host = ProgramHost(program, reporter)
+    WATCHER.set(reporter)
+    with ExitStack() as stack:
+        settings = reporter.settings
+        stack.enter_context(prepared_logging(settings.log_level, settings.log_format))
+        stack.callback(host.exit)
+        if not os.environ.get(BOOTSTRAP_VARIABLE):
+            _name_cluster()
+        program.load()
+        reporter.wait_for_turn()
+        engine = connect()
+        with process_end.stopped_by_sigterm(host.signalled):
+            program.run_loop(engine, host.run_and_exit)
+    host.report()
+    if host.is_signalled:
+        return program.exit_code(signal.SIGTERM, was_ready=True)
+    return 0
+
+
+def _name_cluster() -> None:
+    """Let `connect()` in the user's module find the command's cluster."""
+    with suppress(ConfigError):
+        os.environ[BOOTSTRAP_VARIABLE] = cluster_meant(None).addresses
+
+
+class ProgramHost:
+    """See `program.Host`."""
+
+    def __init__(self, program: Program, reporter: Reporter) -> None:
+        self.reporter = reporter
+        self.is_signalled = False
+        self._program = program
+
+    async def run(self, engine: StreamingEngine) -> None:
+        """Run the program on an open engine."""
+        self.reporter.keep_beating()
+        async with meanwhile(self.reporter.keep_reporting_health()):
+            await self._program.run(engine, self)
+
+    async def run_and_exit(self, engine: StreamingEngine) -> None:
+        try:
+            async with AsyncExitStack() as stack:
+                stack.push_async_callback(engine.close)
+                await self.run(engine)
+        finally:
+            self.exit()  # the end of the event loop would wait for stuck handlers and threads
+
+    def report(self) -> None:
+        if not self.reporter.status.is_leaving:  # else its successor does
+            self._program.report()
+
+    async def serve(
+        self, engine: StreamingEngine, parts: Sequence[OnePart], helpers: Sequence[OnePart] = ()
+    ) -> None:
+        """See `program.Host`."""
+        reporter = self.reporter
+        async with AsyncExitStack() as stack:
+            # The command's last sentence is the failure of a part that does not restart.
+            stack.enter_context(
+                nullcontext() if self._program.restarts else unlogged(supervisor.log)
+            )
+            for own in _own_engines(parts):
+                if not own.session.is_open:
+                    await stack.enter_async_context(own)
+            group = await stack.enter_async_context(ServiceGroup(engine, GRACE_S))
+            reporter.starts(group.healthy)
+            async with meanwhile(self._work(engine, group, parts, helpers)) as (working,):
+                await until(lambda: reporter.is_stopped, working)
+                if working.done():
+                    working.result()
+            reporter.stop()
+            await until(
+                lambda: not reporter.has_own_workers
+            )  # the end would cancel their functions
+            await group.close()
+            for service in group.supervisors:
+                if service.restarts:
+                    service.failure.dismiss()
+
+    async def _work(
+        self,
+        engine: StreamingEngine,
+        group: ServiceGroup,
+        parts: Sequence[OnePart],
+        helpers: Sequence[OnePart],
+    ) -> None:
+        """Start the parts, and return at their end. Raises the failure of an embedded node, which
+        needs a new process."""
+        restarts = self._program.restarts
+        must_start = self.reporter.settings.is_first or not restarts
+        for part in parts:
+            await group.add(part, restarts=restarts, must_start=must_start)
+        for part in helpers:
+            await group.add(part, restarts=True, must_start=False)
+        self.reporter.ready()
+        await until(lambda: _is_over(group) or engine.session.cluster is None)
+
+    def signalled(self) -> None:
+        status = self.reporter.status
+        if not (status.queues or status.is_ready):  # no work has begun
+            system.end_now(FAILED)
+        self.is_signalled = True
+        self.reporter.stop()
+
+    def exit(self) -> None:
+        """Tell the parent that the work is over, and do not wait for stuck jobs."""
+        self.reporter.exiting()
+        if self.reporter.has_stuck_jobs:
+            kill_with_descendants(program.pid for program in self.reporter.programs())
+            system.end_now(FAILED)
+
+
+def _own_engines(parts: Sequence[OnePart]) -> list[StreamingEngine]:
+    """A module makes its connectors and projections with an engine that it cannot open itself."""
+    services = (part.as_service() for part in parts if isinstance(part, Part))
+    return [service.own_engine for service in services if service.own_engine is not None]
+
+
+def _is_over(group: ServiceGroup) -> bool:
+    final = [service for service in group.supervisors if not service.restarts]
+    if any(service.failure.error for service in final):
+        return True
+    return bool(final) and not any(service.tasks for service in final)

@@ -1,1 +1,0 @@
-"""`aegis worker`: the command, the parent that keeps its processes running, and each child."""
