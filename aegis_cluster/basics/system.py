@@ -451,12 +451,16 @@ def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[]
         before = signal.signal(number, pass_on)
 
 
+_real_pid: Final = os.getpid
+"""The simulator replaces `os.getpid`, and its processes are no forks."""
+
+
 class _Forks:
     steps: Final[list[Callable[[], object]]] = []
     """What a forked process has to do first."""
-    process = os.getpid()
+    process = _real_pid()
     """The process that has last done that."""
-    announced = os.getpid()
+    announced = _real_pid()
     """The last process of which Python knows."""
 
 
@@ -468,8 +472,8 @@ def after_fork(in_child: Callable[[], object]) -> None:
 def notice_fork() -> None:
     """Call the functions of `after_fork`, if that is due. Python does so at a fork, but a server
     that forks in C may not tell it, like uWSGI. So each engine calls this before it opens."""
-    if _Forks.process != os.getpid():
-        _Forks.process = os.getpid()
+    if _Forks.process != _real_pid():
+        _Forks.process = _real_pid()
         with ExitStack() as steps:  # one that fails leaves out no other
             for step in reversed(_Forks.steps):
                 steps.callback(step)
@@ -478,11 +482,11 @@ def notice_fork() -> None:
 def is_forked_in_c() -> bool:
     """Whether this process was forked without Python's knowledge, which then takes the threads of
     the parent for alive."""
-    return _Forks.announced != os.getpid()
+    return _Forks.announced != _real_pid()
 
 
 def _forked() -> None:
-    _Forks.announced = os.getpid()
+    _Forks.announced = _real_pid()
     notice_fork()
 
 
