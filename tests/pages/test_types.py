@@ -22,6 +22,14 @@ with StreamingEngine.open("./log") as engine:
     engine.subscribe("jobs", group="workers", ack_mode="manuel")
     engine.producer(acks="all")
     engine.persistent_subscription("jobs", "workers").reset("erliest")
+
+from aegis_cluster import Background, StreamingEngine as Engine, Worker
+from aegis_cluster.stream import StreamProcessor
+
+Worker("jobs", "workers", print, concurency=2)
+Worker("jobs", "workers", lambda job: job.payload.uper(), type=str)
+StreamProcessor(None, "app", on_error="skipp")
+Background(Engine.connect(), 7)
 """
 
 
@@ -54,7 +62,7 @@ def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
     ]
     wrong = [f"{file}:{line}: {what}" for file, line, what in found if file != "mistakes.py"]
     assert not wrong, "\n".join(wrong)
-    assert {line for _, line, _ in found} == {4, 5, 6, 7}
+    assert {line for _, line, _ in found} == {4, 5, 6, 7, 12, 13, 14, 15}
 
 
 @pytest.mark.release

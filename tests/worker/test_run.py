@@ -30,7 +30,7 @@ def test_jobs_run_once_each_and_as_many_at_a_time_as_asked(world):
 
 
 def test_delays_grow_and_the_letter_has_error_traceback_and_tries(world, caplog):
-    caplog.set_level("ERROR")  # xdist cannot send a log with half a surrogate pair
+    caplog.set_level("CRITICAL")  # xdist cannot send a log with half a surrogate pair
     times = []
 
     async def send_mail(job):
@@ -48,6 +48,35 @@ def test_delays_grow_and_the_letter_has_error_traceback_and_tries(world, caplog)
     assert "in send_mail" in letter.traceback
     assert letter.message.payload == "mail"
     assert letter.message.headers["aegis-dead-letter-error"] == letter.error
+
+
+@pytest.mark.parametrize(
+    ("options", "fate"), [({}, "is parked."), ({"dead_letter": DEAD}, f"a dead letter in {DEAD}.")]
+)
+def test_only_the_last_failure_is_logged_as_an_error(world, caplog, options, fate):
+    async def handle(_):
+        raise ConnectionError("down")
+
+    async def work(_, jobs):
+        await work_off(jobs, handle)
+
+    with_jobs(world, ["mail"], work, max_deliveries=2, **options)
+    logged = [
+        (it.levelname, it.getMessage()) for it in caplog.records if "has failed" in it.message
+    ]
+    assert [level for level, _ in logged] == ["WARNING", "ERROR"]
+    assert logged[1][1].endswith(fate)
+
+
+@pytest.mark.parametrize("options", [{}, {"dead_letter": DEAD}], ids=["parked", "dead letter"])
+def test_a_last_try_without_a_result_is_logged_as_an_error(world, caplog, options):
+    async def work(_, jobs):
+        await anext(jobs)
+        assert await jobs.poll(timeout=40) == []
+
+    with_jobs(world, ["mail"], work, max_deliveries=1, **options)
+    (error,) = [it.getMessage() for it in caplog.records if it.levelname == "ERROR"]
+    assert "ended without a result" in error
 
 
 def test_every_kind_of_failure_costs_only_its_job(world):

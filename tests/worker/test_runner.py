@@ -281,7 +281,7 @@ def test_the_first_unexpected_error_ends_the_worker_after_its_other_jobs():
 
 def test_stuck_handlers_end_a_worker_that_nobody_replaces(monkeypatch):
     monkeypatch.setattr(runner, "STUCK_MAX", 2)
-    scripts, watcher = [Script(99, lingers_s=15)] * 3, Mock()
+    scripts, watcher = [Script(99, lingers_s=15)] * 3, Mock(**{"taken.return_value": 0})
     with pytest.raises(Unavailable, match=r"jobs/0/0 does not end .*, like 1 more\. Start the"):
         Queue(scripts).play()
     Queue(scripts).play(watcher=watcher)
@@ -296,5 +296,6 @@ def test_only_a_watcher_takes_the_lock_of_a_job_that_blocks_the_loop(is_watched,
         locks = [worker._locks_at(limit + late_s) for late_s in (4.9, 5.1)]
         assert locks == [[0], [] if is_watched else [0]]
 
-    Queue([Script()]).play(watcher=Mock() if is_watched else None, meanwhile=look)
+    watcher = Mock(**{"taken.return_value": 0}) if is_watched else None
+    Queue([Script()]).play(watcher=watcher, meanwhile=look)
     assert ("blocks the event loop" in caplog.text) != is_watched

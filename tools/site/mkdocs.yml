@@ -56,6 +56,7 @@ nav:
       - docs/guides/messaging.md
       - docs/guides/serialization.md
       - docs/guides/queues.md
+      - docs/guides/background.md
       - docs/guides/web.md
       - docs/guides/django.md
       - docs/guides/streams.md
