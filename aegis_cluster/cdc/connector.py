@@ -75,6 +75,8 @@ TEND_S: Final = 10.0
 """The interval between checks of the log that the database keeps for the connector."""
 COPIES: Final = "copies"
 """The kind of the message in the control topic that has `Copies.stored`."""
+HANGING_S: Final = 30.0
+"""Even an idle source gives a batch every moment. Without one for this long, the report says so."""
 WARNINGS_SHOWN: Final = 10
 RESTARTS: Final = Backoff(0.2, 5.0)
 
@@ -118,6 +120,7 @@ class Connector:
         """skip: ids and patterns of bad changes to skip."""
         self.state = ConnectorState()
         self.subject = Subject("connector", info.name, "")
+        self._batch_at = 0.0
         self._warnings: dict[str, str] = {}
         self._skips = Skips(engine, info.name, skip)
         self._feed_key = f"{info.name}/{info.identity}"
@@ -167,6 +170,9 @@ class Connector:
                 "waiting" if state.error else "starting",
                 state.error or "",
             )
+        elif (idle_s := self._engine.cluster.now() - self._batch_at) > HANGING_S:
+            report.state, report.lag_ms = "waiting", round(1000 * idle_s)
+            report.trouble = "It waits for an answer of its database, or of its feed."
         elif state.is_current:
             report.lag_ms = 0
         elif state.last_ms:
@@ -281,6 +287,7 @@ class Connector:
         ahead = _Ahead(self.checkpoints, self._rows_max)
         try:
             while True:
+                self._batch_at = self._engine.cluster.now()
                 if not keeper.is_settled:
                     self.checkpoints.want()
                 batch = self.checkpoints.passing(self._tracker.tracked(await ahead.take()))

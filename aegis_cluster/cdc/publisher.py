@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
-
-from msgspec.structs import replace
 
 from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.basics.names import made
@@ -46,7 +44,7 @@ from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MAX,
     TRANSACTIONAL_ID_CHARS_MAX,
 )
-from aegis_cluster.wire.messages.reports import Subject
+from aegis_cluster.wire.messages.reports import Report, Subject
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -57,7 +55,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.transaction import Transaction
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.wire.messages.reports import Report
 
     Poll = Callable[[], Awaitable[Sequence[ReceivedMessage]]]
 
@@ -82,8 +79,6 @@ class FeedPublisher(FeedFollower):
     # unless the transaction was committed.
     _passing = (MemberFenced, MemberInUse, ProducerFenced, TransactionAborted)
     _changes_keys = False
-    _topics: Collection[str] = ()
-    """Those that it has written so far."""
 
     def __init__(self, engine: StreamingEngine, feed: str, name: str) -> None:
         """name: the name of the consumer group."""
@@ -99,8 +94,7 @@ class FeedPublisher(FeedFollower):
         self._subject = Subject("outbox" if self._changes_keys else "debezium", feed, self._name)
 
     def _as_report(self) -> Report:
-        report = replace(super()._as_report(), writes=tuple(sorted(self._topics)))
-        return replace(report, state="standby") if self._stands_by else report
+        return Report("standby") if self._stands_by else super()._as_report()
 
     async def _prepare(self, messages: Sequence[ReceivedMessage]) -> Sequence[Any] | None:
         """Return the items to publish for these records. It is called before the transaction

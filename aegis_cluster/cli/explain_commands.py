@@ -44,7 +44,8 @@ async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
     Example:
       aegis explain group order-processor
     """
-    return _output(await lookup.explain_group(engine, status_now, name, watch_ms / 1000))
+    explaining = gather.group(engine, status_now, name, watch_ms / 1000)
+    return _output(await lookup.completed(explaining, lookup.take(engine)))
 
 
 @explain.command()
@@ -72,7 +73,8 @@ async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Out
     Example:
       aegis explain subscription orders/billing
     """
-    return _output(await lookup.explain_queue(engine, status_now, name, watch_ms / 1000))
+    explaining = gather.subscription(engine, status_now, name, watch_ms / 1000)
+    return _output(await lookup.completed(explaining, lookup.take(engine)))
 
 
 @explain.command()
@@ -85,7 +87,8 @@ async def topic(engine: StreamingEngine, name: str) -> Output:
     Example:
       aegis explain topic orders
     """
-    return _output(await lookup.explain_topic(engine, status_now, name))
+    explaining = gather.topic(engine, status_now, name)
+    return _output(await lookup.completed(explaining, lookup.take(engine)))
 
 
 @explain.command()

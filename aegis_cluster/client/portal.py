@@ -280,6 +280,8 @@ class Entered(Blocking[Inner]):
         inner: Any = self._inner
         portal.run(inner.__aenter__())
         self._is_entered = True
+        if outputs := getattr(inner, "_outputs", None):
+            outputs.use()
         return self
 
     def __exit__(self, *raised: object) -> None:

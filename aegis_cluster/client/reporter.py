@@ -14,7 +14,7 @@ import math
 import os
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -26,6 +26,7 @@ from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.outputs import Outputs
 from aegis_cluster.errors import AegisError, Forbidden, UnsupportedVersion
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, REPORT_NAMES_MAX, REPORT_TEXT_CHARS_MAX
 from aegis_cluster.wire.messages.reports import Fault, Report, SendReport, Subject
@@ -51,11 +52,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Consumer:
-    """looks: one for each running instance. end, fault: what is still to be sent."""
+    """looks: one for each running instance. end, fault, outputs: what is still to be sent."""
 
     looks: list[Look] = field(default_factory=list)
     end: Report | None = None
     fault: Fault | None = None
+    outputs: tuple[str, ...] = ()
     sent: Report | None = None
     sent_at: float = -math.inf
     refused_until: float = -math.inf
@@ -106,6 +108,20 @@ class Reporter:
         """Note the last error of a consumer."""
         self._of(subject).fault = fault_of(error, is_fatal=is_fatal)
 
+    def outputs(self, subject: Subject) -> Outputs:
+        """Report the topics that the calling task publishes to, until the result is closed."""
+        loop = asyncio.get_running_loop()
+
+        def note(topic: str) -> None:
+            consumer = self._of(subject)
+            consumer.outputs = (*dict.fromkeys((*consumer.outputs, topic)),)[:REPORT_NAMES_MAX]
+
+        def tell(topic: str) -> None:
+            with suppress(RuntimeError):  # the event loop is closed
+                loop.call_soon_threadsafe(note, topic)
+
+        return Outputs(tell)
+
     def _ended(self, subject: Subject, look: Look, error: BaseException | None) -> None:
         if error is not None:
             self.error(subject, error, is_fatal=True)
@@ -137,16 +153,21 @@ class Reporter:
         if cluster is None or cluster.now() < consumer.refused_until:
             return
         report = _looked(consumer.looks[0]) if consumer.looks else consumer.end
-        end, fault, now = consumer.end, consumer.fault, cluster.now()
-        if report is None and fault is None:
+        end, fault, outputs, now = consumer.end, consumer.fault, consumer.outputs, cluster.now()
+        if not (report or fault or outputs):
             del self._consumers[subject]
-        elif fault or end or report != consumer.sent or now >= consumer.sent_at + REPEAT_S:
+        elif (
+            fault or end or outputs or report != consumer.sent or now >= consumer.sent_at + REPEAT_S
+        ):
             named = subject._replace(name=_encodable(subject.name))
-            request = SendReport(named, report and _fitted(report, subject, cluster), fault)
+            request = SendReport(
+                named, report and _fitted(report, subject, cluster), fault, outputs
+            )
             if await self._is_taken(cluster, request, consumer):
                 consumer.sent, consumer.sent_at = report, now
                 consumer.end = None if consumer.end is end else consumer.end
                 consumer.fault = None if consumer.fault is fault else consumer.fault
+                consumer.outputs = consumer.outputs[len(outputs) :]
 
     async def _is_taken(
         self, cluster: ClusterClient, request: SendReport, consumer: _Consumer

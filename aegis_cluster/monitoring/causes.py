@@ -121,12 +121,11 @@ def _given_up(consumer: Consumer) -> Iterator[Finding]:
 
 
 def _down_before(consumer: Consumer, others: Sequence[Consumer]) -> Iterator[tuple[str, Consumer]]:
-    """The writers upstream that are not working, the nearest first. Queues write only dead
-    letters."""
+    """The writers upstream that are not working, the nearest first."""
     topics, seen = [t for t in consumer.reads if t != HIDDEN_TOPIC], {consumer.label}
     for topic in topics:
         for writer in others:
-            if topic in writer.writes and writer.label not in seen and writer.kind != "queue":
+            if topic in writer.writes and writer.label not in seen:
                 seen.add(writer.label)
                 topics += [t for t in writer.reads if t not in (*topics, HIDDEN_TOPIC)]
                 if writer.state in _DOWN and writer.needs_attention:

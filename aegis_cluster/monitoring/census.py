@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.cdc.control_topic import STATUS, ControlTopics, newest_in
 from aegis_cluster.client.admin.status import take_survey
-from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
+from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.subscriptions.descriptions import listed
-from aegis_cluster.errors import AegisError, SubscriptionNotFound, UnsupportedVersion
-from aegis_cluster.ids import GROUPS_TOPIC
+from aegis_cluster.errors import AegisError, SubscriptionNotFound, Unavailable, UnsupportedVersion
+from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import writers
 from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector
 from aegis_cluster.monitoring.letter_counts import LetterCounts
@@ -31,12 +31,13 @@ from aegis_cluster.wire.messages.reports import IN_GROUP, ListReports, Subject
 from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.admin.survey import PartitionStatus, Survey
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.session import Session
     from aegis_cluster.monitoring.groups import Groups
     from aegis_cluster.scheduling.store import Stored
     from aegis_cluster.wire.messages.reports import Reported
+    from aegis_cluster.wire.report_rights import Permits
 
     Rows = dict[Subject, Reported]
 
@@ -52,6 +53,9 @@ class Found(NamedTuple):
 
     facts: list[Facts]
     unknown: str | None = None
+
+    def seen_by(self, permits: Permits) -> Found:
+        return Found([seen for it in self.facts if (seen := it.seen_by(permits))], self.unknown)
 
 
 class Census:
@@ -82,13 +86,13 @@ class Census:
         cluster = self._session.cluster
         self._is_whole = groups.unknown is None
         self._stillness.begin(cluster.now())
-        rows, unlisted = await self._reports()
+        rows, unlisted = await self._reports(survey)
         readers = Readers(
             survey, self._groups.ages, self._stillness, cluster.deadline_in(2 * STEP_S)
         )
         parts = await asyncio.gather(
             self._in_groups(readers, rows, groups, unlisted),
-            self._queues(readers, rows),
+            self._queues(survey, readers, rows),
             self._schedules(survey, rows),
             self._connectors(survey, rows),
             together(
@@ -97,7 +101,9 @@ class Census:
                 GROUPS_AT_ONCE,
             ),
         )
-        found = {facts.subject: facts for part in parts for facts in part}
+        found = {
+            facts.subject: _with_outputs(facts, survey, rows) for part in parts for facts in part
+        }
         found |= {it: self._unanswered(it) for it in unlisted}
         if not self._is_whole:
             found |= {it: self._unanswered(it) for it in self._last if it not in found}
@@ -109,34 +115,32 @@ class Census:
         before = self._last.get(subject) or Facts(subject)
         return replace(before, behind=(), tasks=None, unknown=NO_ANSWER)
 
-    async def _reports(self) -> tuple[Rows, list[Subject]]:
+    async def _reports(self, survey: Survey) -> tuple[Rows, list[Subject]]:
         """Return the reports, and the known consumers whose coordinator has not listed them."""
         cluster = self._session.cluster
         deadline, rows, silent = cluster.deadline_in(STEP_S), {}, set[int]()
 
+        homes = survey.topics.get(GROUPS_TOPIC, ())
+
         async def ask(partition: int) -> None:
             try:
-                rows.update(
-                    {row.subject: row async for row in _pages(cluster, partition, deadline)}
-                )
+                _require_leaders(homes[partition : partition + 1])
+                async for row in _pages(cluster, partition, deadline):
+                    rows[row.subject] = row
             except UnsupportedVersion:  # a node of release 0.4 has none
                 pass
             except AegisError:
                 self._is_whole = False
                 silent.add(partition)
 
-        with suppress(AegisError):  # the groups are unknown then, too
-            await exists(cluster, deadline, GROUPS_TOPIC)
-        home = cluster.metadata.topics.get(GROUPS_TOPIC)
-        count = len(home.partitions) if home else 0
-        await together(ask, range(count))
+        await together(ask, range(len(homes)))
         unlisted = [
             subject
             for subject, facts in self._last.items()
             if silent
             and facts.reported
             and facts.reported.report
-            and subject.partition_of(count) in silent
+            and subject.partition_of(len(homes)) in silent
         ]
         return {subject: row for subject, row in rows.items() if subject.kind in KINDS}, unlisted
 
@@ -158,9 +162,12 @@ class Census:
 
         return await together(measure, subjects, GROUPS_AT_ONCE)
 
-    async def _queues(self, readers: Readers, rows: Rows) -> list[Facts]:
+    async def _queues(self, survey: Survey, readers: Readers, rows: Rows) -> list[Facts]:
         cluster = self._session.cluster
+        if SUBSCRIPTIONS_TOPIC not in survey.topics:
+            return []
         try:
+            _require_leaders(survey.topics[SUBSCRIPTIONS_TOPIC])
             queues = await listed(cluster, None, cluster.deadline_in(STEP_S))
         except AegisError:
             self._is_whole = False
@@ -186,7 +193,7 @@ class Census:
             return 0
         if {topic, queue.topic} & {HIDDEN_TOPIC, *self._session.cluster.metadata.unreadable}:
             return None  # a refusal would be audited
-        return (await self.letter_counts.of(queue.topic, queue.name))[0]
+        return (await self.letter_counts.of(queue.topic, queue.name, STEP_S))[0]
 
     async def _schedules(self, survey: Survey, rows: Rows) -> list[Facts]:
         stores = [
@@ -194,7 +201,9 @@ class Census:
             for name, info in survey.infos.items()
             if name.startswith(SCHEDULES_PREFIX) and info.settings.holds_events
         ]
-        stored = dict(zip(stores, await together(self._stored, stores), strict=True))
+        stored = dict(
+            zip(stores, await together(partial(self._stored, survey), stores), strict=True)
+        )
         subjects = {
             Subject("schedule", topic, name): it
             for topic, schedules in stored.items()
@@ -210,7 +219,7 @@ class Census:
         measure = partial(writers.of_schedule, now_ms=self._groups.ages.time_ms())
         return [measure(it, rows.get(it), subjects.get(it)) for it in (*subjects, *others)]
 
-    async def _stored(self, topic: str) -> dict[str, Stored] | None:
+    async def _stored(self, survey: Survey, topic: str) -> dict[str, Stored] | None:
         """A gateway loads the engine only if there are schedules."""
         from aegis_cluster.engine import StreamingEngine
         from aegis_cluster.scheduling.store import ScheduleStore
@@ -220,6 +229,7 @@ class Census:
         engine = StreamingEngine(config=self._session.settings)
         engine.session = self._session
         try:
+            _require_leaders(survey.topics[SCHEDULES_PREFIX + topic])
             async with asyncio.timeout(STEP_S):
                 return await ScheduleStore(engine, topic).read_all()
         except (AegisError, TimeoutError):
@@ -243,6 +253,22 @@ class Census:
             if it.kind == "connector" and it.topic not in found and _is_news(row)
         }
         return [writers.of_connector(row) for row in found.values() if row]
+
+
+def _require_leaders(partitions: Iterable[PartitionStatus]) -> None:
+    """Raise `Unavailable` instead of waiting, so that a scrape in an outage ends in time."""
+    if any(row.report is None for row in partitions):
+        raise Unavailable(NO_ANSWER)
+
+
+def _with_outputs(facts: Facts, survey: Survey, rows: Rows) -> Facts:
+    """Add the topics that its handlers have published to. A processor declares its own."""
+    kind, _, name = subject = facts.subject
+    row = rows.get(Subject("group", "", name) if kind in IN_GROUP else subject)
+    if row is None or kind == "processor":
+        return facts
+    known = (t for t in row.outputs if t in survey.infos and survey.infos[t].role.is_listed)
+    return replace(facts, writes=(*facts.writes, *(t for t in known if t not in facts.reads)))
 
 
 def _is_news(row: Reported) -> bool:

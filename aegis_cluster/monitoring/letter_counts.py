@@ -32,14 +32,16 @@ class LetterCounts:
     def __init__(self, session: Session, tasks: Tasks) -> None:
         self._session = session
         self._tasks = tasks
-        self._turns = asyncio.Semaphore(2)
+        self._turns = asyncio.Semaphore(4)
         self._known: dict[tuple[str, str], _Known] = {}
 
-    async def of(self, topic: str, name: str) -> tuple[int | None, str | None]:
+    async def of(
+        self, topic: str, name: str, wait_s: float = WAIT_S
+    ) -> tuple[int | None, str | None]:
         """Return the number of letters that were not replayed, or why it is unknown."""
         key, now = (topic, name), self._session.cluster.now()
         if key not in self._known or now >= self._known[key].time + FRESH_S:
-            await asyncio.wait([self._tasks.once(key, partial(self._count, key))], timeout=WAIT_S)
+            await asyncio.wait([self._tasks.once(key, partial(self._count, key))], timeout=wait_s)
         known = self._known.get(key)
         if known is None or now > known.time + FIGURES_OLD_S_MAX:
             return None, "The dead letters are still being counted."

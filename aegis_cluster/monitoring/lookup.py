@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cdc import control_topic
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, Misuse, Unavailable, UnsupportedVersion
@@ -19,7 +20,7 @@ from aegis_cluster.monitoring import causes
 from aegis_cluster.monitoring.census import census_of
 from aegis_cluster.monitoring.model import kind_of, name_of
 from aegis_cluster.monitoring.states import judged
-from aegis_cluster.wire.messages.reports import ForgetReports, Subject
+from aegis_cluster.wire.messages.reports import IN_GROUP, ForgetReports, Subject
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -69,38 +70,49 @@ async def explain(
         if first.state == "running" and first.lag:
             await asyncio.sleep(watch_s)
             found = await census.take()
-    consumer = judged(named(found, name, kind), max(STUCK_S_MIN, watch_s))
+    return explain_in(found, name, kind, max(STUCK_S_MIN, watch_s))
+
+
+def explain_in(
+    found: Found, name: str, kind: str | None, stuck_s: float | None = None
+) -> dict[str, Any]:
+    consumer = judged(named(found, name, kind), stuck_s)
     explained = causes.explain_consumer(consumer, list(map(judged, found.facts)))
     return explained.as_json() | {"consumer": msgspec.to_builtins(consumer)}
 
 
-async def explain_group(
-    engine: StreamingEngine, look: gather.Look, name: str, watch_s: float
+async def take(engine: StreamingEngine) -> Found:
+    async with census_of(engine.session) as census:
+        return await census.take()
+
+
+async def completed(
+    explaining: Awaitable[Explanation], taking: Coroutine[Any, Any, Found]
 ) -> dict[str, Any]:
-    """`gather.group`, with what the monitoring knows."""
-    explained = await gather.group(engine, look, name, watch_s)
-    found = await _all(engine)
-    own = (it for facts, it in found if facts.subject.anchor == name == facts.subject.name)
-    return _completed(explained, next(own, None), [it for _, it in found])
+    """Add what the monitoring knows to the explanation of a group, a subscription or a topic. That
+    stands by itself if the census fails, or is late."""
+    facts: list[Facts] = []
+    async with meanwhile(taking) as (census,):
+        explained = await explaining
+        with suppress(AegisError, TimeoutError):
+            facts = (await asyncio.wait_for(census, gather.ANSWER_S)).facts
+    found, name = {it.subject: judged(it) for it in facts}, explained.name
+    if explained.kind == "topic":
+        return _with_readers(explained, found).as_json()
+    if explained.kind == "group":
+        own = (it for of, it in found.items() if of.kind in IN_GROUP and of.name == name)
+    else:
+        own = (it for of, it in found.items() if of.kind == "queue" and name in (it.name, of.name))
+    return _with_state(explained, next(own, None), list(found.values()))
 
 
-async def explain_queue(
-    engine: StreamingEngine, look: gather.Look, name: str, watch_s: float
-) -> dict[str, Any]:
-    """`gather.subscription`, with what the monitoring knows."""
-    explained = await gather.subscription(engine, look, name, watch_s)
-    found = await _all(engine)
-    own = (
-        it for facts, it in found if it.kind == "queue" and name in (it.name, facts.subject.name)
-    )
-    return _completed(explained, next(own, None), [it for _, it in found])
-
-
-async def explain_topic(engine: StreamingEngine, look: gather.Look, name: str) -> dict[str, Any]:
-    """`gather.topic`, with the readers that are no plain group or queue."""
-    explained, found = await gather.topic(engine, look, name), await _all(engine)
+def _with_readers(explained: Explanation, found: Mapping[Subject, Consumer]) -> Explanation:
+    """Add the readers that are no plain group or queue, each in the place of its group."""
+    topic = explained.name
     own = {
-        f.subject: it for f, it in found if name in it.reads and it.kind not in ("group", "queue")
+        of: it
+        for of, it in found.items()
+        if topic in it.reads and it.kind not in ("group", "queue")
     }
     groups = {(subject.name,) for subject in own}
     kept = [
@@ -109,18 +121,11 @@ async def explain_topic(engine: StreamingEngine, look: gather.Look, name: str) -
         if not (own and it.code == "no_readers")
         and not (it.what.startswith("Group ") and it.who in groups)
     ]
-    added = (causes.reader_of(name, consumer) for consumer in own.values())
-    return replace(explained, findings=(*kept, *added)).as_json()
+    added = (causes.reader_of(topic, consumer) for consumer in own.values())
+    return replace(explained, findings=(*kept, *added))
 
 
-async def _all(engine: StreamingEngine) -> list[tuple[Facts, Consumer]]:
-    with suppress(AegisError):  # the explanation says why the cluster does not answer
-        async with census_of(engine.session) as census:
-            return [(facts, judged(facts)) for facts in (await census.take()).facts]
-    return []
-
-
-def _completed(
+def _with_state(
     explained: Explanation, consumer: Consumer | None, others: Sequence[Consumer]
 ) -> dict[str, Any]:
     if consumer is not None and consumer.state != "unknown":
@@ -133,8 +138,7 @@ def _completed(
 async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consumer:
     """Remove a retired consumer from the monitoring. Raises `Misuse` if it runs, or if it would
     stay because the cluster has its offsets."""
-    async with census_of(engine.session) as census:
-        facts = named(await census.take(), name, kind)
+    facts = named(await take(engine), name, kind)
     consumer, subject = judged(facts), facts.subject
     if consumer.processes:
         raise Misuse(f"A process still runs the {consumer.label}. Stop it first.")

@@ -47,4 +47,4 @@ def visible_part(row: Reported, permits: Permits) -> Reported | None:
         fault = fault and replace(fault, text=UNTOLD)
         report = report and replace(report, trouble=report.trouble and UNTOLD)
     report = report and replace(report, reads=seen(report.reads), writes=seen(report.writes))
-    return replace(row, report=report, fault=fault)
+    return replace(row, report=report, fault=fault, outputs=seen(row.outputs))

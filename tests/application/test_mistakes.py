@@ -44,10 +44,10 @@ def mirror_deletes_nothing(patch):
 def coordinator_keeps_the_first_offsets(patch):
     hear, first = Reports.hear, {}
 
-    def hear_old(self, origin, subject, report, fault):
+    def hear_old(self, origin, subject, report, *rest):
         if report and report.offsets:
             report.offsets = first.setdefault(subject, tuple((n, 0) for n, _ in report.offsets))
-        hear(self, origin, subject, report, fault)
+        hear(self, origin, subject, report, *rest)
 
     patch.setattr(Reports, "hear", hear_old)
 

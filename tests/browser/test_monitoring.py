@@ -25,7 +25,12 @@ from tests.monitoring.test_alerts import RULES
 from tests.needs import AXE, PROMTOOL, needs_browser, needs_prometheus
 from tests.waiting import PATIENCE_S, wait_until
 
-pytestmark = [needs_browser, needs_prometheus, pytest.mark.timeout(900)]
+pytestmark = [
+    needs_browser,
+    needs_prometheus,
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("quiet"),
+]
 
 OF_STATES = (
     "AegisConsumerStopped",
@@ -40,12 +45,16 @@ class Scene:
 
     def __init__(self, ends, folder, monkeypatch):
         self._loop, inner = asyncio.new_event_loop(), AsyncExitStack()
-        thread = threading.Thread(target=self._loop.run_forever)
+        over = asyncio.Event()
+
+        def serve():
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                runner.run(over.wait())
+
+        thread = threading.Thread(target=serve)
         thread.start()
-        ends.callback(self._loop.close)
-        ends.callback(lambda: self._loop.run_until_complete(self._loop.shutdown_default_executor()))
         ends.callback(thread.join)
-        ends.callback(self._loop.call_soon_threadsafe, self._loop.stop)
+        ends.callback(self._loop.call_soon_threadsafe, over.set)
         ends.callback(lambda: self.run(inner.aclose()))
         self.run(self._open(inner, folder, monkeypatch))
 
@@ -130,8 +139,8 @@ def test_consumers_are_stopped_starved_and_broken(kinds, browser, tmp_path, monk
         shop.start(*kinds)
 
     def are_well():
-        found = scene.run(lookup._all(scene.engine))
-        return [(it.state, it.lag) for _, it in found] == [("running", 0)] * (len(NAMES) + 1)
+        found = map(states.judged, scene.run(lookup.take(scene.engine)).facts)
+        return [(it.state, it.lag) for it in found] == [("running", 0)] * (len(NAMES) + 1)
 
     with ExitStack() as ends:
         scene = Scene(ends, tmp_path, monkeypatch)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 
 import msgspec
@@ -12,6 +13,7 @@ import pytest
 
 from aegis_cluster import Background, Message, Schedule, Worker, versions
 from aegis_cluster.broker.groups import reports
+from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.client import reporter
 from aegis_cluster.client.admin.status import take_survey
 from aegis_cluster.errors import Forbidden, Misuse, UnsupportedVersion
@@ -222,6 +224,44 @@ def test_explain_names_the_writer_that_starves_a_consumer(cluster, tmp_path):
     explained = cluster.run("admin", lambda engine: lookup.explain(engine, "ship", None, 1))
     assert explained["blocked"]
     assert "the schedule orders/poll that writes it is stopped" in explained["summary"]
+
+
+def test_the_topics_that_handlers_publish_to_are_their_outputs(cluster):
+    async def work(engine):
+        async def bill():
+            async with engine.subscribe("orders", group="billing", start="earliest") as orders:
+                async for order in orders:
+                    await engine.publish_many("bills", [order.payload])
+
+        async def send(job):
+            await engine.publish("mails", job.payload)
+
+        async with Background(engine, bill, Worker("bills", "send", send)):
+            await engine.publish("orders", 1)
+            await asyncio.sleep(2)
+
+    cluster.topics("orders", "bills", "mails")
+    cluster.run("app", work)
+    cluster.world.nodes[0].kill()
+    cluster.world.nodes[0].start()
+    assert {name: (it.reads, it.writes) for name, it in look(cluster).items()} == {
+        "billing": (["orders"], ["bills"]),
+        "bills/send": (["bills"], ["mails"]),
+    }
+
+
+def test_a_connector_whose_database_hangs_is_stuck(cluster, tmp_path):
+    async def capture(engine):
+        source = SQLiteSource(tmp_path / "shop.db")
+        async with CDCEngine(engine, source):
+            source.read = asyncio.Event().wait
+            await asyncio.sleep(100)
+
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
+        db.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY)")
+    cluster.start("app", capture)
+    cluster.sleep(36)
+    assert look(cluster)["shop"].state == "stuck"
 
 
 def test_a_processor_is_retired_with_its_group(cluster, tmp_path):

@@ -42,6 +42,7 @@ def test_consumers_are_stopped_broken_and_starved(kinds, tmp_path, monkeypatch):
             assert {(it.lag, it.lag_seconds, it.needs_attention) for it in well.values()} == {
                 (0, 0, False)
             }
+            assert well["outbox"].writes == ["invoices"]
 
             await shop.stop(*kinds)
             await shop.feed()

@@ -185,6 +185,7 @@ class KeepReport(Command, frozen=True, tag="keep_report"):
     report: Report | None
     fault: Fault | None
     times: tuple[int, int, int]
+    outputs: tuple[str, ...]
 
 
 class DropReport(Command, frozen=True, tag="drop_report"):

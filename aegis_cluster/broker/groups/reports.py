@@ -9,7 +9,7 @@ The rule it protects: a process counts as running only while it says so.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -19,6 +19,7 @@ from aegis_cluster.broker.groups.commands import DropReport, KeepReport
 from aegis_cluster.errors import Misuse, Refused
 from aegis_cluster.limits import (
     CONNECTOR_SILENT_S,
+    REPORT_NAMES_MAX,
     REPORTS_OF_ANCHOR_MAX,
     REPORTS_OF_COORDINATOR_MAX,
 )
@@ -59,6 +60,7 @@ class _Consumer:
     stored: KeepReport | None = None
     stored_ms: int = 0
     is_inherited: bool = False
+    outputs: tuple[str, ...] = ()
     processes: dict[object, _Process] = field(default_factory=dict)
 
 
@@ -73,16 +75,23 @@ class Reports:
         for subject, kept in stored.items():
             last = None if kept.report is None else _Process(kept.report, *kept.times[:2])
             self._consumers[subject] = _Consumer(
-                last, kept.fault, kept.times[2], kept, 0, not clients_are_gone
+                last, kept.fault, kept.times[2], kept, 0, not clients_are_gone, kept.outputs
             )
 
     def hear(
-        self, origin: object, subject: Subject, report: Report | None, fault: Fault | None
+        self,
+        origin: object,
+        subject: Subject,
+        report: Report | None,
+        fault: Fault | None,
+        outputs: Sequence[str] = (),
     ) -> None:
         """Note a report. Raises `Refused` if there is no room for another consumer."""
         if subject not in self._consumers:
             self._check_room(subject)
         consumer, now_ms = self._consumers.setdefault(subject, _Consumer()), self._time.now()
+        if outputs:
+            consumer.outputs = (*dict.fromkeys((*consumer.outputs, *outputs)),)[-REPORT_NAMES_MAX:]
         if fault is not None:
             consumer.fault, consumer.fault_ms = fault, now_ms
         if report is None:
@@ -127,7 +136,10 @@ class Reports:
         old = [
             subject
             for subject, it in self._consumers.items()
-            if (it.last is None or (subject.topic and not exists(subject.topic)))
+            if (
+                (it.last is None and not it.outputs)
+                or (subject.topic and not exists(subject.topic))
+            )
             and self._time.age(max(it.fault_ms, it.last.heard_ms if it.last else 0)) > LEFTOVER_MS
         ]
         return [command for subject in old if (command := self._drop(subject))]
@@ -144,9 +156,9 @@ class Reports:
     def to_store(self, subject: Subject) -> KeepReport | None:
         """Return the summary that the log should get now, if any."""
         consumer = self._consumers[subject]
-        shown = self._shown(consumer)
-        report, *times = shown or (None, 0, 0)
-        kept = KeepReport(subject, report, consumer.fault, (*times, consumer.fault_ms))  # type: ignore[arg-type]
+        report, heard_ms, moved_ms = self._shown(consumer) or (None, 0, 0)
+        times = heard_ms, moved_ms, consumer.fault_ms
+        kept = KeepReport(subject, report, consumer.fault, times, consumer.outputs)
         if (before := consumer.stored) is None:
             return kept
         if kept == before:
@@ -164,12 +176,12 @@ class Reports:
 
     def row(self, subject: Subject) -> Reported:
         consumer, age = self._consumers[subject], self._time.age
-        fault = consumer.fault, max(0, age(consumer.fault_ms))
+        rest = consumer.fault, max(0, age(consumer.fault_ms)), consumer.outputs
         if (shown := self._shown(consumer)) is None:
-            return Reported(subject, None, 0, 0, 0, *fault)
+            return Reported(subject, None, 0, 0, 0, *rest)
         count = len(self._alive(consumer)) or int(shown.report.state not in (*ENDED, SILENT))
-        times = max(0, age(shown.heard_ms)), max(0, age(shown.moved_ms))
-        return Reported(subject, shown.report, count, *times, *fault)
+        silent_ms, still_ms = max(0, age(shown.heard_ms)), max(0, age(shown.moved_ms))
+        return Reported(subject, shown.report, count, silent_ms, still_ms, *rest)
 
     def _alive(self, consumer: _Consumer) -> list[_Process]:
         age = self._time.age

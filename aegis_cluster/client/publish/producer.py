@@ -29,6 +29,7 @@ from aegis_cluster.basics.options import (
 )
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
+from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import ProducerOptions
@@ -235,6 +236,7 @@ class Producer(LoopPosting, LegacyMethods):
         `MessageTooLarge`, `UnsupportedPayload`, and `RequestTimeout` if the buffer stays full.
         """
         if delay is not None or at is not None:
+            note_output(topic)
             if not self._options.idempotent:
                 raise Misuse("delay= and at= need a producer that is idempotent, as by default.")
             when, row = (
@@ -249,6 +251,7 @@ class Producer(LoopPosting, LegacyMethods):
             pending = accumulator.continue_run(topic, message)
             if pending is not None:
                 return pending
+        note_output(topic)
         wait_s = self._request_timeout if timeout is None else arguments.seconds(timeout)
         deadline = self._session.cluster.deadline_in(wait_s)  # refuses another event loop
         accumulator = accumulator or self._accumulator_now()
@@ -352,6 +355,7 @@ class Producer(LoopPosting, LegacyMethods):
         """Send all messages and wait for their receipts. Raises `PartlyPublished`."""
         accumulator = self._accumulator_now()
         info = await accumulator.sender.find_topic(topic, deadline)
+        note_output(topic)
         publication = Publication(accumulator, info, deadline)
         await publication.add(messages, keys)
         return await publication.outcomes.receipts()

@@ -26,6 +26,7 @@ from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.basics.waiting import held
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import now_ms, to_row
+from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed, transaction_calls
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction
@@ -41,6 +42,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
 )
 from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
+from aegis_cluster.topic_roles import is_internal_topic
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -420,6 +422,9 @@ class Transaction(LoopPosting, LegacyMethods):
     async def _join(self, partitions: set[TopicPartition]) -> None:
         assert self._identity is not None
         self._joined = True
+        for topic in sorted({partition.topic for partition in partitions}):
+            if not is_internal_topic(topic):
+                note_output(topic)
         owner = self._owner
         deadline = owner.cluster.deadline(owner.request_timeout)
         await transaction_calls.join(

@@ -60,6 +60,7 @@ from aegis_cluster.wire.messages.reports import Subject
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import ReceivedMessage, StartAt
+    from aegis_cluster.client.outputs import Outputs
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.transactional import Committer
     from aegis_cluster.client.read.typed import Typed
@@ -130,6 +131,8 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         self._warning = RepeatedWarning(log)
         group = f" in group {config.group_id}" if config.group_id else ""
         self._failure = Failure(repr(self).strip("<>") + group, log, engine.failures)
+        self._subject = Subject("group", "", config.group_id or "")
+        self._outputs: Outputs | None = None
         self._has_runs = False
         """Whether messages can be delivered in runs; see `_Steps`."""
 
@@ -143,6 +146,8 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
             # The block is not entered, so `__aexit__` is not called.
             await self._end(has_begun=False, is_well=False)
             raise
+        if self._config.group_id is not None:
+            self._outputs = self._session.reporter.outputs(self._subject)
         return self
 
     async def __aexit__(self, _: object, error: BaseException | None, *__: object) -> None:
@@ -151,9 +156,11 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         end_block(error, self._failure)
 
     def _report(self, error: BaseException | None) -> None:
+        """Tell the monitoring how a member of a group ends."""
+        if self._outputs is not None:
+            self._outputs.close()
         if self._config.group_id is not None and isinstance(error, Exception):
-            subject = Subject("group", "", self._config.group_id)
-            self._session.reporter.error(subject, error, is_fatal=True)
+            self._session.reporter.error(self._subject, error, is_fatal=True)
 
     async def close(self) -> None:
         """Stop reading, and end a call that waits for messages. In a group, this commits the

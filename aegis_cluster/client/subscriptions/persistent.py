@@ -11,7 +11,7 @@ import logging
 import sys
 import uuid
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 
@@ -68,6 +68,7 @@ from aegis_cluster.wire.payload import true_headers
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import StartAt
+    from aegis_cluster.client.outputs import Outputs
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
@@ -216,6 +217,8 @@ class PersistentSubscription(Generic[ModelT]):
         self._ended = ""
         """Why the last `run` has ended."""
         self._failure = Failure(f"Worker {name} of {topic}", log, engine.failures)
+        self._subject = Subject("queue", topic, name)
+        self._outputs: Outputs | None = None
 
     def __repr__(self) -> str:
         return f"<PersistentSubscription {self.name} of {self.topic}>"
@@ -224,17 +227,19 @@ class PersistentSubscription(Generic[ModelT]):
 
     async def __aenter__(self) -> Self:
         await self._start(self._session.deadline(None))
+        self._outputs = self._session.reporter.outputs(self._subject)
         return self
 
     async def __aexit__(self, kind: object = None, error: object = None, *_: object) -> None:
+        if self._outputs is not None:
+            self._outputs.close()
         self._report(error or self._failure.error, is_fatal=True)
         await self.close()
         end_block(kind, self._failure)
 
     def _report(self, error: object, *, is_fatal: bool = False) -> None:
         if isinstance(error, Exception | str) and error != "":
-            subject = Subject("queue", self.topic, self.name)
-            self._session.reporter.error(subject, error, is_fatal=is_fatal)
+            self._session.reporter.error(self._subject, error, is_fatal=is_fatal)
 
     def __aiter__(self) -> Self:
         return self
@@ -430,7 +435,8 @@ class PersistentSubscription(Generic[ModelT]):
         try:
             if self._is_stopped_early:
                 runner.stop()
-            await runner.run(await self._start(self._session.deadline(None)), self)
+            with closing(self._session.reporter.outputs(self._subject)):
+                await runner.run(await self._start(self._session.deadline(None)), self)
             self._ended = "The worker has stopped."
             if self._consumer is not None and not self._closed:
                 await self._consumer.close(awaits_failover=True)

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -67,9 +68,12 @@ class MetricRoutes:
 
     async def _ask_cluster(self) -> Figures:
         figures = await self._collector.collect()
-        feeds = await self._connectors.metrics(self._session.cluster)
-        quotas = await quota_metrics(self._session.cluster)
-        consumers = consumer_metrics(await self._census.at(figures.survey, figures.groups))
+        feeds, quotas, found = await asyncio.gather(
+            self._connectors.metrics(self._session.cluster),
+            quota_metrics(self._session.cluster),
+            self._census.at(figures.survey, figures.groups),
+        )
+        consumers = consumer_metrics(found)
         return Figures([*cluster_metrics(figures), *consumers, *feeds, *quotas])
 
     async def _ask_node(self) -> str:

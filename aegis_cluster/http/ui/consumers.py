@@ -12,13 +12,18 @@ from aegis_cluster.monitoring.states import judged
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call
     from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.monitoring.census import Found
     from aegis_cluster.monitoring.model import Consumer
+
+
+async def visible(watch: Watch, call: Call) -> Found:
+    return (await watch.consumers.get()).seen_by(visit_of(call.request).permits)
 
 
 async def listed(watch: Watch, call: Call) -> shapes.Consumers:
     """Those that need attention come first, so that no page size hides them."""
-    found, permits = await watch.consumers.get(), visit_of(call.request).permits
-    rows = [judged(seen) for facts in found.facts if (seen := facts.seen_by(permits))]
+    found = await visible(watch, call)
+    rows = list(map(judged, found.facts))
     if topic := call.request.query_params.get("topic"):
         rows = [row for row in rows if topic in (*row.reads, *row.writes)]
     text = wanted(call)

@@ -9,6 +9,7 @@ from aegis_cluster.client.admin.status import status_json, take_survey
 from aegis_cluster.errors import Misuse
 from aegis_cluster.explain import gather
 from aegis_cluster.http.responses import in_path
+from aegis_cluster.http.ui.consumers import visible
 from aegis_cluster.monitoring import lookup, model
 
 if TYPE_CHECKING:
@@ -35,18 +36,22 @@ async def explain(watch: Watch, call: Call) -> dict[str, Any]:
     engine, look = call.engine, partial(_status, call.engine.cluster)
     match kind:
         case "topic":
-            return await lookup.explain_topic(engine, look, name)
+            explaining = gather.topic(engine, look, name)
+            return await lookup.completed(explaining, visible(watch, call))
         case "partition":
             await call.topic(name.partition("/")[0])  # or the error would list all topics
             explanation = await gather.partition(look, name)
         case "group":
-            return await lookup.explain_group(engine, look, name, WATCH_S)
+            explaining = gather.group(engine, look, name, WATCH_S)
+            return await lookup.completed(explaining, visible(watch, call))
         case "subscription":
-            return await lookup.explain_queue(engine, look, name, WATCH_S)
+            explaining = gather.subscription(engine, look, name, WATCH_S)
+            return await lookup.completed(explaining, visible(watch, call))
         case "txn":
             explanation = await gather.transaction(engine, look, name)
         case _ if kind in KINDS:
-            return await lookup.explain(engine, name, None if kind == "consumer" else kind, WATCH_S)
+            found = await visible(watch, call)
+            return lookup.explain_in(found, name, None if kind == "consumer" else kind)
         case _:
             raise Misuse(f"{kind[:40]!r} cannot be explained; allowed: {', '.join(KINDS)}.")
     return explanation.as_json()

@@ -94,11 +94,13 @@ class _AboutSubject(ToCoordinator[Nothing]):
 
 
 class SendReport(_AboutSubject):
-    """Tell the state of this connection's process, a new error, or both."""
+    """Tell the state of this connection's process, a new error, or further topics that its
+    handlers have published to."""
 
     api = Api.REPORT_SEND
     report: Report | None
     fault: Fault | None
+    outputs: Topics = ()
 
 
 class ForgetReports(_AboutSubject):
@@ -122,6 +124,7 @@ class Reported(Message):
     still_ms: Number
     fault: Fault | None
     fault_ms: Number
+    outputs: Topics = ()
 
 
 class Reports(Message):

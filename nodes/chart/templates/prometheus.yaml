@@ -36,6 +36,10 @@ spec:
   (list "ShardStuck" "critical" "1m" (printf "aegis_shard_stuck_seconds%s > 0" $pods) "A shard is stuck.")
   (list "DiskNearlyFull" "warning" "5m" (printf "aegis_node_disk_nearly_full%s > 0" $pods) "A node's volume is nearly full.")
   (list "KilledForMemory" "warning" "0m" (printf "delta(aegis_node_recent_deaths%s[1h]) > 0" $deaths) "A process was killed for lack of memory.")
+  (list "ConsumerFailed" "critical" "3m" (printf "max by (kind, consumer) (max_over_time(aegis_consumer_state%s[1m])) > 0" (replace "}" ", state=\"failed\"}" $pods)) "A consumer has ended with an error.")
+  (list "ConsumerStuck" "critical" "5m" (printf "max by (kind, consumer) (aegis_consumer_state%s) > 0" (replace "}" ", state=\"stuck\"}" $pods)) "A consumer makes no progress.")
+  (list "ConsumerLagging" "warning" "10m" (printf "max by (kind, consumer) (aegis_consumer_lag_seconds%s) > 300" $pods) "A consumer is stopped, or far behind.")
+  (list "TasksGivenUp" "warning" "1m" (printf "max by (kind, consumer) (aegis_queue_tasks%s) > 0" (replace "}" ", state=~\"parked|dead\"}" $pods)) "A queue has parked tasks or dead letters.")
 }}
 {{- if .Values.backup.enabled }}
 {{- $age := printf "aegis_last_backup_age_seconds%s" $pods }}

@@ -1,0 +1,43 @@
+"""Learns which topics the handlers of a group or a queue publish to, which no program declares."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Final
+
+from aegis_cluster.limits import REPORT_NAMES_MAX, TOPIC_NAME_CHARS_MAX
+
+
+class Outputs:
+    """Gets the topics that this task, and those that it starts, publish to until `close`."""
+
+    def __init__(self, tell: Callable[[str], None]) -> None:
+        """tell: called once for each topic, in any thread."""
+        self._tell, self._outer = tell, _CURRENT.get()
+        while self._outer is not None and self._outer._topics is None:
+            self._outer = self._outer._outer
+        self._topics: set[str] | None = set()
+        self.use()
+
+    def use(self) -> None:
+        """Also get those of the calling thread, for a blocking `with`."""
+        _CURRENT.set(self)
+
+    def close(self) -> None:
+        self._topics = None
+        if _CURRENT.get() is self:
+            _CURRENT.set(self._outer)
+
+
+_CURRENT: Final[ContextVar[Outputs | None]] = ContextVar("outputs", default=None)
+
+
+def note_output(topic: object) -> None:
+    """topic: as a program has given it."""
+    if (outputs := _CURRENT.get()) is None or (known := outputs._topics) is None:
+        return
+    if isinstance(topic, str) and topic not in known and len(known) < REPORT_NAMES_MAX:
+        known.add(topic)
+        if topic.isascii() and len(topic) <= TOPIC_NAME_CHARS_MAX:
+            outputs._tell(topic)
