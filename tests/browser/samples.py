@@ -50,6 +50,7 @@ VIEWS = {
     "work": "No replica is moving",
     f"explain?kind=group&name={IN_PATH}": "Explain group",
     f"topics/{IN_PATH}": MARKUP,
+    "consumers": "mails/mailers",
 }
 """Each address, and a text that it has once it is loaded."""
 

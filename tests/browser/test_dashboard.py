@@ -176,6 +176,19 @@ def test_a_backup_is_shown_while_it_runs(page, engine, tmp_path, monkeypatch):
             seen.set()
         backup.result()
     see(page, "No backup is running")
+    see(page, re.compile(r"^[\d.]+ (s|min) ago$"), ".figures")
+
+
+def test_forms_name_the_queues_of_a_topic_and_demand_units(page):
+    page.goto("topics/mails")
+    see(page, "Offsets", ".figures")
+    press(page, "Delete topic")
+    see(page, "1 queue with all waiting and parked tasks: mailers", "dialog")
+    press(page, "Close")
+    press(page, "Edit settings")
+    page.get_by_label("Size of each partition").fill("10")
+    press(page, "Save")
+    see(page, "needs a unit", "dialog")
 
 
 def test_sql_takes_types_and_shows_remarks_and_plans(page):

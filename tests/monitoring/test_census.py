@@ -244,6 +244,7 @@ def test_the_topics_that_handlers_publish_to_are_their_outputs(cluster):
     cluster.run("app", work)
     cluster.world.nodes[0].kill()
     cluster.world.nodes[0].start()
+    cluster.sleep(3)
     assert {name: (it.reads, it.writes) for name, it in look(cluster).items()} == {
         "billing": (["orders"], ["bills"]),
         "bills/send": (["bills"], ["mails"]),
