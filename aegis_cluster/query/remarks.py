@@ -63,6 +63,14 @@ def of_types(topic: str, used: Mapping[Path, Shape], as_text: Collection[Path]) 
         yield f"A type is declared for {_listed(topic, absent)}, but no message has a value there."
 
 
+def of_order(topic: str, numbers: Collection[Path]) -> Iterator[str]:
+    if numbers:
+        yield (
+            f"All values of {_listed(topic, numbers)} are numbers, but stored as text, so they"
+            " compare as text: '9' is more than '10'. Cast them, or declare a type."
+        )
+
+
 def of_ends(topic: str, offsets: Mapping[int, FoundOffsets]) -> Iterator[str]:
     early = [
         f"partition {number} at offset {ends.last_stable_offset} of {ends.high_watermark}"

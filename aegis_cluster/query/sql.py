@@ -98,11 +98,13 @@ def run_query(
     *,
     types: Mapping[str, str] | None = None,
     confined_to: int | None = None,
+    on_types: Callable[[list[str]], object] = lambda _: None,
 ) -> tuple[T, list[str]]:
     """Run a query in this thread. Returns what `take` makes of its result, and the remarks.
 
     take: gets a `RecordBatchReader`. It may be called again, and then begins anew.
     confined_to: it has only the topics, and so many bytes of memory.
+    on_types: gets the SQL types of the columns before each `take`; Arrow has some only as text.
     Raises `Misuse`, `TopicNotFound`, `QueryFailed`, and the errors of reading.
     """
     with closing(_database(confined_to).cursor()) as connection:
@@ -113,7 +115,13 @@ def run_query(
             statement = parsed(connection, text)
             if confined_to and (others := sorted(statement.functions - _PURE_FUNCTIONS)):
                 raise Misuse(f"A query through HTTP reads only topics, and has no {others[0]}.")
-            return _result(connection, statement, source, parameters, types or {}, take)
+
+            def take_from(relation: Any) -> T:
+                on_types(list(map(str, relation.types)))
+                with relation.to_arrow_reader(_RESULT_ROWS) as result:
+                    return take(result)
+
+            return _result(connection, statement, source, parameters, types or {}, take_from)
         except (duckdb.Error, OSError, pa.ArrowException) as error:
             raise QueryFailed(f"The query has failed. {_sentence(error)}") from error
 
@@ -130,12 +138,6 @@ def _database(confined_to: int | None) -> Any:
     if confined_to:
         database.execute(f"SET memory_limit = '{confined_to} bytes'; {_CONFINING}")
     return database
-
-
-def type_names(schema: Any) -> list[str]:
-    """DuckDB's names for the types of these columns."""
-    empty = pa.Table.from_batches([], pa.schema((str(n), t) for n, t in enumerate(schema.types)))
-    return list(map(str, duckdb.from_arrow(empty).types))
 
 
 def _interrupt(connection: Any) -> None:
@@ -218,8 +220,7 @@ class _Query(NamedTuple):
             raise
 
     def _run(self, take: Callable[[Any], T], as_text: list[_Field]) -> T:
-        with self._bound(self.statement.explain, as_text).to_arrow_reader(_RESULT_ROWS) as result:
-            return take(result)
+        return take(self._bound(self.statement.explain, as_text))
 
     def _bound(self, explain: str, as_text: list[_Field]) -> Any:
         for table in self.tables:
@@ -262,7 +263,12 @@ def _result(
     take: Callable[[Any], T],
 ) -> tuple[T, list[str]]:
     topics, others = _topics(source, statement)
-    wanted = Wanted(statement.columns, statement.has_star, may_stop=statement.has_limit)
+    wanted = Wanted(
+        statement.columns,
+        statement.has_star,
+        may_stop=statement.has_limit,
+        ordered=statement.ordered,
+    )
     of_feeds, remarks = statement.of_feeds, list[str]()
     for name, records in topics.items():
         captured.check_tables(records, of_feeds[name])

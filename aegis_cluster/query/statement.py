@@ -20,6 +20,13 @@ _EXPLAIN: Final = re.compile(
 _SHOW_TABLES: Final = re.compile(r"\bshow\s+(all\s+)?tables\b", re.IGNORECASE)
 _OF_SESSION: Final = re.compile(r"(session_)?user|current_\w+|localtime(stamp)?", re.IGNORECASE)
 """These names are functions, unless a table has such a column."""
+_BY_SIZE: Final = re.compile(r"COMPARE_((LESS|GREATER)THAN\w*|(NOT_)?BETWEEN)")
+_ORDERING: Final = re.compile(
+    r"(arg_?|list_)?(min|max)(_by|_null)?|greatest|least|median|quantile(_disc)?|list_sort"
+)
+_PASSING: Final = re.compile(
+    r"(operator_)?coalesce|nullif|trim|any_value|first|last|lag|lead|unnest"
+)
 _POSITIONS: Final = {"partition", "offset", "time"}
 TOPICS: Final = "all topics"
 """The table for SHOW TABLES. No topic has such a name."""
@@ -39,6 +46,8 @@ class Statement(NamedTuple):
     cast: set[str]
     """The names within a cast, in lower case."""
     cast_to_time: set[str]
+    ordered: frozenset[str]
+    """The names whose own values it sorts, or compares by size; in lower case."""
     has_star: bool
     """Whether the query takes columns that it does not name."""
     has_limit: bool
@@ -83,6 +92,7 @@ def parsed(connection: Any, text: str) -> Statement:
         columns,
         cast=_columns_in(casts),
         cast_to_time=_columns_in([cast for cast in casts if _is_column_to_time(cast)]),
+        ordered=_ordered(nodes),
         has_star=any(_takes_all(node, rows) for node in nodes),
         has_limit=any(node.get("type") == "LIMIT_MODIFIER" for node in nodes),
         binds_elsewhere=any(node.get("class") == "SUBQUERY" for node in nodes)
@@ -119,6 +129,52 @@ def _names(node: dict[str, Any]) -> Iterator[str]:
 
 def _columns_in(tree: Any) -> set[str]:
     return {node["column_names"][-1].lower() for node in _nodes(tree) if node.get("column_names")}
+
+
+def _ordered(nodes: list[Any]) -> frozenset[str]:
+    names = {name for node in nodes for part in _compared(node) for name in _passed_on(part)}
+    aliases = [(node["alias"].lower(), node) for node in nodes if node.get("alias")]
+    while more := {n for a, node in aliases if a in names for n in _passed_on(node)} - names:
+        names |= more
+    return frozenset(names)
+
+
+def _compared(node: dict[str, Any]) -> list[Any]:
+    """The expressions that this node puts in order."""
+    if _BY_SIZE.fullmatch(str(node.get("type"))):
+        return [node.get(side) for side in ("left", "right", "input")]
+    if _ORDERING.fullmatch(function := str(node.get("function_name")).lower()):
+        return _arguments(node)[function.startswith("arg") or function.endswith("_by") :]
+    orders = [order["expression"] for order in node.get("orders") or ()]
+    selected = node.get("select_list") or []
+    for modifier in node.get("modifiers") or ():
+        for key in (order["expression"] for order in modifier.get("orders") or ()):
+            if key.get("class") == "STAR":  # ORDER BY ALL
+                orders += selected
+            elif (position := str(key.get("literal", {}).get("text"))).isdecimal():
+                orders += selected[int(position) - 1 : int(position)]
+    return orders
+
+
+def _arguments(node: dict[str, Any]) -> list[Any]:
+    parts = node.get("children") or node.get("arguments") or []
+    return [part.get("expression", part) for part in parts]
+
+
+def _passed_on(node: Any) -> set[str]:
+    """The names whose values an expression has, unchanged."""
+    if not node:
+        return set()
+    if node.get("column_names"):
+        return {node["column_names"][-1].lower()}
+    kind, parts = str(node.get("function_name", node.get("type"))).lower(), _arguments(node)
+    if re.search("extract|->", kind) and len(parts) == 2:
+        field = parts[1].get("literal", {})
+        if field.get("kind") == "STRING":
+            return {field["text"].removeprefix("$.").lower()}
+    if _PASSING.fullmatch(kind) or _ORDERING.fullmatch(kind) or "extract" in kind:
+        return {name for part in parts for name in _passed_on(part)}
+    return set()
 
 
 def _is_column_to_time(cast: dict[str, Any]) -> bool:

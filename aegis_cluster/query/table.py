@@ -26,6 +26,7 @@ from aegis_cluster.query.captured import declared_columns
 from aegis_cluster.query.decoding import Decoding
 from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.names import PREFIX, columns_of, for_sql, stem_of
+from aegis_cluster.query.ordering import OrderedTexts
 from aegis_cluster.query.parser import in_threads
 from aegis_cluster.query.records import Records
 from aegis_cluster.query.remarks import Losses
@@ -79,6 +80,7 @@ class TopicTable:
         self._is_large = sum(map(len, self.ranges.values())) > LARGE_OFFSETS
         self._passes: list[Losses] = []
         self._of_all = Losses()
+        self._ordered = OrderedTexts(wanted.ordered)
         self.scans: list[Bounds] = []
         self.failure: BaseException | None = None
         """Why a scan has failed. DuckDB would pass on only its text."""
@@ -133,6 +135,7 @@ class TopicTable:
         """Prepare for a pass over the topic."""
         self._assumed, self.scans, self._passes = self._fields.version, [], []
         self._attempts += 1
+        self._ordered = OrderedTexts(self._wanted.ordered)
         self.show_as_text(frozenset())
 
     @property
@@ -239,6 +242,10 @@ class TopicTable:
         absent = {path: leaf for path, leaf in forced.items() if type(leaf) is Scalar}
         used = (absent if self._uses_fields else {}) | self._used_leaves()
         yield from remarks.of_types(self.name, used, self._fields.as_text)
+        known = {path for path, shape in used.items() if shape is MIXED or path in absent}
+        yield from remarks.of_order(
+            self.name, self._ordered.of_numbers - known - self._fields.as_text
+        )
         yield from remarks.of_ends(self.name, self._records.ends)
         if not self._is_confirmed:
             yield remarks.of_a_part(self.name)
@@ -263,7 +270,9 @@ class TopicTable:
                     else self._column(c, part, losses)
                     for c in schema
                 ]
-                yield pa.RecordBatch.from_arrays(columns, schema=schema)
+                batch = pa.RecordBatch.from_arrays(columns, schema=schema)
+                self._ordered.watch(batch)
+                yield batch
         except Mismatch:
             self._is_in_order &= self._attempts > 1
             raise

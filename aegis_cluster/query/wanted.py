@@ -17,13 +17,14 @@ if TYPE_CHECKING:
 class Wanted(NamedTuple):
     """The columns that a reader wants. names: all that may be columns or their parts, as they are
     spelled. takes_all: also the columns that it does not name. may_stop: it has a limit of rows.
-    tables: those of a feed that it asks for; none: all."""
+    tables: those of a feed that it asks for; none: all. ordered: see `Statement`."""
 
     names: frozenset[str] = frozenset()
     takes_all: bool = False
     types: Declared = None
     may_stop: bool = False
     tables: Collection[str] = ()
+    ordered: frozenset[str] = frozenset()
 
 
 def types_by_topic(types: Mapping[str, str], topics: Collection[str]) -> dict[str, Declared]:

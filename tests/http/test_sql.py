@@ -79,6 +79,8 @@ async def test_results_come_as_json_csv_and_parquet(site, ann, monkeypatch):
         "rows": [[10, 99]],
         "truncated": False,
     }
+    typed = (await ann("POST /sql", {"query": "SELECT uuid() AS id, [uuid()], ['a']"})).json
+    assert [column["type"] for column in typed["columns"]] == ["UUID", "UUID[]", "VARCHAR[]"]
     many = (await ann("POST /sql", {"query": "FROM range(1000000000000)"})).json
     assert (len(many["rows"]), many["truncated"]) == (protocol.JSON_ROWS_MAX, True)
     one = {"query": 'SELECT "=text" FROM t LIMIT 1'}

@@ -9,7 +9,6 @@ import pytest
 from pyarrow import parquet
 
 from aegis_cluster.query.results import WRITERS
-from aegis_cluster.query.sql import type_names
 from tests.query.stored import StoredTopic
 
 VALUES = {
@@ -55,7 +54,6 @@ def test_only_the_value_that_python_lacks_becomes_the_text_of_duckdb():
 def test_columns_of_one_name_get_numbers():
     table = pa.table([[1], [None], [["é"]], [True]], names=["a", "a", "a", "=b"])
     assert written("csv", table).decode() == 'a,a_2,a_3,\'=b\r\n1,,"[""é""]",true\r\n'
-    assert type_names(table.select([0, 0, 2]).schema) == ["BIGINT", "BIGINT", "VARCHAR[]"]
 
 
 @pytest.mark.parametrize(

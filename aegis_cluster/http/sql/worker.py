@@ -112,10 +112,8 @@ class _File(io.BytesIO):
         return super().write(data)
 
 
-def _as_json(result: Any) -> QueryResult:
-    from aegis_cluster.query.sql import type_names
-
-    columns = list(map(Column, results.names_of(result), type_names(result.schema)))
+def _as_json(result: Any, types: list[str]) -> QueryResult:
+    columns = list(map(Column, results.names_of(result), types))
     rows: list[Any] = []
     size = 0
     for row in map(json.encode, results.rows_of(result)):
@@ -137,9 +135,11 @@ def answer(job: protocol.Job, gateway: Gateway) -> protocol.Done:
     require("duckdb")
     from aegis_cluster.query.sql import run_query
 
+    types: list[list[str]] = []
+
     def take(result: Any) -> QueryResult | bytes:
         if job.kind == "json":
-            return _as_json(result)
+            return _as_json(result, types[-1])
         file = _File()
         results.WRITERS[job.kind](result, file)
         return file.getvalue()
@@ -147,7 +147,13 @@ def answer(job: protocol.Job, gateway: Gateway) -> protocol.Done:
     asked = json.Decoder(Query, float_hook=_parameter).decode(job.body)
     memory = job.memory_bytes // 2
     body, remarks = run_query(
-        gateway, asked.query, asked.parameters, take, types=asked.types, confined_to=memory
+        gateway,
+        asked.query,
+        asked.parameters,
+        take,
+        types=asked.types,
+        confined_to=memory,
+        on_types=types.append,
     )
     if isinstance(body, QueryResult):
         body.remarks = remarks or UNSET
