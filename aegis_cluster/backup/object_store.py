@@ -6,11 +6,13 @@ Requests are retried here and not by obstore, whose retries cannot be logged, ch
 from __future__ import annotations
 
 import logging
+import os
 import re
 import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.backup.archive import MAKE_ROOM, Entry, no_check
@@ -27,6 +29,12 @@ FIRST_CONTACT_S = 30.0
 """The limit while no connection has ever been made, because the address may be wrong."""
 RETRIES = Backoff(0.1, 5.0)
 WARN_EVERY_S: Final = 30.0
+CA_VARIABLE: Final = "AWS_CA_BUNDLE"
+_CLIENT_OPTIONS: Final = (
+    "allow_http", "allow_invalid_certificates", "connect_timeout", "default_content_type",
+    "http1_only", "http2_only", "pool_idle_timeout", "pool_max_idle_per_host", "proxy_url",
+    "proxy_ca_certificate", "proxy_excludes", "read_timeout", "timeout", "user_agent",
+)  # fmt: skip
 _CHECK_ACCESS: Final = (
     "Check that the bucket exists, and the address and credentials in the environment."
 )
@@ -58,9 +66,8 @@ class ObjectStore:
         self._has_connected = self._sends_checksums = False
         self._warn_at_s = 0.0
         self._stopped = threading.Event()
-        # Options of its client would replace the environment's.
         self._open: Callable[..., Any] = partial(
-            store.from_url, self._url, retry_config={"max_retries": 0}
+            store.from_url, self._url, retry_config={"max_retries": 0}, **_private_ca(scheme)
         )
         try:
             self._store = self._open()
@@ -155,6 +162,22 @@ class ObjectStore:
         )
 
 
+def _private_ca(scheme: str) -> dict[str, Any]:
+    """The arguments for `AWS_CA_BUNDLE`, which obstore does not know. Raises `ConfigError`."""
+    if scheme != "s3" or not (file := os.environ.get(CA_VARIABLE)):
+        return {}
+    try:
+        certificates = Path(file).expanduser().read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{CA_VARIABLE} names {file}: {error.strerror}.") from None
+    if b"BEGIN CERTIFICATE" not in certificates:
+        raise ConfigError(f"{CA_VARIABLE} names {file}, which has no certificate in PEM format.")
+    # Any option for its client replaces all those of the environment.
+    given = ((name, os.environ.get(f"AWS_{name.upper()}")) for name in _CLIENT_OPTIONS)
+    options = {name: value for name, value in given if value}
+    return {"client_options": {**options, "root_certificate": certificates}}
+
+
 class _Failure(NamedTuple):
     """Why a request has failed, and what to do about it."""
 
@@ -173,12 +196,21 @@ def _failure_of(text: str) -> _Failure:
 
     if "BadScheme" in text:
         return _Failure("the address has no TLS, which AWS_ALLOW_HTTP=true allows", _CHECK_ACCESS)
+    if "InvalidCertificate" in text:
+        return _certificate_failure(
+            found(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)")
+        )
+    if re.search(r"InvalidMessage|AlertReceived\(\s*(?!InternalError)\w|PeerIncompatible", text):
+        advice = (
+            "Check its address and port. One without TLS needs http:// and AWS_ALLOW_HTTP=true."
+        )
+        return _Failure("it does not accept a TLS connection", advice)
     again = "Run the command again when the store has recovered."
     kind = found(r"HttpError \{\s+kind: (\w+)")
     if kind == "Timeout":
         return _Failure("a request timed out", f"{again} A slow link needs AWS_TIMEOUT=5min.", True)
     if kind == "Connect":
-        cause = found(r'(?:message|error): "(.*?)"') or found(r"(InvalidCertificate)") or "failed"
+        cause = found(r'(?:message|error): "(.*?)"') or "failed"
         return _Failure(f"no connection ({cause})", f"Check its address. {again}", True, False)
     if kind and "kind: Builder" not in text:
         return _Failure("the connection broke", again, True)
@@ -192,3 +224,12 @@ def _failure_of(text: str) -> _Failure:
     if code == "AccessDenied":
         return _Failure(reason, "Check the permissions of the credentials in the environment.")
     return _Failure(reason, _CHECK_ACCESS)
+
+
+def _certificate_failure(why: str) -> _Failure:
+    advice = f"For a private CA, set {CA_VARIABLE} or SSL_CERT_FILE to the file of its certificate."
+    if why.startswith("NotValidForName"):
+        advice = "Use an address that the certificate names."
+    elif why.startswith(("Expired", "NotValidYet")):
+        advice = "Renew the certificate, or correct this machine's clock."
+    return _Failure(f"its certificate is not accepted ({why})", advice)
