@@ -1,6 +1,8 @@
 """A trace continues through the cluster. The OpenTelemetry SDK and a Kafka client judge it."""
 
 import asyncio
+from contextlib import suppress
+from datetime import UTC, datetime
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -10,6 +12,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from aegis_cluster import Message
+from aegis_cluster.client import tracing
 from aegis_cluster.integrations.opentelemetry import instrument, process_span, uninstrument
 from aegis_cluster.testing.kafka_broker import kafka_broker
 from tests.waiting import PATIENCE_S
@@ -126,3 +129,36 @@ def test_a_trace_comes_from_and_goes_to_kafka_clients(kafka, tracer):
     assert (arrived.trace_id, arrived.span_id) == (int("a" * 32, 16), send.context.span_id)
     with process_span(engine.history("out", 1)[0]) as span:
         assert span.parent.span_id == send.context.span_id
+
+
+def test_a_job_that_does_not_end_has_a_span_at_its_time_limit(world, tracer, caplog):
+    async def handle(_job):
+        tracing.tracer.name_job("shop.tasks.endless")
+        while not spans():
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(1)
+
+    def spans():
+        return tracer.spans("process jobs shop.tasks.endless")
+
+    async def work(engine, jobs):
+        async with running(jobs, handle, time_limit=1, retry_delay=600):
+            await until(spans)
+            await asyncio.sleep(5)
+
+    with_jobs(world, [1], work)
+    (span,) = spans()
+    assert span.attributes["error.type"] == "TimeLimitExceeded"
+    assert span.attributes["code.function.name"] == "shop.tasks.endless"
+    assert "ended span" not in caplog.text
+
+
+def test_a_killed_attempt_gets_its_span_later(tracer):
+    begun, message = (
+        datetime(2026, 1, 1, tzinfo=UTC),
+        Message(payload=1, headers={"traceparent": FOREIGN}),
+    )
+    tracing.tracer.lost_job(message, "jobs", "shop.tasks.frozen", begun, RuntimeError("It died."))
+    (span,) = tracer.spans("process jobs shop.tasks.frozen")
+    assert (span.start_time, span.status.is_ok) == (begun.timestamp() * 10**9, False)
+    assert span.context.trace_id == int("a" * 32, 16)

@@ -28,6 +28,7 @@ from aegis_cluster.basics.options import Options, duration, integer, option
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.repeated_warnings import RepeatedWarning
 from aegis_cluster.basics.tasks import Alarm, Tasks, meanwhile, watch
+from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.handlers import ThreadCall, Threads, is_async
 from aegis_cluster.client.subscriptions.hooks import HOOKS, await_in_hooks, call_in_hooks
@@ -523,6 +524,8 @@ class Runner:
             _interrupt(job)  # it may wait for a program by now, at the end of `with Popen`
         else:
             error.add_note("Its handler, or a thread or program that it may have started, went on.")
+        if tracing.tracer is not None:
+            tracing.tracer.end_job(job, error)
         self._stuck[job] = self._watcher is not None or self._has_successor(job)
         if self._stuck[job]:
             text = "The job %s does not end after its time_limit, and stays locked until it does."

@@ -3,7 +3,7 @@
     TASKS = {"default": {"BACKEND": "aegis_cluster.integrations.django.TaskBackend"}}
 
 - `store`: tasks and results in the cluster, without Django. `backend`: enqueues and looks up.
-- `execution`: runs tasks. `worker`: what each process of the command loads.
+- `execution`: runs tasks. `worker`: what each process of the command loads, after its `setup`.
 
 Nothing connects at import, or in `manage.py check`.
 """

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from django.conf import settings
 from django.core import checks
@@ -22,6 +22,7 @@ from django.utils.module_loading import import_string
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import check_names, duration, refusal
+from aegis_cluster.client.session import OBSERVERS
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.integrations.django.store import TaskRecord, TaskStore, new_id
 from aegis_cluster.scheduling.schedule import Schedule
@@ -29,6 +30,9 @@ from aegis_cluster.sync.engine import parts
 from aegis_cluster.sync.lazy_engine import LazyEngine
 from aegis_cluster.wire.topic_rules import is_topic_name
 from aegis_cluster.worker import Worker
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 T = TypeVar("T")
 
@@ -63,6 +67,8 @@ class TaskBackend(BaseTaskBackend):
 
     @property
     def bootstrap(self) -> str | None:
+        if OBSERVERS:  # a test's sandbox replaces the cluster, as Django does the database
+            return None
         given = self.options.get("bootstrap")
         if isinstance(given, list | tuple):
             return ",".join(given)
@@ -163,6 +169,13 @@ class TaskBackend(BaseTaskBackend):
     def with_store(self, call: Callable[[TaskStore, Any], Coroutine[Any, Any, T]], what: Any) -> T:
         portal, engine = parts(self.engine)
         return portal.run(call(_store_for(engine, self.prefix, self._ttl()), what))
+
+    def in_background(
+        self, call: Callable[[TaskStore, Any], Coroutine[Any, Any, T]], what: Any
+    ) -> Future[T]:
+        """Like `with_store`, without waiting."""
+        portal, engine = parts(self.engine)
+        return portal.submit(call(_store_for(engine, self.prefix, self._ttl()), what))
 
     def result_of(self, record: TaskRecord, task: Task | None = None) -> TaskResult:
         """Return a record as Django's object. Raises `InvalidTask` if its task is unknown here."""

@@ -11,8 +11,8 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from inspect import iscoroutinefunction
 from traceback import format_exception
@@ -27,9 +27,11 @@ from django.tasks.signals import task_finished, task_started
 from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.handlers import Interrupted
-from aegis_cluster.client.subscriptions.runner import RunConfig
+from aegis_cluster.client.subscriptions.job import JOB
+from aegis_cluster.client.subscriptions.runner import GRACE_S, RunConfig, TimeLimitExceeded
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import ConfigError, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
@@ -80,15 +82,20 @@ class Executor:
     def run(self, job: Any) -> None:
         """Make one attempt. job: a message with blocking calls."""
         record = self._completed(job.payload, job.timestamp, job.topic, job.partition, job.offset)
+        if tracing.tracer is not None:
+            tracing.tracer.name_job(record.task)
         if job.delivery_count > 1:
             record = self._load(record)
         if record.status == "SUCCESSFUL":  # only its acknowledgement was lost
             return
+        if record.status == "RUNNING":
+            record = _with_lost_attempt(record, job, RuntimeError(LOST))
         self._save(record := _begun(record, job.delivery_count))
         try:
             result = self._backend.result_of(record)
             task_started.send(type(self._backend), task_result=result)
-            value = self._call(result)
+            with self._noting_time_limit(record):
+                value = self._call(result)
         except Interrupted as error:  # the attempt may be given back without being counted
             self._fail(record, error, is_final=False)
             raise
@@ -121,8 +128,11 @@ class Executor:
         record = self._backend.with_store(TaskStore.load, sent.id)
         if record is None or record.finished_at or record.delivery > deliveries:
             return
-        if record.status == "RUNNING" or not record.errors:
-            record = _with_error(record, RuntimeError(headers.get(letter_headers.ERROR, LOST)))
+        error = _error_in(str(headers.get(letter_headers.ERROR, LOST)))
+        if record.status == "RUNNING":
+            record = _with_lost_attempt(record, letter, error)
+        elif not record.errors:
+            record = _with_error(record, error)
         self._finish(replace(record, status="FAILED"))
 
     def _completed(
@@ -144,14 +154,43 @@ class Executor:
             return task.func(*args, **result.kwargs)
 
         async def call() -> object:
-            async with asyncio.timeout(
-                self._limit_s
-            ):  # this thread cannot be interrupted meanwhile
-                return await task.func(*args, **result.kwargs)
+            limit = asyncio.timeout(self._limit_s)  # this thread cannot be interrupted meanwhile
+            try:
+                async with limit:
+                    return await task.func(*args, **result.kwargs)
+            except TimeoutError as error:
+                if limit.expired():
+                    raise self._late(error) from error
+                raise
 
         return async_to_sync(call)()  # the ORM then uses this thread, and so its connections
 
+    def _late(self, cause: BaseException | None = None) -> TimeLimitExceeded:
+        """cause: what has ended the task, and shows where."""
+        error = TimeLimitExceeded.after(self._limit_s or 0)
+        return error.with_traceback(None if cause is None else cause.__traceback__)
+
+    @contextmanager
+    def _noting_time_limit(self, record: TaskRecord) -> Iterator[None]:
+        """A task that cannot be interrupted is killed with its process, soon after its limit."""
+        if self._limit_s is None or not self._backend.supports_get_result:
+            yield
+            return
+        noting = self._backend.in_background(self._note_time_limit, record)
+        try:
+            yield
+        finally:
+            noting.cancel()
+
+    async def _note_time_limit(self, store: TaskStore, record: TaskRecord) -> None:
+        await asyncio.sleep((self._limit_s or 0) + GRACE_S / 4)
+        stored = await store.load(record.id)
+        if stored and (stored.status, stored.delivery) == ("RUNNING", record.delivery):
+            await store.save(replace(_with_error(record, self._late()), status="READY"))
+
     def _fail(self, record: TaskRecord, error: BaseException, *, is_final: bool) -> None:
+        if (job := JOB.get()) is not None and job.is_late:
+            error = self._late(error)
         stored = self._load(record)
         if stored.status == "SUCCESSFUL" or stored.delivery > record.delivery:
             return  # this attempt had lost its lock
@@ -178,7 +217,7 @@ def _begun(record: TaskRecord, delivery: int) -> TaskRecord:
     now = datetime.now(UTC)
     unrecorded = [""] * (delivery - 1 - len(record.worker_ids))  # Django counts attempts by these
     return replace(
-        _with_error(record, RuntimeError(LOST)) if record.status == "RUNNING" else record,
+        record,
         status="RUNNING",
         started_at=record.started_at or now,
         last_attempted_at=now,
@@ -186,6 +225,20 @@ def _begun(record: TaskRecord, delivery: int) -> TaskRecord:
         worker_ids=[*record.worker_ids, *unrecorded, f"{socket.gethostname()}:{os.getpid()}"],
         delivery=delivery,
     )
+
+
+def _error_in(line: str) -> Exception:
+    """The error that a dead letter names."""
+    kind, _, text = line.partition(": ")
+    return TimeLimitExceeded(text) if kind == TimeLimitExceeded.__name__ else RuntimeError(line)
+
+
+def _with_lost_attempt(record: TaskRecord, message: Any, error: Exception) -> TaskRecord:
+    """Note an attempt whose process was killed. message: one with the trace of the task."""
+    if tracing.tracer is not None and record.last_attempted_at is not None:
+        topic = str(message.headers.get(letter_headers.TOPIC, message.topic))
+        tracing.tracer.lost_job(message, topic, record.task, record.last_attempted_at, error)
+    return _with_error(record, error)
 
 
 def _with_error(record: TaskRecord, error: BaseException) -> TaskRecord:

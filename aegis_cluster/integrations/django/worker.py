@@ -15,11 +15,11 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-import django
 from django.conf import settings
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.integrations.django import WORKER_VARIABLE
+from aegis_cluster.integrations.django.setup import set_up
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -53,6 +53,6 @@ def _log_once() -> None:
 
 
 sys.path[:] = dict.fromkeys([*_GIVEN.get("path", []), *sys.path])
-django.setup()
+set_up(_GIVEN.get("started_by", {}), skip_checks=_GIVEN.get("skip_checks", False))
 _log_once()
 jobs = pkgutil.resolve_name(_GIVEN["target"]) if _GIVEN.get("target") else _tasks

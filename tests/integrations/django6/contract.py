@@ -4,6 +4,7 @@ same process."""
 # ruff: noqa: PT027 - that environment has no pytest
 import asyncio
 import logging
+import threading
 import time
 from datetime import datetime, timedelta
 
@@ -17,6 +18,7 @@ from django.utils import timezone
 
 from aegis_cluster.integrations.django.execution import Executor
 from aegis_cluster.sync.engine import parts
+from aegis_cluster.testing import Sandbox
 from tests.waiting import wait_until
 
 
@@ -39,6 +41,7 @@ settings.configure(
 django.setup()
 logging.disable()
 FINISHED = {}
+RELEASED = threading.Event()
 
 
 @task
@@ -67,6 +70,11 @@ def endless():
 @task
 async def endless_async():
     await asyncio.Event().wait()
+
+
+@task
+def stuck():
+    RELEASED.wait()
 
 
 def note(task_result, **_):
@@ -128,7 +136,18 @@ class Contract(SimpleTestCase):
     def test_the_time_limit_fails_a_task(self):
         for hanging in (endless, endless_async):
             result = finished(hanging.using(backend="hasty").enqueue())
-            assert (result.status, len(result.errors)) == ("FAILED", 1)
+            kinds = [error.exception_class.__name__ for error in result.errors]
+            assert (result.status, kinds) == ("FAILED", ["TimeLimitExceeded"])
+
+    def test_the_time_limit_of_a_task_that_cannot_be_interrupted_is_stored(self):
+        self.addCleanup(RELEASED.set)
+        result = finished(stuck.using(backend="hasty").enqueue())
+        assert [error.exception_class.__name__ for error in result.errors] == ["TimeLimitExceeded"]
+
+    def test_a_sandbox_replaces_the_cluster_of_the_settings(self):
+        with Sandbox() as aegis:
+            echo.using(queue_name="idle").enqueue()
+            assert len(aegis.engine.history("tasks.idle", 9)) == 1
 
     def test_each_tick_is_a_task_with_a_result(self):
         def ticks():

@@ -18,7 +18,7 @@ from aegis_cluster.cli.app import run
 from aegis_cluster.cli.worker_command import worker
 from aegis_cluster.client.location import locate
 from aegis_cluster.errors import AegisError
-from aegis_cluster.integrations.django import WORKER_VARIABLE
+from aegis_cluster.integrations.django import WORKER_VARIABLE, setup
 from aegis_cluster.sync import StreamingEngine
 
 if TYPE_CHECKING:
@@ -44,11 +44,18 @@ class Command(BaseCommand):
             action = "store_true" if option.is_flag else "store"
             add(*option.opts, dest=name, action=action, help=(option.help or "").replace("%", "%%"))
 
+    def check(self, *args: Any, **options: Any) -> None:
+        if not setup.is_repeating:  # or each process would print the warnings again
+            super().check(*args, **options)
+
     def handle(self, **options: Any) -> None:
+        if setup.is_repeating:
+            raise setup.CommandReached
         if not options["target"]:
             configured = _bootstrap_of(options["backend"])
             options["bootstrap"] = options["bootstrap"] or configured
-        given = {name: options[name] for name in ("target", "backend", "queues")}
+        given = {name: options.get(name) for name in ("target", "backend", "queues", "skip_checks")}
+        given["started_by"] = setup.command_line(type(self).__module__.rpartition(".")[2])
         os.environ[WORKER_VARIABLE] = json.dumps(given | {"path": list(map(str, sys.path))})
         words = ["worker", f"{APP}.worker:jobs"]
         for name, option in PASSED_ON.items():
