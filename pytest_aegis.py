@@ -38,6 +38,26 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         importlib.import_module("aegis_cluster.testing.kafka_broker")
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start `aegis` before the other fixtures that a test names, which may start the application.
+    Those with a wider scope or `autouse` keep their place."""
+    for item in items:
+        info, names = getattr(item, "_fixtureinfo", None), getattr(item, "fixturenames", [])
+        if info is not None and "aegis" in names:
+            first = next(name for name in names if name == "aegis" or _is_named(item, name))
+            if first != "aegis":
+                names.remove("aegis")
+                names.insert(names.index(first), "aegis")
+
+
+def _is_named(item: Any, name: str) -> bool:
+    """Whether a test has asked for this fixture, which lasts as long as the test."""
+    definitions = item._fixtureinfo.name2fixturedefs.get(name)
+    marks = item.iter_markers("usefixtures")
+    is_asked = name in item._fixtureinfo.argnames or any(name in mark.args for mark in marks)
+    return is_asked and bool(definitions) and definitions[-1].scope == "function"
+
+
 def _running(name: str, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Run the function `name` of the module of that name. Closer options win: those of the fixture
     `kafka_broker_options`, of the module's marks, of the test's, and of its parameter."""

@@ -39,7 +39,14 @@ from aegis_cluster.basics.payload_types import NO_TYPE
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.channel import Channel
 from aegis_cluster.client.home_loop import HomeLoop
-from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S, Session, leaving_s
+from aegis_cluster.client.session import (
+    BY_ENVIRONMENT,
+    CALLER,
+    IS_FAILING,
+    LEAVE_S,
+    Session,
+    leaving_s,
+)
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.engine_calls import (
     EngineCalls,
@@ -236,14 +243,18 @@ class StreamingEngine(EngineCalls, LegacyMethods):
                     " addresses of its nodes.",
                     key="cluster_id",
                 )
-            return cls.open(location, request_timeout=request_timeout, config=config, shared=True)
-        return cls(
-            bootstrap=location,
-            request_timeout=request_timeout,
-            config=config,
-            keys=keys,
-            cluster_id=cluster_id,
-        )
+            engine = cls.open(location, request_timeout=request_timeout, config=config, shared=True)
+        else:
+            engine = cls(
+                bootstrap=location,
+                request_timeout=request_timeout,
+                config=config,
+                keys=keys,
+                cluster_id=cluster_id,
+            )
+        if bootstrap is None:
+            BY_ENVIRONMENT.add(engine.session)
+        return engine
 
     async def start(self) -> Self:
         """Open the engine without an `async with` block: `engine = await

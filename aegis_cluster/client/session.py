@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from weakref import WeakSet
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.connection.background import Background
@@ -108,6 +109,8 @@ class Observer:
 
 OBSERVERS: Final[list[Observer]] = []
 """Empty except in tests."""
+BY_ENVIRONMENT: Final[WeakSet[Session]] = WeakSet()
+"""The sessions of engines that `connect` has made without an address, which a sandbox is to get."""
 
 
 class _Open(dict[T, str]):

@@ -289,3 +289,20 @@ def test_the_kafka_fixture_has_a_native_address_and_its_other_one_is_named(kafka
     assert kafka.engine.list_topics() == ["orders"]
     with pytest.raises(Unavailable, match="listener for Kafka clients"):
         sync.StreamingEngine.connect(kafka.bootstrap_servers).start()
+
+
+@pytest.fixture
+def application(tmp_path):
+    with sync.StreamingEngine.connect(default=tmp_path / "real") as engine:
+        yield engine
+
+
+def test_the_fixture_starts_before_an_application_that_is_named_first(application, aegis, tmp_path):
+    application.create_topic("orders")
+    assert aegis.engine.list_topics() == ["orders"]
+    assert not (tmp_path / "real").exists()
+
+
+def test_an_application_that_has_connected_before_the_sandbox_is_refused(application, request):
+    with pytest.raises(Misuse, match="before the sandbox started"):
+        request.getfixturevalue("aegis").run_until_idle()

@@ -19,7 +19,7 @@ from aegis_cluster.basics import arguments, system
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE
 from aegis_cluster.client.portal import Blocking
 from aegis_cluster.client.publish.delayed import When
-from aegis_cluster.client.session import OBSERVERS, Observer
+from aegis_cluster.client.session import BY_ENVIRONMENT, OBSERVERS, Observer
 from aegis_cluster.config import KafkaSettings
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Misuse
@@ -155,6 +155,12 @@ class Sandbox:
     def _prepared(self, time: Seconds, jump: bool, allow_failures: bool, timeout: Seconds) -> Drive:
         if self._stack is None:
             raise Misuse("The sandbox is not running; use `with Sandbox() as aegis:`.")
+        if any(session.is_open and session.observer is None for session in list(BY_ENVIRONMENT)):
+            raise Misuse(
+                "The application has called connect() before the sandbox started, so it uses its"
+                " real data, and the sandbox sees none of its work. Start it afterwards: let its"
+                " fixture take `aegis` as an argument, or use a LazyEngine."
+            )
         arguments.seconds(time, "time")  # `When` would call it a delay
         driver = Driver(self._node, self._observer, arguments.seconds(timeout), allow_failures)
         return partial(driver.advance, When.of(time, None).delay_ms, jumps=jump)
