@@ -1,7 +1,7 @@
 """CRC-32C (Castagnoli), the checksum of batches, frames and files.
 
 The idea: callers use these functions, so the library behind them can be changed in one place.
-The rule it protects: only the compiled checksum is used. Pure Python takes a thousand times as
+The rule it protects: only a compiled checksum is used. Pure Python takes a thousand times as
 long, so a healthy shard would miss its heartbeats; the import fails instead.
 
 Give a part of a batch as a memoryview: copying a batch takes ten times as long as its checksum.
@@ -12,18 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-import google_crc32c
+from aegis_cluster.wire.crc_library import compiled_functions
 
-from aegis_cluster.errors import invariant
-
-invariant(
-    google_crc32c.implementation == "c",
-    "google-crc32c runs without its compiled part; install a wheel for this platform",
-    have=google_crc32c.implementation,
-)
-
-_value: Final[Callable[[Any], int]] = google_crc32c.value
-crc32c_extend: Final[Callable[[int, bytes], int]] = google_crc32c.extend
+_FUNCTIONS: Final = compiled_functions()
+_value: Final[Callable[[Any], int]] = _FUNCTIONS[0]
+crc32c_extend: Final[Callable[[int, bytes], int]] = _FUNCTIONS[1]
 """Return the CRC-32C of the data that a CRC covers, followed by more."""
 
 

@@ -2,7 +2,7 @@
 
 The idea: shards never decode records, and a compiled codec is four times as fast as one in Python.
 `aiokafka.record` has one, which is the same since 0.12. Only this module uses it, and tests compare
-it with a codec in plain Python.
+it with `plain_codec`, which takes its place where it is missing.
 
 The rules it protects: reading never goes beyond the batch. The compiled decoder does not check for
 the end within a variable-length integer, so every batch is followed by zero bytes (`PADDING_BYTES`)
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
@@ -36,6 +37,8 @@ the end."""
 
 NO_TIMESTAMP: Final = -1
 """Kafka's value for a record without a timestamp. We never write it."""
+
+log = logging.getLogger(__name__)
 
 
 class Survey(NamedTuple):
@@ -258,5 +261,10 @@ class CompiledCodec:
 
 @cache
 def record_codec() -> CompiledCodec:
-    """Return the codec. The first call imports aiokafka."""
-    return CompiledCodec()
+    """Return the codec. The first call imports aiokafka, which has no wheel for some systems."""
+    try:
+        return CompiledCodec()
+    except ImportError as error:
+        log.warning("Records are packed in plain Python, which is slower: %s.", error)
+        plain: CompiledCodec = importlib.import_module("aegis_cluster.wire.plain_codec").PureCodec()
+        return plain

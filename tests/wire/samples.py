@@ -11,8 +11,8 @@ from aegis_cluster.ids import LogId, LogIndex, Term
 from aegis_cluster.wire import batch as batches
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.frame import CHAIN_START, FrameKind, encode_frame
+from aegis_cluster.wire.plain_codec import PureCodec
 from aegis_cluster.wire.records import CompiledCodec, record_codec
-from tests.wire.records_pure import PureCodec
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -27,10 +27,10 @@ from aegis_cluster.wire.batch import (
     encode_batch,
 )
 from aegis_cluster.wire.payload import RESERVED_HEADERS
+from aegis_cluster.wire.plain_codec import PureCodec
 from aegis_cluster.wire.record_scan import scan
 from aegis_cluster.wire.records import PADDING_BYTES, CompiledCodec, record_codec
 from tests.kafka.batches import around, record
-from tests.wire.records_pure import PureCodec
 from tests.wire.samples import (
     COMPRESSIONS,
     FIXED,

@@ -8,11 +8,11 @@ import pytest
 
 from aegis_cluster.wire.batch import decode_batch, with_append_time
 from aegis_cluster.wire.layout import batch_header
+from aegis_cluster.wire.plain_codec import PureCodec
 from aegis_cluster.wire.record_runs import RECORDS_MAX, RECORDS_MIN, runs_in, survey_of
 from aegis_cluster.wire.record_survey import walk
 from aegis_cluster.wire.records import PADDING_BYTES
 from tests.kafka.batches import around, record, sized, varint
-from tests.wire.records_pure import PureCodec
 
 
 def is_taken(batch):

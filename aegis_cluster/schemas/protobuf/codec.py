@@ -8,12 +8,13 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import ParseDict
 from msgspec import json
 
 from aegis_cluster.schemas.avro.codec import Cursor
 from aegis_cluster.schemas.declared import ANY, DEPTH_MAX, within_limits
 from aegis_cluster.schemas.protobuf.schema import ProtobufSchema
+from aegis_cluster.schemas.protobuf.to_json import as_json_values
 from aegis_cluster.wire.exact_json import decimal_of, number
 
 if TYPE_CHECKING:
@@ -57,13 +58,7 @@ class ProtobufCodec:
 
     def read(self, data: bytes, *, is_bare: bool = False) -> Any:
         kind, start = self._class_of(data)
-        return MessageToDict(
-            kind.FromString(data[start:]),
-            always_print_fields_with_no_presence=True,
-            preserving_proto_field_name=True,
-            descriptor_pool=kind.DESCRIPTOR.file.pool,
-            unquote_int64_if_possible=True,
-        )
+        return as_json_values(kind.FromString(data[start:]))
 
     def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
         return json.encode(self.read(data))

@@ -1,4 +1,4 @@
-"""A record codec in plain Python, to compare the compiled codec with.
+"""A record codec in plain Python, for systems without aiokafka's, and to compare that with.
 
 It accepts and refuses exactly the same records (KIP-98, "record batch v2"):
 
@@ -151,6 +151,12 @@ class PureCodec(CompiledCodec):
     """A codec that behaves like the compiled one."""
 
     name = "pure"
+
+    def __init__(self) -> None:
+        """Import nothing."""
+
+    def survey(self, header: BatchHeader, batch: memoryview) -> None:
+        """Leave it to `record_survey.walk`, which is quicker than this codec."""
 
     def writer(self) -> RecordWriter:
         """Return a writer for a new batch."""

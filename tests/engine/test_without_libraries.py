@@ -1,0 +1,32 @@
+"""An engine works without either of the libraries that have no wheel for some systems."""
+
+import subprocess
+import sys
+
+import pytest
+
+from aegis_cluster import sync
+from tests.cluster_directory import ENVIRONMENT
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+PROGRAM = """
+import sys
+sys.modules[sys.argv[2]] = None
+from aegis_cluster.sync import StreamingEngine
+
+with StreamingEngine.open(sys.argv[1]) as engine:
+    engine.publish("t", {"n": 2}, key="k", headers={"h": "v"})
+    assert [message.payload["n"] for message in engine.history("t", 9)] == [1, 2]
+"""
+
+
+@pytest.mark.parametrize("missing", ["aiokafka", "google_crc32c"])
+def test_it_reads_and_writes_the_same_data(tmp_path, missing):
+    with sync.StreamingEngine.open(tmp_path) as engine:
+        engine.create_topic("t")
+        engine.publish("t", {"n": 1})
+    subprocess.run([sys.executable, "-c", PROGRAM, tmp_path, missing], env=ENVIRONMENT, check=True)
+    with sync.StreamingEngine.open(tmp_path) as engine:
+        last = engine.history("t", 9)[1]
+        assert (last.payload, last.key, dict(last.headers)) == ({"n": 2}, "k", {"h": "v"})
