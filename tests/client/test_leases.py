@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from aegis_cluster import StreamingEngine
 from aegis_cluster.basics.steady_clock import steady_s
 from aegis_cluster.client import leases
 from aegis_cluster.client.connection.cluster import ClusterClient
@@ -20,6 +21,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.limits import LEASE_HOLDER_SHARE, LEASE_NAME_CHARS_MAX
 from aegis_cluster.node.view.replica import ELECTION_S_MAX
+from aegis_cluster.testing import simulated
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import FakeNode, fake_node, run
 
@@ -229,3 +231,19 @@ def test_long_lease_names_are_shortened_and_still_differ() -> None:
         assert named[0][0] != named[1][0]
 
     with_leases(test)
+
+
+def test_an_engine_has_leases_for_a_block_or_to_await() -> None:
+    async def work(bootstrap: str) -> None:
+        async with StreamingEngine.connect(bootstrap) as engine:
+            async with engine.lease("job", ttl="5s", wait=True) as first:
+                await asyncio.sleep(20)
+                first.check()
+                with pytest.raises(LeaseHeld):
+                    await engine.lease("job")
+            second = await engine.lease("job")
+            assert (first.is_valid, second.is_valid) == (False, True)
+            assert second.token > first.token
+
+    with simulated(nodes=1) as world:
+        world.run(work(world.bootstrap))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from datetime import datetime
-from itertools import islice
+from itertools import islice, permutations
 
 import pytest
 
@@ -68,6 +68,23 @@ def test_a_changed_expression_invents_no_tick_and_loses_none():
     assert (ticks, changed.next_ms) == ([], ms("2026-01-02T16:00Z"))
     ticks, _ = at(ms("2026-01-02T13:35Z"), state, Timing("30 1,13 * * *"))
     assert ticks == [ms("2026-01-02T13:30Z")]
+
+
+TIMINGS = [
+    *map(Timing, ("0 10 * * SAT", "0 9 * * MON", "0 10 * * *", "@midnight", "@annually")),
+    Timing("0 10 * * SAT", "Europe/Berlin"),
+    Timing(every_ms=60_000),
+    Timing(every_ms=3_600_000),
+]
+
+
+@pytest.mark.parametrize("missed", ["latest", "all", "skip"])
+@pytest.mark.parametrize("back", ["2026-01-01T15:20:45Z", "2026-03-01T10:01:45Z"])
+def test_a_changed_schedule_starts_with_its_next_tick_after_any_outage(missed, back):
+    for old, new in permutations(TIMINGS, 2):
+        state = at(ms("2026-01-01T13:31Z"), None, old).state
+        ticks, changed = at(ms(back), state, new, Policy(missed, 30_000))
+        assert (ticks, changed.next_ms, changed.skipped_ms) == ([], next(new.after(ms(back))), None)
 
 
 def test_a_clock_that_goes_back_repeats_nothing():
