@@ -65,6 +65,7 @@ class Sandbox:
             stack.callback(OBSERVERS.remove, self._observer)
             stack.callback(_point_to, os.environ.get(BOOTSTRAP_VARIABLE))
             _point_to(self.bootstrap)
+            self._opened_before = [it for it in list(BY_ENVIRONMENT) if it.is_open]
             self.engine = stack.enter_context(sync.StreamingEngine.connect(self.bootstrap))
             self._stack = stack.pop_all()
         return self
@@ -155,7 +156,7 @@ class Sandbox:
     def _prepared(self, time: Seconds, jump: bool, allow_failures: bool, timeout: Seconds) -> Drive:
         if self._stack is None:
             raise Misuse("The sandbox is not running; use `with Sandbox() as aegis:`.")
-        if any(session.is_open and session.observer is None for session in list(BY_ENVIRONMENT)):
+        if any(session.is_open for session in self._opened_before):
             raise Misuse(
                 "The application has called connect() before the sandbox started, so it uses its"
                 " real data, and the sandbox sees none of its work. Start it afterwards: let its"
