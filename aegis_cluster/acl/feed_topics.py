@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 from hashlib import sha256
 
-from aegis_cluster.ids import CDC_TOPIC_PREFIX
+from aegis_cluster.ids import CDC_TOPIC, CDC_TOPIC_PREFIX
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 
 
@@ -14,3 +15,12 @@ def control_topic_of(feed: str) -> str:
     if len(name) < TOPIC_NAME_CHARS_MAX:
         return name
     return name[: TOPIC_NAME_CHARS_MAX - 64] + sha256(feed.encode()).hexdigest()
+
+
+def how_to_allow(user: str, feed: str, operations: str) -> str:
+    """Return advice for a user who may not see which control topic a feed has."""
+    return (
+        f"An administrator gives it with `aegis acl add --user {shlex.quote(user or 'NAME')} --topic"
+        f" {control_topic_of(feed)} --allow {operations}`. If the feed's connector does not have"
+        f" the preset --connector, that topic is {CDC_TOPIC}."
+    )

@@ -23,6 +23,7 @@ from aegis_cluster.acl.model import (
     principal_of,
     user_of,
 )
+from aegis_cluster.ids import CDC_TOPIC_PREFIX
 from aegis_cluster.limits import GRANT_BYTES_MAX
 
 _SUBJECT_ENDING: Final = re.compile(r"-(key|value)$")
@@ -119,12 +120,18 @@ def to_record(
     recognized = _recognized({*rules} - needed.keys(), ())
     for wanted in (grant.rules() for grant in added if grant.is_preset):
         # A preset whose ACLs all exist is being repeated. Otherwise they are another grant's.
-        if any(rule not in rules and rule.kind is not Kind.TRANSACTIONAL_ID for rule in wanted):
+        if any(rule not in rules and not _is_recent(rule) for rule in wanted):
             shared = [rule for rule in wanted if rule in rules and rule not in needed]
             new.update(recognized.get(rule) or Grant.of(rule) for rule in shared)
     # A preset with too many resources for one record gets one for each.
     long = {grant for grant in new if not grant.can_be_recorded}
     return new - long | {part for grant in long for part in _parts(grant)}
+
+
+def _is_recent(rule: Rule) -> bool:
+    """Whether a preset of release 0.3 may lack this ACL."""
+    is_catalog = rule.operation is Operation.READ and rule.name.startswith(CDC_TOPIC_PREFIX)
+    return is_catalog or rule.kind is Kind.TRANSACTIONAL_ID
 
 
 def _parts(grant: Grant) -> list[Grant]:

@@ -77,9 +77,10 @@ def processor(
     dead_letters: Sequence[str] = (),
 ) -> list[Need]:
     """A processor's changelogs, repartition topics and so on have the names that
-    `stream.deployments.layout` gives."""
+    `stream.deployments.layout` gives. A source may be a feed, whose control topic has its catalog."""
     return [
         *consumer(sources, [application_id], (), dead_letters),
+        *_each([READ], Kind.TOPIC, map(control_topic_of, sources)),
         *producer(outputs, [f"{application_id}{WORKER_IDS}{ANY}"]),
         *_own_topics([f"{application_id}.{ANY}"]),
     ]

@@ -53,24 +53,25 @@ class CatalogKeeper:
                 await store(self._engine, CATALOG, name, catalog.stored())
         except (Forbidden, MessageTooLarge) as error:
             self._warn(CATALOG, f"It has no catalog, so live tables go by its rows alone. {error}")
-            await self._write([None] * len(self._feed.catalogs))
+            stored = {}
         else:
             self._warn(CATALOG, None)
-            ends = await feed_ends(self._engine, self._feed.info.name)
-            new = CatalogNote(catalog.digest, None if any(ends) else 0)
-            notes = self._feed.catalogs
-            await self._write([old if old and old.digest == new.digest else new for old in notes])
-            for other in sorted(stored.keys() - {name}):
-                await store(self._engine, CATALOG, other, None)
+        # Also without its message, the note keeps a partitioned table from being taken for empty.
+        ends = await feed_ends(self._engine, self._feed.info.name)
+        new = CatalogNote(catalog.digest, None if any(ends) else 0, catalog.indirect)
+        notes = self._feed.catalogs
+        await self._write([old if old and old.digest == new.digest else new for old in notes])
+        for other in sorted(stored.keys() - {name}):
+            await store(self._engine, CATALOG, other, None)
         self._noted = catalog
 
     async def settle(self, catalog: Catalog | None) -> None:
         """Note that the feed has all that was committed when the source read this catalog."""
         if catalog is not None and catalog is self._noted and not self.is_settled:
             ends = await feed_ends(self._engine, self._feed.info.name)
-            await self._write([CatalogNote(catalog.digest, end) for end in ends])
+            await self._write([CatalogNote(catalog.digest, end, catalog.indirect) for end in ends])
 
-    async def _write(self, notes: Sequence[CatalogNote | None]) -> None:
+    async def _write(self, notes: Sequence[CatalogNote]) -> None:
         for partition, note in enumerate(notes[: len(self._feed.catalogs)]):
             await self._feed.note_catalog(partition, note, self._engine.deadline(None))
 

@@ -17,6 +17,7 @@ from aegis_cluster.errors import StalePosition
 from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note, consistent_at, notes_after
 from aegis_cluster.wire.messages.base import Message, Request
 from aegis_cluster.wire.messages.records import AppendToFeed, FeedPosition, FenceFeed, ReadFeed
+from aegis_cluster.wire.protocol import IDENTITY_CHARS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -58,8 +59,11 @@ class FeedLog:
 
     def _writer_in(self, log: LogId) -> str:
         """Our name, with what `read` has seen of a restore and of earlier releases."""
-        notes = f"{self._catalogs.get(log) or ''}{self._notes.get(log, '')}"
-        return f"{self._writer}={self._consistent.get(log, 0)}{notes}"
+        name, notes = f"{self._writer}={self._consistent.get(log, 0)}", self._notes.get(log, "")
+        catalog = self._catalogs.get(log)
+        if catalog and len(f"{name}{catalog}{notes}") > IDENTITY_CHARS_MAX:
+            catalog = catalog._replace(indirect="")
+        return f"{name}{catalog or ''}{notes}"
 
     async def fence(self, epoch: int, writer: str, deadline: float) -> list[FeedPosition]:
         """Take over every partition, so that frames of an older connector are refused. Returns the

@@ -20,6 +20,7 @@ POSTGRES, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
 NOT_CHOSEN: Final = "is not among the connector's `tables`, or is excluded"
 IS_VIEW: Final = "is a view, whose changes no database reports; read its tables instead"
 _BYTES_MAX: Final = 256 << 20
+_FILTER_BYTES, _FILTER_HASHES = 15, 4
 _DETAILS: Final = re.compile(r"\(.*\)|\[\]| unsigned| zerofill")
 
 
@@ -118,6 +119,10 @@ class Catalog(Struct, frozen=True, dict=True):
         keys = {part.key for part in self.parts(table)}
         return table.key or (keys.pop() if len(keys) == 1 else ())
 
+    def is_indirect(self, table: CatalogTable) -> bool:
+        """Whether a table's rows come under other names, or by another key than its own."""
+        return self.parts(table) != [table] or table.record_key not in ((), self.key_of(table))
+
     @cached_property
     def _children(self) -> dict[str, list[CatalogTable]]:
         children: dict[str, list[CatalogTable]] = {}
@@ -132,6 +137,16 @@ class Catalog(Struct, frozen=True, dict=True):
     def digest(self) -> str:
         return blake2b(msgspec.json.encode(self), digest_size=6).hexdigest()
 
+    @cached_property
+    def indirect(self) -> str:
+        """A Bloom filter of the tables that cannot be read without the catalog, since they have
+        partitions, heirs or a replica identity. It is for those who may read only the feed."""
+        bits = 0
+        for table in self.tables:
+            if not table.parents and self.is_indirect(table):
+                bits |= _bits_of(table.name, is_by_key=self.parts(table) == [table])
+        return base64.b64encode(bits.to_bytes(_FILTER_BYTES)).decode() if bits else ""
+
     def stored(self) -> dict[str, str]:
         """Return the payload of its message. Partitions repeat their columns, so it is packed."""
         return {"zlib": base64.b64encode(zlib.compress(msgspec.json.encode(self))).decode()}
@@ -144,3 +159,15 @@ class Catalog(Struct, frozen=True, dict=True):
             return msgspec.json.decode(data, type=cls)
         except (LookupError, TypeError, ValueError, zlib.error):
             return None
+
+
+def may_be_indirect(name: str, indirect: str, *, needs_key: bool) -> bool:
+    """Whether a table may be in a catalog's filter. needs_key: a replica identity counts."""
+    found = int.from_bytes(base64.b64decode(indirect))
+    return any(not _bits_of(name, is_by_key=it) & ~found for it in (False, needs_key))
+
+
+def _bits_of(name: str, *, is_by_key: bool) -> int:
+    entry = bytes([is_by_key]) + name.rpartition(".")[2].encode(errors="replace")
+    digest = blake2b(entry, digest_size=_FILTER_HASHES).digest()
+    return sum({1 << byte % (8 * _FILTER_BYTES) for byte in digest})

@@ -42,14 +42,14 @@ class FeedCatalog(NamedTuple):
 class CatalogReader:
     """Reads one feed's catalog, and remembers the last one.
 
-    is_hidden: the feed has a catalog, but its control topic is deleted or may not be read.
+    hidden: the note of a catalog whose control topic is deleted, or may not be read.
     """
 
     def __init__(self, cluster: ClusterClient, feed: str) -> None:
         self._cluster, self._feed = cluster, feed
         self._last: tuple[str | None, Catalog | None] = None, None
         self._retry_at = 0.0
-        self.is_hidden = False
+        self.hidden: CatalogNote | None = None
 
     async def read(self, deadline: float, partition: int = 0) -> FeedCatalog | None:
         """Return the catalog, which is at least as new as all records that were read before. None:
@@ -58,9 +58,9 @@ class CatalogReader:
         while note is not None and (catalog := await self._catalog(note.digest, deadline)) is None:
             before, note = note, await self._note(partition, deadline)  # it may be replaced
             if note == before:
-                self.is_hidden = bool(note.digest)
+                self.hidden = note if before.digest else None
                 return None
-        self.is_hidden = False
+        self.hidden = None
         return None if note is None or catalog is None else FeedCatalog(catalog, note.since)
 
     async def _note(self, partition: int, deadline: float) -> CatalogNote | None:

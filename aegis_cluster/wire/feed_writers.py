@@ -50,19 +50,22 @@ def consistent_at(writer: str) -> int | None:
 
 class CatalogNote(NamedTuple):
     """Which catalog a feed has. digest: empty after a restore, for the one that was stored last.
-    since: the offset from which the partition's rows fit it; None: the feed is not there yet."""
+    since: the offset from which the partition's rows fit it; None: the feed is not there yet.
+    indirect: see `Catalog.indirect`."""
 
     digest: str
     since: int | None
+    indirect: str = ""
 
     def __str__(self) -> str:
-        return f"^{self.digest}:{'' if self.since is None else self.since}"
+        since = "" if self.since is None else self.since
+        return f"^{self.digest}:{since}{self.indirect and ':'}{self.indirect}"
 
 
 def catalog_note(writer: str) -> CatalogNote | None:
     """Return what a writer's name says; None for a connector of a release up to 0.4."""
-    if match := re.search(r"\^(\w*):(\d*)", writer):
-        return CatalogNote(match[1], int(match[2]) if match[2] else None)
+    if match := re.search(r"\^(\w*):(\d*)(?::([A-Za-z0-9+/]{20}))?", writer):
+        return CatalogNote(match[1], int(match[2]) if match[2] else None, match[3] or "")
     restored = restored_of(writer) if writer.startswith("@") else None
     return None if restored is None else CatalogNote("", restored.end_offset)
 

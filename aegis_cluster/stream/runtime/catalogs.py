@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster import versions
-from aegis_cluster.acl.feed_topics import control_topic_of
+from aegis_cluster.acl.feed_topics import how_to_allow
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.errors import AegisError, ConfigError, TopicNotFound
-from aegis_cluster.schemas.catalog import POSTGRES
+from aegis_cluster.schemas.catalog import POSTGRES, may_be_indirect
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.captured import Reading
@@ -64,7 +64,8 @@ class Catalogs:
     def __init__(self, engine: StreamingEngine, topology: Topology) -> None:
         self._engine, self._cluster, self._topology = engine, engine.cluster, topology
         readers = (node.spec.reader for node in topology.nodes if not node.inputs)
-        feeds = sorted({reader.topic for reader in readers if reader and reader.is_feed})
+        self._sources = [reader for reader in readers if reader and reader.is_feed]
+        feeds = sorted({source.topic for source in self._sources})
         self._readers = {feed: CatalogReader(engine.cluster, feed) for feed in feeds}
         self._catalogs: dict[str, Catalog] = {}
         self._shapes = Shapes(topology, {}, {})
@@ -77,16 +78,30 @@ class Catalogs:
 
     @property
     def refusals(self) -> list[Refusal]:
-        return self._shapes.refusals
+        unreadable = [
+            Refusal(
+                f"Table {name} of feed {source.topic} seems to have partitions, heirs or a replica"
+                f" identity, so it needs the feed's catalog. {self._remedy(source.topic)}"
+            )
+            for source in self._sources
+            if (note := self._readers[source.topic].hidden)
+            for name in source.parts
+            if may_be_indirect(name, note.indirect, needs_key=source.is_table)
+        ]
+        return [*unreadable, *self._shapes.refusals]
+
+    def _remedy(self, feed: str) -> str:
+        if not (user := self._cluster.metadata.user):
+            return "Its control topic lacks it. Check `aegis cdc status`, and restart the connector."
+        return f"That takes a permission. {how_to_allow(user, feed, 'read')}"
 
     @property
     def warnings(self) -> list[str]:
         hidden = [
-            f"The catalog of feed {feed} cannot be read, so names, keys and types are not checked,"
-            " and a partitioned table is empty. Allow this user to read"
-            f" {control_topic_of(feed)}; if that was deleted, restart the connector."
+            f"Names and joins are not checked, and enums and intervals are plain text, until it can"
+            f" read the catalog of feed {feed}. {self._remedy(feed)}"
             for feed, reader in self._readers.items()
-            if reader.is_hidden
+            if reader.hidden
         ]
         return [*hidden, *dict.fromkeys(self._shapes.warnings)]
 
@@ -182,9 +197,10 @@ class Catalogs:
         feed, since = task.source.topic, None
         if feed in self._readers:
             since = await self._read(feed, task.source.partition, self._engine.deadline(timeout_s))
-        if not self._readers or self._given.get(task) == (self._shapes, since):
+        known = self._shapes, since, bool(self.refusals)
+        if not self._readers or self._given.get(task) == known:
             return False
-        self._given[task] = self._shapes, since
+        self._given[task] = known
         for sink in task.table_sinks:
             sink.shape = self._shapes.of_input(sink.node)
         if feed not in self._readers:

@@ -10,7 +10,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.acl.feed_topics import control_topic_of
+from aegis_cluster.acl.feed_topics import how_to_allow
 from aegis_cluster.cdc import commands, control_topic
 from aegis_cluster.cdc.engine import CDCEngine
 from aegis_cluster.cdc.snapshot_notes import NOTES, Note, Wish, notes_in
@@ -202,11 +202,10 @@ class FeedRows:
             try:
                 await commands.wish(self._engine, feed, wishes)
             except Forbidden as error:
-                topic, user = control_topic_of(feed), error.details.get("user")
+                advice = how_to_allow(str(error.details.get("user", "")), feed, "read,write")
                 raise Forbidden(
                     f"{self._app} needs a snapshot, since feed {feed} no longer has all rows, and"
-                    f" may not ask its connector. An administrator allows that with `aegis acl add"
-                    f" --user {user} --topic {topic} --allow read,write`.",
+                    f" lacks the permission to ask its connector. {advice}",
                     **error.details,
                 ) from None
         return True

@@ -39,12 +39,11 @@ class Reading(NamedTuple):
 
     @classmethod
     def of(cls, catalog: Catalog, table: CatalogTable) -> Reading:
-        parts, key = catalog.parts(table), catalog.key_of(table)
         return cls(
-            tuple(part.full_name for part in parts),
-            key,
+            tuple(part.full_name for part in catalog.parts(table)),
+            catalog.key_of(table),
             tuple(column.name for column in table.columns),
-            parts != [table] or table.record_key != key,
+            catalog.is_indirect(table),
             text_types(catalog.connector, table.columns),
         )
 
