@@ -1,20 +1,22 @@
 """Computes a digest of the functions of a live table's step, to notice that one was edited.
 
-It covers their code, and the constants and functions that they name, within their own module.
-Comments, line numbers and values that may change while a program runs do not count.
+It covers their code, and the constants, functions and classes of the application that they name.
+Comments, line numbers, libraries, and values that may change while a program runs do not count.
 """
 
 from __future__ import annotations
 
+import dis
 import sys
-from collections.abc import Iterator
+import sysconfig
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from hashlib import blake2b
-from types import CodeType, FunctionType, MethodType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.stream.aggregates import Aggregator
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 _PLAIN: Final = (str, bytes, int, float, Decimal, date, time, timedelta, Enum, type(None))
 _PYTHON: Final = f"{sys.implementation.cache_tag} "
 """Each version of Python compiles a function in its own way."""
+_STANDARD: Final = sysconfig.get_path("stdlib")
 
 
 def digest_of(spec: TableSpec) -> str:
@@ -43,6 +46,15 @@ def differ(old: str, new: str) -> bool:
 
 def _is_ours(value: Any) -> bool:
     return str(getattr(value, "__module__", "")).startswith("aegis_cluster.")
+
+
+def _is_near(value: Any, function: FunctionType) -> bool:
+    """Whether a module, or a function or class, is of the same application as a function."""
+    name = value.__name__ if isinstance(value, ModuleType) else str(value.__module__)
+    package, own = name.partition(".")[0], str(function.__module__).partition(".")[0]
+    file = str(getattr(sys.modules.get(name), "__file__", None) or _STANDARD)
+    is_library = file.startswith(_STANDARD) or "-packages" in file or package == "aegis_cluster"
+    return package == own or not is_library
 
 
 class _Reader:
@@ -87,12 +99,28 @@ class _Reader:
             yield from self._theirs(captured)
             return
         yield from self.words((function.__code__, function.__defaults__, *captured))
-        for name in _names_in(function.__code__):
-            value = function.__globals__.get(name)
-            if isinstance(value, FunctionType) and value.__module__ != function.__module__:
+        yield from self.words(tuple((function.__kwdefaults__ or {}).values()))
+        yield from self._named(function, function.__globals__)
+
+    def _named(
+        self, function: FunctionType, names: Mapping[str, Any], *within: Any
+    ) -> Iterator[str]:
+        """Yield the words of what a function reads of a module or a class. within: those that have
+        led there."""
+        code, kind = function.__code__, "ATTR" if within else "GLOBAL"
+        written = {*_names_in(code, f"STORE_{kind}")}
+        for name in _names_in(code, f"LOAD_{kind}", *["LOAD_METHOD"] * bool(within)):
+            if name in written or name not in names:
                 continue
-            if name.isupper() or isinstance(value, FunctionType | partial):
-                yield from self.words(value, is_constant=True)
+            value = names[name]
+            value = value.__func__ if isinstance(value, staticmethod | classmethod) else value
+            if isinstance(value, ModuleType | type):
+                if _is_near(value, function) and not any(value is it for it in within):
+                    yield from self._named(function, vars(value), *within, value)
+            elif isinstance(value, FunctionType):
+                yield from self.words(value) if _is_near(value, function) else ()
+            else:
+                yield from self.words(value, is_constant=name.isupper())
 
     def _theirs(self, values: Any) -> Iterator[str]:
         for value in values:
@@ -113,8 +141,8 @@ class _Reader:
             yield from self.words(() if _is_ours(kind) else tuple(methods))
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
+def _names_in(code: CodeType, *operations: str) -> Iterator[str]:
+    yield from (it.argval for it in dis.get_instructions(code) if it.opname in operations)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names_in(constant)
+            yield from _names_in(constant, *operations)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from types import ModuleType
+
 import pytest
 
 from aegis_cluster.stream import StreamProcessor, changes
@@ -16,6 +19,16 @@ RATES, KINDS, calls = {"eur": 2}, {"a", "b", "c"}, []
 def rate(row):
     calls.append(row)  # a comment
     return RATES[row["currency"]] if row else rate({})
+
+fee, count = 5, 0
+
+class Rules:
+    LIMIT = 9
+    @staticmethod
+    def allows(row, *, strictly=True):
+        global count
+        count += 1
+        return strictly and row["fee"] < fee
 
 def above(least):
     return lambda row: row["total"] > least and row["kind"] in KINDS
@@ -32,6 +45,7 @@ class Odd(Aggregator):
         return state + row["total"] % self.divisor
 
 rows = orders.filter(above(100)).map(partial(scaled, by=3))
+rows = rows.filter(lambda row: Rules.allows(row) and row["items"] < Rules.LIMIT)
 rows = rows.join(users, lambda order, user: user | order, on=lambda row: row["buyer"])
 parts = {"sum": Sum(lambda row: row["total"] * rate(row)), "odd": Odd(7), "tax": Sum("tax")}
 rows.group_by(lambda row: row["city"].lower()).aggregate(parts).sink("out")
@@ -54,6 +68,10 @@ def digests(program):
         ('"c"}', '"d"}'),
         ('"currency"', '"money"'),
         ("by=3", "by=4"),
+        ("= 5, 0", "= 6, 0"),
+        ("LIMIT = 9", "LIMIT = 8"),
+        ("strictly=True", "strictly=False"),
+        ("< fee", "> fee"),
         ("user | order", "order | user"),
         ('"buyer"', '"seller"'),
         ("lower", "upper"),
@@ -68,8 +86,27 @@ def test_an_edit_is_noticed(old, new):
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [("# a comment", "\n\n"), (", []\n", ", [1]\n"), ('"a", "b", "c"', '"c", "b", "a"')],
+    [
+        ("# a comment", "\n\n"),
+        ("= 5, 0", "= 5, 7"),
+        (", []\n", ", [1]\n"),
+        ('"a", "b", "c"', '"c", "b", "a"'),
+    ],
 )
 def test_comments_lines_and_variables_do_not_count(old, new):
     assert old in PROGRAM
     assert digests(PROGRAM.replace(old, new)) == digests(PROGRAM)
+
+
+@pytest.mark.parametrize(
+    ("file", "is_noticed"), [("/app/rules.py", True), ("/site-packages/rules.py", False)]
+)
+@pytest.mark.parametrize("call", ["rules.allows", "allows"])
+def test_other_modules_count_unless_they_are_libraries(monkeypatch, call, file, is_noticed):
+    def digests_with(least):
+        monkeypatch.setitem(sys.modules, "rules", module := ModuleType("rules"))
+        exec(f"__file__ = {file!r}; allows = lambda row: row['total'] > {least}", vars(module))
+        imports = "import rules; from rules import allows"
+        return digests(f"{imports}; orders.filter(lambda row: {call}(row)).sink('out')")
+
+    assert (digests_with(1) != digests_with(2)) == is_noticed
