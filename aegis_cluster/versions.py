@@ -457,7 +457,7 @@ FOUNDING: Final = Addition(
 )
 REBUILDS: Final = Addition(
     "a processor's topology, state and repartition topics; a feed's control topic",
-    "rebuilds of live tables, which release 0.4 refuses to continue; notes of snapshots",
+    "rebuilds of live tables, which release 0.4 refuses until they have ended; notes of snapshots",
     5,
     True,
 )

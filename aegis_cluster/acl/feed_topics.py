@@ -20,7 +20,7 @@ def control_topic_of(feed: str) -> str:
 def how_to_allow(user: str, feed: str, operations: str) -> str:
     """Return advice for a user who may not see which control topic a feed has."""
     return (
-        f"An administrator gives it with `aegis acl add --user {shlex.quote(user or 'NAME')} --topic"
-        f" {control_topic_of(feed)} --allow {operations}`. If the feed's connector does not have"
-        f" the preset --connector, that topic is {CDC_TOPIC}."
+        f"An administrator gives it with `aegis acl add --user {shlex.quote(user or 'NAME')}"
+        f" --topic {control_topic_of(feed)} --allow {operations}`. If the feed's connector does not"
+        f" have the preset --connector, that topic is {CDC_TOPIC}."
     )

@@ -77,7 +77,7 @@ def processor(
     dead_letters: Sequence[str] = (),
 ) -> list[Need]:
     """A processor's changelogs, repartition topics and so on have the names that
-    `stream.deployments.layout` gives. A source may be a feed, whose control topic has its catalog."""
+    `stream.deployments.layout` gives. The control topic of a feed has its catalog."""
     return [
         *consumer(sources, [application_id], (), dead_letters),
         *_each([READ], Kind.TOPIC, map(control_topic_of, sources)),

@@ -356,6 +356,15 @@ class Topology:
         return numbers
 
     @cached_property
+    def behind_tables(self) -> set[int]:
+        """All nodes that steps of live tables feed."""
+        return {node.number for node in self.behind(it for it in self.nodes if is_live(it.spec))}
+
+    def has_tables(self, topic: str) -> bool:
+        """Whether a topic's tasks take part in a rebuild of live tables."""
+        return any(root.number in self.before_tables for root in self.roots(topic))
+
+    @cached_property
     def may_lag(self) -> bool:
         """Whether live tables may fall behind. A stream that joins one would get outdated rows."""
         later = self.behind(node for node in self.nodes if isinstance(node.spec, TableOutput))

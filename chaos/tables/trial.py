@@ -120,7 +120,8 @@ class Trial:
                 return
             await asyncio.sleep(0.5)
 
-    async def expire(self, engine: StreamingEngine) -> None:
+    @staticmethod
+    async def expire(engine: StreamingEngine) -> None:
         """Let retention take all that the feed has now."""
         ends = {n: at.high_watermark for n, at in (await engine.offsets(FEED)).items()}
         await engine.alter_topic(FEED, retention="1s")

@@ -2,6 +2,9 @@
 
 Deployments are numbered records in a topic of the application. Of two records with one number the
 first counts, so of two processes that decide at the same time, one has to decide again.
+
+A guarded deployment is stored as an unfinished reset. So release 0.4 starts no worker on state that
+it would take for current, and advises a reset of its own.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ from aegis_cluster.stream.deployments.deployment import Deployment, superseded
 from aegis_cluster.stream.deployments.layout import create_internal
 from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.stores.changelog import record_key
+from aegis_cluster.stream.stores.state import SAVED
+from aegis_cluster.stream.tables.rebuild import PROGRESS, Progress, has_guard
 from aegis_cluster.stream.topology import Topology
 from aegis_cluster.topic_roles import PROCESSOR, guessed_role
 
@@ -57,7 +62,7 @@ class Application:
                         last = found if found.number > last.number else last
         except TopicNotFound:
             return Deployment(0)
-        return last
+        return msgspec.structs.replace(last, unfinished="") if last.is_guarded else last
 
     async def make_topology_topic(self) -> None:
         config = TopicConfig(1, retention="unlimited", max_message_size=MESSAGE_BYTES_MAX)
@@ -67,8 +72,10 @@ class Application:
         """Store the successor of the deployment with this one's number, and return it. Returns
         None if another process has stored a different one."""
         following = msgspec.structs.replace(deployment, number=deployment.number + 1)
+        unfinished = "reset" if following.is_guarded else following.unfinished
+        record = msgspec.json.encode(msgspec.structs.replace(following, unfinished=unfinished))
         async with self.engine.producer(acks="quorum") as producer:
-            await producer.send(self.names.topology_topic, msgspec.json.encode(following))
+            await producer.send(self.names.topology_topic, record)
         return following if await self.deployment() == following else None
 
     async def require(self, deployment: Deployment) -> None:
@@ -144,3 +151,15 @@ class Application:
         for partition in self.logs([self.names.changelog_topic(topic)]):
             values += (await last_values(self.engine, partition, [record_key(key)])).values()
         return values
+
+    async def last_value(self, task: TopicPartition, key: bytes) -> bytes | None:
+        """Return what one task has committed for a key of its state."""
+        changelog = TopicPartition(self.names.changelog_topic(task.topic), task.partition)
+        return (await last_values(self.engine, changelog, [record_key(key)])).get(record_key(key))
+
+    async def has_rebuilt(self, task: TopicPartition, epoch: int) -> bool:
+        """Whether a task with state has committed the end of a rebuild."""
+        # Each commit has the first of these keys, while the second may be far from the end.
+        if (saved := await self.last_value(task, SAVED)) is None or has_guard(saved):
+            return False
+        return Progress.decoded(await self.last_value(task, PROGRESS)).has_ended(epoch)

@@ -86,6 +86,7 @@ class Deployment(Struct, frozen=True):
     process. histories: for each table sink, the generation in which its state began. rebuilt: the
     generation in which the live tables were last computed again. reset: that of the last reset
     which has left the state of outputs. resent: the generation in which each output sends all rows.
+    is_guarded: some task may have yet to rebuild its tables, which release 0.4 would not do.
     """
 
     number: int
@@ -105,6 +106,7 @@ class Deployment(Struct, frozen=True):
     rebuilt: int = 0
     reset: int = 0
     resent: dict[str, int] = field(default_factory=dict)
+    is_guarded: bool = False
 
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""

@@ -25,8 +25,15 @@ from aegis_cluster.stream.stores.state import (
     time_bytes,
     time_of,
 )
+from aegis_cluster.stream.tables.consistency import was_at_point
 from aegis_cluster.stream.tables.rebuild import GUARD, Progress
-from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, is_derived, is_live
+from aegis_cluster.stream.tables.specs import (
+    CapturedTable,
+    GroupBy,
+    TableOutput,
+    is_derived,
+    is_live,
+)
 from aegis_cluster.stream.topology import Port, StreamJoin
 from aegis_cluster.wire.values import pack, unpack
 
@@ -57,7 +64,7 @@ def can_become(old: str, new: str) -> bool:
 def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deployment) -> None:
     """Change the state of a topic's task, unless it is of the deployment's generation."""
     generation = unpack(state.get(GENERATION) or pack(0))
-    has_tables = any(root.number in topology.before_tables for root in topology.roots(topic))
+    has_tables = topology.has_tables(topic)
     if generation == deployment.generation or not (topology.stateful(topic) or has_tables):
         return
     delete_steps(state, COPIES)
@@ -67,9 +74,10 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     if is_reset := deployment.reset > generation:  # it has left the state of outputs
         delete_steps(state, range(COPIES.stop, 0x10000))
         position, watermark, writers, more = 0, NO_TIME, {}, []
-        progress = Progress(progress.epoch, stale=progress.stale)
+        progress = Progress(progress.epoch, stale=progress.numbers)
     is_rebuilt = has_tables and deployment.rebuilt > progress.epoch
     steps = {node.name: node for node in topology.stateful(topic)}
+    old = _old_results(state, progress, labels, steps) if position else {}
     for number, label in list(labels.items()):
         node = steps.get(name_in(label))
         is_gone = deployment.dropped.get(name_in(label), 0) > generation
@@ -85,8 +93,10 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
         kept = {*map(name_in, labels.values())}
         progress = _begun(progress, topology, topic, deployment, kept)
         progress.is_repeat = position > 0
+        progress.former = {name: number for name, number in old.items() if name not in kept}
+        progress.intact = sorted(old.keys() & kept)
     elif not has_tables:
-        for stale in progress.stale:
+        for stale in progress.numbers:
             delete_steps(state, range(stale, stale + 1))
         progress = Progress(progress.epoch)
     progress.save(state)
@@ -96,6 +106,23 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     elif saved is not None:  # the task may have gone on without state since
         state.delete(SAVED)
     state.put(GENERATION, pack(deployment.generation))
+
+
+def _old_results(
+    state: TaskState, progress: Progress, labels: Mapping[str, str], steps: Mapping[str, Node]
+) -> dict[str, int]:
+    """Return the numbers of the whole results that the new steps of their names can show."""
+    found = {}
+    for number, label in labels.items():
+        node = steps.get(name := name_in(label))
+        is_queried = node is not None and isinstance(node.spec, CapturedTable | GroupBy)
+        if not (node and is_queried and label.endswith(f" {node.spec.detail}")):
+            continue
+        if name in progress.former:
+            found[name] = progress.former[name]
+        elif name in progress.intact or (not progress.is_active and was_at_point(state)):
+            found[name] = int(number)
+    return found
 
 
 def _is_rebuilt(topology: Topology, label: str, node: Node | None) -> bool:
@@ -123,7 +150,7 @@ def _begun(
     progress = Progress(
         deployment.rebuilt,
         is_active=True,
-        stale=before.stale,
+        stale=before.numbers,
         # A row that finds its partner at once is joined only once.
         bases=sorted(filled & sides.keys(), key=lambda name: (-sides[name], name)),
         resent=[name for name, since in deployment.resent.items() if since > before.epoch],

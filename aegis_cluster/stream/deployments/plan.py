@@ -110,13 +110,16 @@ def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
 
 
 def _with_stored_outputs(topology: Topology, stored: Deployment) -> Topology:
-    """Release 0.4 has added the table's name to that of an output behind a repartition."""
+    """Release 0.4 adds the table's name to that of an output behind a repartition. A new one gets
+    such a name too, for a rollback, but keeps it when its table changes."""
     names = [step.name for step in stored.steps if step.is_output]
     nodes = list(topology.nodes)
+    later = {node.number for topic in topology.repartitions for node in topology.stateful(topic)}
     for node in topology.nodes:
         if isinstance(node.spec, TableOutput) and node.name not in names:
             found = (name for name in names if name.rpartition("/")[0] == node.name)
-            nodes[node.number] = replace(node, name=next(found, node.name))
+            ending = f"/{node.spec.inputs[0].lineage}" if node.number in later else ""
+            nodes[node.number] = replace(node, name=next(found, node.name + ending))
     return Topology(topology.application_id, tuple(nodes))
 
 
@@ -459,6 +462,7 @@ class Comparison:
             histories=histories,
             rebuilt=generation if self._is_rebuilt else stored.rebuilt,
             resent=stored.resent | dict.fromkeys(self._resent(), generation),
+            is_guarded=stored.is_guarded or self._is_rebuilt,
         )
 
     def _unfinished_work(self) -> Iterator[str]:

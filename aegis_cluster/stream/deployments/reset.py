@@ -101,6 +101,7 @@ async def reset_application(
                 ),
                 dropped=stored.dropped | dict.fromkeys(others, generation) if outputs else {},
                 reset=generation if outputs else 0,
+                is_guarded=bool(outputs),
             )
         )
     return Reset(dict(sorted(positions.items())), tuple(app.state_topics))
@@ -210,7 +211,7 @@ class _Stopped(Application):
     async def begin(self, command: str) -> None:
         """Keep workers from starting. One that joins after the check here sees the note."""
         before = self.stored
-        await self.note(structs.replace(before, unfinished=command))
+        await self.note(structs.replace(before, unfinished=command, is_guarded=False))
         try:
             await self._require_no_workers()
         except GroupNotEmpty:

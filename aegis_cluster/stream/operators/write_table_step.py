@@ -27,6 +27,10 @@ if TYPE_CHECKING:
 PAGE_BYTES: Final = 256 * KIB
 
 
+class NeedsAllTasks(Exception):
+    """A table would be emptied, and then lack the rows of other workers. args: one of its steps."""
+
+
 class WriteTableStep(Step):
     """The log of one task's changes for one table.
 
@@ -45,6 +49,8 @@ class WriteTableStep(Step):
         self.is_windowed: bool = node.spec.with_record
         self.shape = Shapes(context.topology, {}, {}).of_input(node)
         """What is known of its rows."""
+        self.may_empty = True
+        """Whether the next transaction may replace all rows of its table."""
 
     def expected(self, key_names: Sequence[str]) -> dict[str, Field]:
         """Return the fields that its columns are expected to have."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,8 @@ from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.stream.stores.state_queries import Answer
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterable
+
     from aegis_cluster.client.read.subscriber import MessageBatch, Subscriber
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.sqlite_store import SqliteStore
@@ -44,7 +47,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self.files, self.settings = files, settings
         self.application_id = self.layout.topology.application_id
         self.stores: dict[TopicPartition, SqliteStore] = {}
-        self.offsets = OwnOffsets(Application(self.engine, self.application_id), self.layout)
+        self._app = Application(self.engine, self.application_id)
+        self._rebuilt: set[TopicPartition] = set()
+        self.offsets = OwnOffsets(self._app, self.layout)
         self.database_sinks = DatabaseSinks(
             self.application_id, self.layout.topology.database_sinks
         )
@@ -102,6 +107,12 @@ class ActiveTasks(dict[TopicPartition, Task]):
         task.context.spill = partial(self._spill, partition)
         return task
 
+    @asynccontextmanager
+    async def copy_of(self, source: TopicPartition) -> AsyncIterator[Task]:
+        """Yield any task with state as of its last commit, only to be read."""
+        async with self.files.copy_of(source) as store:
+            yield Task(self.layout.topology, *source, store, deployment=self.layout.deployment)
+
     @property
     def rows_written(self) -> dict[TopicPartition, dict[str, Written]]:
         """The number of rows that each task has written to each `DatabaseSink`."""
@@ -148,6 +159,19 @@ class ActiveTasks(dict[TopicPartition, Task]):
             )
         }
 
+    async def have_rebuilt(self, sources: Iterable[TopicPartition]) -> bool:
+        """Whether these tasks, of any worker, have committed the end of the last rebuild."""
+        epoch = self.layout.deployment.rebuilt
+        for source in sources if epoch else ():
+            if source in self and source not in self.cycle.changed:
+                has_ended = self[source].rebuild.progress.has_ended(epoch)
+            else:
+                has_ended = source in self._rebuilt or await self._app.has_rebuilt(source, epoch)
+            if not has_ended:
+                return False
+            self._rebuilt.add(source)
+        return True
+
     # ---- their work
 
     def now_ms(self) -> int:
@@ -163,8 +187,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
         for task in await self.catalogs.tend(self.values()):
             self.cycle.add(task)
 
-    async def process(self, batch: MessageBatch) -> None:
-        """Give a task the part of a batch that it has not processed yet."""
+    async def process(self, batch: MessageBatch, fetched: int) -> None:
+        """Give a task the part of a batch that it has not processed yet. fetched: the offset up to
+        which the worker has records of that partition."""
         partition = TopicPartition(batch.topic, batch.partition)
         if (task := self.get(partition)) is None:
             raise MemberFenced(f"This worker does not run the task of {partition}.")
@@ -174,7 +199,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             return
         new = part_of(batch, done, len(batch)) if done else batch
         self.touch(partition)
-        await self.catalogs.give(task)
+        await self.catalogs.give_for(task, new.offsets[-1] + 1, fetched)
         await task.process(new, self.now_ms(), new.columns.appended_ms)
         task.last = Point(task.position, batch.columns.fingerprint)
         self.cycle.absorbed += task.absorbed(len(new))
@@ -224,7 +249,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
     def answer(self, query: Query) -> Answer:
         """Answer a query from the state of these tasks."""
         results: dict[str, Any] = {}
-        tasks = [task for task in self.values() if _can_answer(task)]
+        tasks = [task for task in self.values() if _can_answer(task, query.step)]
         for task in tasks:
             if query.kind == "key":
                 (key,) = query.arguments
@@ -236,8 +261,10 @@ class ActiveTasks(dict[TopicPartition, Task]):
         return Answer([task.name for task in tasks], results)
 
 
-def _can_answer(task: Task) -> bool:
+def _can_answer(task: Task, step: str | None) -> bool:
     """Whether a task's state is whole. A query is repeated until all tasks have answered."""
+    if task.rebuild.is_active:
+        return task.has_old_result(step)
     consistency = task.context.consistency
     is_settled = consistency.is_settled or not (task.captured or consistency.is_postponed)
-    return is_settled and not isinstance(task, FillTask) and not task.rebuild.is_active
+    return is_settled and not isinstance(task, FillTask)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.stream.runtime.task import Task
-    from aegis_cluster.stream.topology import Topology
+    from aegis_cluster.stream.topology import Node, Topology
 
 LOG = logging.getLogger(__name__)
 ASK_EVERY_S: Final = 0.5
@@ -70,8 +70,10 @@ class Catalogs:
         self._catalogs: dict[str, Catalog] = {}
         self._shapes = Shapes(topology, {}, {})
         self._readings: dict[int, Reading] = {}
+        self._partitions: dict[str, int] = {}
         self._is_finalized = False
         self._given: WeakKeyDictionary[Task, object] = WeakKeyDictionary()
+        self._covered: WeakKeyDictionary[Task, int] = WeakKeyDictionary()
         self._ask_at = 0.0
         self._refused_at: float | None = None
         self._told: set[str] | None = None
@@ -92,7 +94,9 @@ class Catalogs:
 
     def _remedy(self, feed: str) -> str:
         if not (user := self._cluster.metadata.user):
-            return "Its control topic lacks it. Check `aegis cdc status`, and restart the connector."
+            return (
+                "Its control topic lacks it. Check `aegis cdc status`, and restart the connector."
+            )
         return f"That takes a permission. {how_to_allow(user, feed, 'read')}"
 
     @property
@@ -104,6 +108,11 @@ class Catalogs:
             if reader.hidden
         ]
         return [*hidden, *dict.fromkeys(self._shapes.warnings)]
+
+    def full_name(self, node: Node) -> str:
+        """Return the name of a captured table with its schema; empty if that is not known."""
+        table = self._shapes.tables.get(node.number)
+        return table.full_name if table else ""
 
     def patience_s(self, refusal: Refusal) -> float:
         """Return how long a refusal may be due to a migration that is not in the catalog yet."""
@@ -137,6 +146,7 @@ class Catalogs:
         topics, nodes = self._cluster.metadata.topics, self._topology.nodes
         partitions = {feed: len(topics[feed].partitions) for feed in self._catalogs.keys() & topics}
         self._shapes = Shapes(self._topology, self._catalogs, partitions)
+        self._partitions = partitions
         self._readings = {
             number: Reading.of(self._catalogs[nodes[number].spec.feed], table)
             if table
@@ -175,6 +185,8 @@ class Catalogs:
                 with _until_next_round():
                     changed += [task] * await self.give(task, ASK_TIMEOUT_S)
         if is_time:
+            if self._ask_at:  # the pause begins now, so that slow answers leave time for records
+                self._ask_at = self._cluster.now() + ASK_EVERY_S
             self._judge(now)
         return changed
 
@@ -190,6 +202,13 @@ class Catalogs:
             LOG.warning("%s holds results back. %s", name, _refused(refusals))
         elif now - self._refused_at >= MIGRATION_S:
             raise _refused(refusals)
+
+    async def give_for(self, task: Task, end: int, fetched: int) -> None:
+        """As `give`, for records up to `end`, unless they were fetched before the last call.
+        fetched: the offset up to which the worker has records now."""
+        if end > self._covered.get(task, 0):
+            await self.give(task)
+            self._covered[task] = fetched
 
     async def give(self, task: Task, timeout_s: float | None = None) -> bool:
         """Bring a task up to date; call it between the reading and the processing of records.
@@ -207,7 +226,13 @@ class Catalogs:
             return False
         task.context.consistency.is_refused = bool(task.captured and self.refusals)
         catalog = self._catalogs.get(feed)
-        await task.adopt(catalog, self._readings, since or 0, has_types=self._is_finalized)
+        await task.adopt(
+            catalog,
+            self._readings,
+            since or 0,
+            has_types=self._is_finalized,
+            is_shared=self._partitions.get(feed, 1) > 1 and not task.rebuild.is_suspended,
+        )
         return bool(task.captured) and task.has_done_something
 
 

@@ -44,8 +44,7 @@ class FeedEnds:
     async def tend(self, subscriber: Subscriber) -> None:
         """Look after each task that waits. Call it before a task gets its first batch."""
         now = self._cluster.now()
-        if is_time := now >= self._ask_at:
-            self._ask_at = now + ASK_EVERY_S
+        is_time = now >= self._ask_at
         for source, task in self._tasks.items():
             consistency = task.context.consistency
             may_lag = task.rebuild.may_lag and not isinstance(task, FillTask)
@@ -58,6 +57,8 @@ class FeedEnds:
             elif is_time and not transactional_positions(subscriber).must_go_back:
                 await self._settle(task, subscriber._buffer.positions().get(source, -1))
                 self._warn(task, now)
+        if is_time:
+            self._ask_at = self._cluster.now() + ASK_EVERY_S
         if now >= self._backlogs_at and not self._tasks.cycle.changed:
             await self._find_ends()
             self._backlogs_at = self._cluster.now() + ASK_EVERY_S

@@ -22,6 +22,8 @@ from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
 from aegis_cluster.stream.tables.consistency import is_among
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
 
@@ -39,15 +41,16 @@ PATIENCE_S: Final = 10.0
 
 
 class FeedRows:
-    """The rows of some tables in one partition. parts: their partitions and heirs. may_skip:
-    whether nothing needs the history."""
+    """The rows of some tables in one partition. tables: for each, a function that returns its full
+    name if that is known. parts: their partitions and heirs. may_skip: whether nothing needs the
+    history."""
 
     def __init__(
         self,
         engine: StreamingEngine,
         application_id: str,
         source: TopicPartition,
-        tables: list[str],
+        tables: Mapping[str, Callable[[], str]],
         parts: list[str],
         *,
         may_skip: bool,
@@ -74,6 +77,7 @@ class FeedRows:
         notes = await self._notes()
         begins = {t: notes[t].begins_at(number) if t in notes else -1 for t in self._tables}
         if not is_whole and (gone := [t for t in begins if begins[t] < kept.start]):
+            self._fallback = None
             await self._ask(gone, kept.start, notes)
             return None
         since = max(0, min(begins.values()))
@@ -98,6 +102,17 @@ class FeedRows:
 
     # ---- history
 
+    async def has_shortcut(self, unread: range) -> bool | None:
+        """Whether a snapshot replaces these changes; it asks for one if they are mostly history.
+        None: call it again later."""
+        notes, number = await self._notes(), self._source.partition
+        begins = {t: notes[t].begins_at(number) if t in notes else -1 for t in self._tables}
+        since = max(unread.start, min(begins.values()))
+        if await self._awaits_shorter(range(since, unread.stop), begins, notes):
+            return None
+        is_whole = all(note.end is not None for note in notes.values())
+        return since > unread.start and (is_whole or await self._has_connector())
+
     async def _awaits_shorter(
         self, offsets: range, begins: dict[str, int], notes: dict[str, Note]
     ) -> bool:
@@ -109,8 +124,12 @@ class FeedRows:
             self._fallback = max(0, *begins.values()), self._now() + PATIENCE_S
         last, until = self._fallback
         if (older := [table for table in begins if begins[table] <= last]) and self._now() < until:
-            with suppress(Forbidden, SourceError):  # the history will do
+            try:
                 await self._ask(older, last + 1, notes)
+            except (Forbidden, SourceError) as error:
+                LOG.warning("%s It reads the history instead.", error)
+                self._fallback = last, 0.0
+            else:
                 return True
         return False
 
@@ -150,12 +169,12 @@ class FeedRows:
                 await self._control.catch_up(engine.cluster, engine.deadline(None))
         info = await engine.cluster.topic(feed, engine.deadline(None))
         notes = notes_in(control_topic.newest_in([self._control], NOTES), info)
-        found = {table: [n for n in notes if is_among(n, [table])] for table in self._tables}
-        return {
-            table: notes[table if table in names else names[0]]
-            for table, names in found.items()
-            if table in names or len(names) == 1
+        found = {
+            table: [note for name, note in notes.items() if _is_of(name, table, full_name())]
+            for table, full_name in self._tables.items()
         }
+        # A table that has moved to another schema has left a note under its old name.
+        return {table: max(own, key=lambda it: it.begin) for table, own in found.items() if own}
 
     def _connector_here(self) -> CDCEngine | None:
         here = (work for work in self._engine.session.work if isinstance(work, CDCEngine))
@@ -169,14 +188,18 @@ class FeedRows:
         is_heard = status.get("role") == "running" and status["silent_s"] < commands.SILENT_S
         return is_heard or self._connector_here() is not None
 
+    @property
+    def _reason(self) -> str:
+        why = "no longer has all rows" if self._fallback is None else "is mostly history"
+        return f"feed {self._source.topic} {why}"
+
     async def _ask(self, tables: list[str], offset: int, notes: dict[str, Note]) -> None:
         """Ask for snapshots from an offset on. Raises `SourceError` if they were refused."""
-        feed, failed = self._source.topic, [note for note in notes.values() if note.error]
+        failed = [note for note in notes.values() if note.error]
         self._errors = {note.id for note in failed} if self._errors is None else self._errors
         for note in (note for note in failed if note.id not in self._errors):
             raise SourceError(
-                f"{self._app} needs a snapshot of {note.table}, since feed {feed} no longer has all"
-                f" its rows. {note.error}"
+                f"{self._app} needs a snapshot of {note.table}, since {self._reason}. {note.error}"
             )
         if self._now() >= self._ask_at:
             wishes = [Wish(table, self._source.partition, offset) for table in tables]
@@ -204,8 +227,16 @@ class FeedRows:
             except Forbidden as error:
                 advice = how_to_allow(str(error.details.get("user", "")), feed, "read,write")
                 raise Forbidden(
-                    f"{self._app} needs a snapshot, since feed {feed} no longer has all rows, and"
-                    f" lacks the permission to ask its connector. {advice}",
+                    f"{self._app} needs a snapshot, since {self._reason}, and lacks the"
+                    f" permission to ask its connector. {advice}",
                     **error.details,
                 ) from None
         return True
+
+
+def _is_of(noted: str, table: str, full_name: str) -> bool:
+    """Whether a note is about a table. That of one which did not exist has the name as given."""
+    if full_name:
+        return noted in (table, full_name)
+    # SQLite has no schemas, and ignores the case of names.
+    return table in (noted, noted.partition(".")[2]) or noted.lower() == table.lower()

@@ -8,6 +8,7 @@ from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.operators.source_step import SourceStep
 from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import after, prefix_of, split_key
+from aegis_cluster.stream.tables.base import RESULTS, entries
 from aegis_cluster.stream.tables.specs import is_derived
 
 if TYPE_CHECKING:
@@ -19,9 +20,10 @@ if TYPE_CHECKING:
 
 def delete_stale(task: Task) -> int:
     """Delete a page of the state that was given up. Returns the number of its entries."""
-    stale = task.rebuild.progress.stale
+    stale, former = task.rebuild.progress.stale, task.rebuild.progress.former
     prefix = prefix_of(stale[-1], b"")
-    page = task.state.scan(prefix, after(prefix), STREAM_PAGE_ROWS)
+    end = prefix + RESULTS if stale[-1] in former.values() else after(prefix)
+    page = task.state.scan(prefix, end, STREAM_PAGE_ROWS)
     for key, _ in page:
         task.state.delete(key)
     if len(page) < STREAM_PAGE_ROWS:
@@ -50,6 +52,18 @@ async def send_rows(task: Task) -> int:
     return len(page)
 
 
+async def has_fewer_rows(task: Task, count: int) -> bool:
+    """Whether the captured tables together have fewer rows than this."""
+    for step in task.captured:
+        prefix = task.state.prefix_of(step.node.number, RESULTS)
+        for _ in entries(task.state, prefix):
+            if (count := count - 1) <= 0:
+                return False
+            if count % STREAM_PAGE_ROWS == 0:
+                await task.context.spill()
+    return True
+
+
 # ---- captured tables that lack rows
 
 
@@ -59,6 +73,7 @@ def loading(task: Task, load: Load) -> list[CapturedStep]:
 
 async def begin_load(task: Task, load: Load, since: int, position: int) -> None:
     """Empty the tables, to read them from `since` on. position: where the task goes on."""
+    task.rebuild.progress.intact.clear()
     if position != task.position:
         task.context.consistency.forget()
     task.position, load.since, load.behind = position, since, (min(since, position), position)
@@ -109,3 +124,8 @@ async def end_rebuild(task: Task) -> None:
     progress.is_active, progress.writers = False, []
     await task.settle()
     progress.is_active = not is_at_point(task)
+    if not progress.is_active:
+        progress.stale, progress.former, progress.intact = progress.numbers, {}, []
+        while progress.stale:
+            delete_stale(task)
+            await task.context.spill()

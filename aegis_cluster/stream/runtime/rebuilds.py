@@ -7,13 +7,18 @@ task's partition is paused while it processes stored rows, or records that it ha
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
 
 from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.client.read.subscriber import transactional_positions
+from aegis_cluster.errors import AegisError
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import table_feeds
 from aegis_cluster.stream.deployments.fill import decodable
@@ -25,19 +30,29 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
     from aegis_cluster.stream.runtime.feed_rows import FeedRows
     from aegis_cluster.stream.runtime.task import Task
+    from aegis_cluster.stream.tables.captured import CapturedStep
     from aegis_cluster.stream.tables.rebuild import Load
 
 LOG = logging.getLogger(__name__)
 LOOK_EVERY_S: Final = 0.2
+GUARD_EVERY_S: Final = 2.0
+CHANGES_PER_ROW: Final = 2
+"""Replacing a stored row by that of a snapshot costs about as much as so many changes."""
 
 
 @dataclass(slots=True)
 class _Known:
-    """What the cluster has told about a task's source. end: the offset at which it is caught up."""
+    """What the cluster has told about a task's source. end: the offset at which it is caught up.
+    unread: the changes that a snapshot may replace; None: not looked for yet."""
 
     rows: FeedRows | None = None
-    look_at: float = 0.0
     end: int | None = None
+    unread: range | None = None
+
+
+def _is_revoked(task: Task, subscriber: Subscriber) -> bool:
+    """The group may take a partition during any wait, though its task ends only later."""
+    return subscriber._buffer.position(task.source) is None
 
 
 class Rebuilds:
@@ -48,35 +63,46 @@ class Rebuilds:
         self._app = Application(tasks.engine, tasks.application_id)
         self._table_feeds = table_feeds(tasks.layout.topology)
         self._known: dict[Task, _Known] = {}
+        self._look_at, self._is_time = 0.0, True
+        """When to ask the cluster for snapshots again; and whether this round does."""
+        self._is_guarded, self._guard_at = tasks.layout.deployment.is_guarded, 0.0
 
     async def advance(self, subscriber: Subscriber) -> bool:
         """Do the next piece of each rebuild. Returns whether there is more to do at once."""
         active = [task for task in self._tasks.values() if task.rebuild.is_active]
         self._known = {task: self._known.get(task) or _Known() for task in active}
+        if self._is_guarded and not active and self._engine.cluster.now() >= self._guard_at:
+            await self.lift_guard()
         # If the subscriber has to go back, the next poll does that first.
         if not active or transactional_positions(subscriber).must_go_back:
             return False
         is_busy, buffer = False, subscriber._buffer
+        self._is_time = self._engine.cluster.now() >= self._look_at
         for task in active:
             position = None if task.source in buffer.coming else buffer.position(task.source)
             if position is not None and not self._tasks.cycle.is_full:
                 is_busy |= await self._advance(task, subscriber, position)
+        if self._is_time:
+            self._look_at = self._engine.cluster.now() + LOOK_EVERY_S
         for topic in dict.fromkeys(task.source.topic for task in active):
             await self._end([task for task in active if task.source.topic == topic])
         return is_busy
 
     async def _advance(self, task: Task, subscriber: Subscriber, position: int) -> bool:
         progress, cycle = task.rebuild.progress, self._tasks.cycle
+        is_judging = self._may_pass_unread(task) and await self._pass_unread(task, position) is None
         load = progress.load
-        if load is not None and load.until is None and self._is_time(task):
+        if load is not None and load.until is None and self._is_time:
             await self._find_rows(task, load, subscriber, position)
             position = max(position, task.position)
+        if _is_revoked(task, subscriber):
+            return False
         if task.rebuild.is_pausing:
             subscriber._buffer.pause(task.source)  # a catalog may begin a load at any time
             self._tasks.touch(task.source)
         if progress.stale:
             cycle.records += work.delete_stale(task)
-        elif load is not None and load.since is None:
+        elif is_judging or (load is not None and load.since is None):
             return False
         elif progress.bases:
             cycle.records += await work.send_rows(task)
@@ -90,29 +116,48 @@ class Rebuilds:
 
     # ---- rows from the feed
 
-    def _is_time(self, task: Task) -> bool:
-        known, now = self._known[task], self._engine.cluster.now()
-        if is_time := now >= known.look_at:
-            known.look_at = now + LOOK_EVERY_S
-        return is_time
+    def _rows_of(self, task: Task, steps: list[CapturedStep], *, may_skip: bool) -> FeedRows:
+        from aegis_cluster.stream.runtime.feed_rows import FeedRows  # it imports all of CDC
+
+        full_name = self._tasks.catalogs.full_name
+        tables = {step.node.spec.table: partial(full_name, step.node) for step in steps}
+        parts = [part for step in steps for part in step.parts]
+        return FeedRows(self._engine, self._app.id, task.source, tables, parts, may_skip=may_skip)
+
+    def _may_pass_unread(self, task: Task) -> bool:
+        rebuild, is_free = task.rebuild, task.source.topic in self._table_feeds
+        is_reading = rebuild.progress.load is not None or not rebuild.progress.bases
+        return is_free and rebuild.may_lag and not is_reading
+
+    async def _pass_unread(self, task: Task, position: int) -> bool | None:
+        """Load the tables instead, if the old revision has left many more changes unread than they
+        have rows. Returns whether it does; None: not decided yet."""
+        known = self._known[task]
+        if known.unread is None:
+            unread = range(position, (await stored_offsets(self._engine, task.source)).stop)
+            rows = len(unread) // CHANGES_PER_ROW
+            known.unread = unread if rows and await work.has_fewer_rows(task, rows) else range(0)
+        if not known.unread:
+            return False
+        known.rows = known.rows or self._rows_of(task, task.captured, may_skip=True)
+        if not self._is_time or (is_shorter := await known.rows.has_shortcut(known.unread)) is None:
+            return None
+        self._known[task] = _Known(unread=range(0))
+        if is_shorter:
+            task.reload()
+        return is_shorter
 
     async def _find_rows(
         self, task: Task, load: Load, subscriber: Subscriber, position: int
     ) -> None:
-        from aegis_cluster.stream.runtime.feed_rows import FeedRows  # it imports all of CDC
-
         known, is_alone = self._known[task], len(load.steps) == len(task.captured)
         may_jump = is_alone and task.source.topic in self._table_feeds
         if known.rows is None:
             may_skip = task.rebuild.may_lag and (may_jump or not is_alone)
-            tables = [step.node.spec.table for step in work.loading(task, load)]
-            parts = [part for step in work.loading(task, load) for part in step.parts]
-            known.rows = FeedRows(
-                self._engine, self._app.id, task.source, tables, parts, may_skip=may_skip
-            )
+            known.rows = self._rows_of(task, work.loading(task, load), may_skip=may_skip)
         if load.since is not None:
             load.until = await known.rows.end(load.since)
-        elif found := await known.rows.begin():
+        elif (found := await known.rows.begin()) and not _is_revoked(task, subscriber):
             if may_jump and found[0] > position:
                 await subscriber.seek(task.source, position := found[0])
             await work.begin_load(task, load, found[0], position)
@@ -170,3 +215,18 @@ class Rebuilds:
                 self._tasks.cycle.add(task)
             if any(task.rebuild.progress.is_repeat for task in tasks):
                 LOG.info("%s has rebuilt its tables of %s.", self._app.id, tasks[0].source.topic)
+
+    async def lift_guard(self) -> None:
+        """Let release 0.4 run the application again, once all tasks have rebuilt their tables."""
+        tasks = self._tasks
+        if not self._is_guarded or tasks.cycle.changed:
+            return
+        self._guard_at, topology = self._engine.cluster.now() + GUARD_EVERY_S, tasks.layout.topology
+        rebuilding = [it for it in tasks.layout.stateful_tasks if topology.has_tables(it.topic)]
+        with suppress(AegisError):  # the next round retries, or the next worker
+            stored = await self._app.deployment()
+            if not stored.is_guarded or stored.generation != tasks.layout.deployment.generation:
+                self._is_guarded = False
+            elif await tasks.have_rebuilt(rebuilding):
+                lifted = await self._app.store(structs.replace(stored, is_guarded=False))
+                self._is_guarded = lifted is None

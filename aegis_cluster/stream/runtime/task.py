@@ -53,7 +53,7 @@ from aegis_cluster.stream.stores.state import (
 from aegis_cluster.stream.tables import routing, snapshots, specs
 from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.captured import CapturedStep
-from aegis_cluster.stream.tables.consistency import last_point
+from aegis_cluster.stream.tables.consistency import last_point, was_at_point
 from aegis_cluster.stream.tables.groups import GroupStep
 from aegis_cluster.stream.tables.join import JoinStep
 from aegis_cluster.stream.tables.output import OutputStep
@@ -132,7 +132,7 @@ class Task:
         self.state = state = TaskState(store)
         self.time = TaskTime(writers, max_ahead_ms, by_clock=topic in topology.by_clock)
         self._log, self._schemas, self._ordered = log, schemas, ordered or {}
-        self._wanted = 0
+        self._wanted, self._generation = 0, deployment.generation if deployment else 0
         self._readers: dict[int, SpecialTopic | None] = {}
         """Those of the sources, once they follow a catalog."""
         if deployment is not None:
@@ -159,6 +159,7 @@ class Task:
         the time of processing. appended_ms: the time at which the cluster stored the records; None:
         unknown, and event time has no limit. Raises `ProcessingFailed` to stop the processor. Then
         everything since the last commit is void."""
+        self.rebuild.progress.intact.clear()
         if appended_ms is not None:
             self.time.stored_ms = max(self.time.stored_ms, appended_ms)
             self._bound(now_ms, appended_ms)
@@ -197,12 +198,17 @@ class Task:
         since: int,
         *,
         has_types: bool = True,
+        is_shared: bool = False,
     ) -> None:
         """Follow the catalog of the task's feed. readings: of its live tables, by node. since: the
-        offset from which the feed fits it. has_types: whether texts may get their types."""
+        offset from which the feed fits it. has_types: whether texts may get their types.
+        is_shared: whether the feed has other partitions."""
         for step in self.captured:
             if (reading := readings.get(step.node.number)) is not None:
                 await step.adopt(reading, since)
+                for later, _ in step.next.get(0, ()) if is_shared and reading.key else ():
+                    if isinstance(later, OutputStep):
+                        later.follow([*reading.key])
         parts = {step.node.inputs[0].node: step.parts for step in self.captured}
         for root in self.roots:
             assert isinstance(root, SourceStep)
@@ -211,6 +217,7 @@ class Task:
                 root.reader = by_catalog(root.node.spec.reader, catalog, own, has_types=has_types)
         self._readers = {root.node.number: getattr(root, "reader", None) for root in self.roots}
         is_early = any(step.is_early for step in self.captured)
+        is_early |= any(output.keys.is_moving for output in self.outputs)
         read = [name for it in self._readers.values() if it for name in it.parts]
         self.context.consistency.expect(since if is_early else 0, self.position, read)
 
@@ -259,7 +266,7 @@ class Task:
     def _is_current(self, epoch: int) -> bool:
         """Whether a record is not from before the task's rebuild. Release 0.4 writes no epoch."""
         progress = self.rebuild.progress
-        if epoch > progress.epoch:
+        if epoch > max(progress.epoch, self._generation):
             raise superseded(self.context.topology.application_id)
         return epoch == progress.epoch or not progress.is_active
 
@@ -290,8 +297,15 @@ class Task:
 
     def reload(self) -> None:
         """Get all rows of the captured tables again, since changes of theirs are missing."""
-        nodes = self.context.topology.stateful(self.source.topic)
-        self.rebuild.progress.reload([n.name for n in nodes if type(n.spec) is specs.CapturedTable])
+        nodes, progress = self.context.topology.stateful(self.source.topic), self.rebuild.progress
+        if not progress.is_active and was_at_point(self.state):
+            progress.intact = [node.name for node in nodes]
+        progress.reload([node.name for node in nodes if type(node.spec) is specs.CapturedTable])
+
+    def has_old_result(self, step: str | None) -> bool:
+        """Whether a query can be answered during a rebuild. step: None: all."""
+        queried = (it for it in self._steps.values() if isinstance(it, QueriedStep))
+        return all(it.has_old_result for it in queried if step in (None, it.node.name))
 
     # ---- event time
 
@@ -396,7 +410,8 @@ class Task:
         feed = self.context.consistency
         is_unsettled = not feed.is_settled and (feed.captured or not feed.tables)
         is_busy = self.rebuild.is_active or (self.held and self.held.has_due)
-        return bool(feed.is_reading or is_unsettled or is_busy)
+        is_waiting = feed.is_reading or any(output.keys.is_waiting for output in self.outputs)
+        return bool(is_waiting or is_unsettled or is_busy)
 
     @property
     def has_done_something(self) -> bool:
@@ -454,7 +469,7 @@ class Task:
         position, watermark, writers, labels, *more = unpack(data or pack([0, NO_TIME, {}, {}]))
         labels = {number: label for number, label in labels.items() if number not in GUARD}
         progress = self.rebuild.progress
-        self.state.numbers = numbers_of(topology, self.source.topic, labels, progress.stale)
+        self.state.numbers = numbers_of(topology, self.source.topic, labels, progress.numbers)
         if data is None:
             return
         is_new_log = self._log is not None and more not in ([], [None], [self._log])
@@ -471,6 +486,7 @@ class Task:
         self.ends = Repartitions(self.context, ends, self._ordered)
         self.table_sinks = [step for step in steps.values() if isinstance(step, WriteTableStep)]
         self.captured = [step for step in steps.values() if isinstance(step, CapturedStep)]
+        self.outputs = [step for step in steps.values() if isinstance(step, OutputStep)]
         self._waiting = [s for s in steps.values() if isinstance(s, snapshots.AwaitTableStep)]
         counting = {step.counts_states for step in steps.values() if step.node.is_stateful}
         self._counts_states = counting == {True} and self.held is None

@@ -21,11 +21,13 @@ from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.client.session import Work
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange
+from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.end_of_input import EndOfInput
 from aegis_cluster.stream.runtime.feed_ends import FeedEnds
+from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.own_offsets import with_advice
 from aegis_cluster.stream.runtime.reading import read_some
@@ -43,7 +45,6 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.read.subscriber import MessageBatch, Subscriber
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.deployments.layout import Layout
     from aegis_cluster.stream.runtime.notices import Totals
     from aegis_cluster.stream.settings import ProcessorSettings
@@ -92,7 +93,7 @@ class Worker(Work):
         self._time = EventTime(tasks, board)
         self._joins = JoinOrder(tasks, board, self._committer.notices)
         self._feeds = FeedEnds(tasks, board.finished)
-        self._rebuilds = Rebuilds(tasks)
+        self._rebuilds, self._key_moves = Rebuilds(tasks), KeyMoves(tasks)
         self._desk = Desk(engine, layout.topology.questions_topic, folder.identity, self._answer)
         self._table_sinks = TableSinks(tasks)
         self._end: EndOfInput | None = None
@@ -289,6 +290,7 @@ class Worker(Work):
                     await self._committer.commit(is_last=True)
                     await self._table_sinks.write(is_last=True)
                     await self._tasks.look_for_lost_rows(is_last=True)
+                    await self._rebuilds.lift_guard()
 
     def _other_work(self, subscriber: Subscriber) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield the coroutines that run in parallel to the processing."""
@@ -333,6 +335,7 @@ class Worker(Work):
         tasks, due = self._tasks, self._joins.due() if self._tasks.layout.ordered else []
         fill = tasks.next_fill(subscriber)
         await self._feeds.tend(subscriber)
+        await self._key_moves.tend(subscriber)
         is_rebuilding = await self._rebuilds.advance(subscriber)
         if fill:
             reading = read_some(tasks.engine, fill.source, fill.left)
@@ -343,7 +346,11 @@ class Worker(Work):
             self._member.stop()
         elif batch := await self._poll(subscriber, 0 if due or fill or is_rebuilding else POLL_S):
             self._time.newest_ms = max(self._time.newest_ms, batch.columns.appended_ms or 0)
-            await tasks.process(batch)
+            fetcher, source = (
+                subscriber._buffer.reader(),
+                TopicPartition(batch.topic, batch.partition),
+            )
+            await tasks.process(batch, fetcher.position(source) if fetcher.reads(source) else 0)
         for task in due:
             if not self._member.is_stopping:
                 await self._joins.release(task)

@@ -1,15 +1,21 @@
-"""Writes what a worker has committed for its `TableSink`s, in one transaction for each database."""
+"""Writes what a worker has committed for its `TableSink`s, in one transaction for each database.
+
+After a reset, the first transaction replaces all rows of a live table. So that no reader misses
+those of other workers, it waits for the rebuilds of their tasks, and brings their rows along.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
+from contextlib import AsyncExitStack, suppress
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.databases import positions
 from aegis_cluster.errors import SourceUnavailable
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.operators.write_table_step import NeedsAllTasks
 from aegis_cluster.stream.sinks.outage import Outage
-from aegis_cluster.stream.tables.specs import is_live
 
 if TYPE_CHECKING:
     from aegis_cluster.databases.address import Address
@@ -19,6 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.sinks.table_writer import Confirm, TableWriter
 
 LOG = logging.getLogger(__name__)
+GATHER_EVERY_S: Final = 1.0
 
 
 class Databases:
@@ -58,8 +65,7 @@ def _writing(task: Task) -> list[WriteTableStep]:
     table, which has to be in the transaction that brings the new rows."""
     if not task.rebuild.progress.is_active or not task.table_sinks:
         return task.table_sinks
-    topology = task.context.topology
-    held = {node.number for node in topology.behind(n for n in topology.nodes if is_live(n.spec))}
+    held = task.context.topology.behind_tables
     return [step for step in task.table_sinks if step.node.number not in held]
 
 
@@ -73,11 +79,16 @@ class TableSinks:
         self._retry_at = self._look_at = 0.0
         self._suspects: set[WriteTableStep] = set()
         """The steps whose position is to be compared, even if they have nothing to write."""
+        self._gather_at: dict[str, float] = {}
+        """For the sinks that wait for other workers, the time of the next attempt."""
         self.close = self._databases.close
 
     async def write(self, *, is_last: bool = False) -> bool:
         """Write the committed changes. Returns False while a database is unavailable."""
         tasks = self._tasks
+        self._gather_at = {
+            name: at for name, at in self._gather_at.items() if at > self._now() and not is_last
+        }
         every = [step for task in tasks.values() for step in _writing(task)]
         # A failover may lose the rows of a task that writes no more.
         if is_last or self._now() >= self._look_at:
@@ -87,12 +98,13 @@ class TableSinks:
             }
         steps = [step for step in every if step.written < step.end or step in self._suspects]
         # While a task has uncommitted changes, so may its pages.
-        if not (steps := [s for s in steps if s.context.source not in tasks.cycle.changed]):
+        steps = [step for step in steps if step.context.source not in tasks.cycle.changed]
+        if not (steps := [step for step in steps if step.node.name not in self._gather_at]):
             return True
         if self._now() < self._retry_at and not is_last:
             return False
         try:
-            if await self._databases.write(steps, tasks.member.confirm):
+            if await self._write(steps):
                 self._suspects = {*every}
         except SourceUnavailable as error:
             self.outage = self.outage or Outage(tasks.application_id)
@@ -103,3 +115,45 @@ class TableSinks:
         self.outage = None
         self._suspects.difference_update(steps)
         return True
+
+    async def _write(self, steps: list[WriteTableStep]) -> bool:
+        """As `Databases.write`, but leave out a sink that has to wait for other workers."""
+        for step in steps:
+            is_live = step.node.number in step.context.topology.behind_tables
+            step.may_empty = not (is_live and self._absent(step, steps))
+        try:
+            return await self._databases.write(steps, self._tasks.member.confirm)
+        except NeedsAllTasks as signal:
+            (first,) = signal.args
+        own, absent = [it for it in steps if it.node is first.node], self._absent(first, steps)
+        if not (await self._tasks.have_rebuilt(absent) and await self._gather(own, absent)):
+            self._gather_at[first.node.name] = self._now() + GATHER_EVERY_S
+        return await self._write([step for step in steps if step.node is not first.node])
+
+    def _absent(self, step: WriteTableStep, steps: list[WriteTableStep]) -> list[TopicPartition]:
+        """Return the tasks of a sink that none of these steps belongs to."""
+        topic, here = step.context.source.topic, [it for it in steps if it.node is step.node]
+        every = (TopicPartition(topic, n) for n in range(self._tasks.layout.partitions[topic]))
+        return sorted({*every} - {it.context.source for it in here})
+
+    async def _gather(self, own: list[WriteTableStep], absent: list[TopicPartition]) -> bool:
+        """Write the rows of all tasks of one sink; only its own if another worker has begun
+        meanwhile. Returns whether these are written."""
+
+        async def confirm(source: TopicPartition) -> None:
+            if source in absent:
+                raise NeedsAllTasks
+            await self._tasks.member.confirm(source)
+
+        async with AsyncExitStack() as copies:
+            others = []
+            for source in absent:
+                task = await copies.enter_async_context(self._tasks.copy_of(source))
+                others += [step for step in task.table_sinks if step.node is own[0].node]
+            for steps in ([*own, *others], own):
+                for step in steps:
+                    step.shape, step.may_empty = own[0].shape, steps is not own
+                with suppress(NeedsAllTasks):
+                    await self._databases.write(steps, confirm)
+                    return True
+        return False

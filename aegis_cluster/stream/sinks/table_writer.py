@@ -23,6 +23,7 @@ from aegis_cluster.databases.errors import Trouble, classify
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
+from aegis_cluster.stream.operators.write_table_step import NeedsAllTasks
 from aegis_cluster.stream.sinks import sql_types
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, key_columns
 
@@ -200,6 +201,8 @@ class TableWriter:
             )
         if is_foreign and not step.sink.keep_rows:
             raise foreign_rows(target, table, self._application)
+        if before is not None and not step.may_empty and has_rows(target, table):
+            raise NeedsAllTasks(step)
         self._create_if_known(step)
         if before is not None:
             LOG.info("%s empties table %s, to compute it again.", self._application, table)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -46,7 +46,17 @@ class StateFiles:
         async with self._writing:
             return await self._restored(partition)
 
-    async def _restored(self, partition: TopicPartition) -> SqliteStore:
+    @asynccontextmanager
+    async def copy_of(self, partition: TopicPartition) -> AsyncIterator[SqliteStore]:
+        """Yield a passing copy of any task's last committed state."""
+        store = await self._restored(partition, ".copy")
+        try:
+            yield store
+        finally:
+            store.close()
+            store.destroy()
+
+    async def _restored(self, partition: TopicPartition, kind: str = "") -> SqliteStore:
         cluster, topology = self.engine.cluster, self.layout.topology
         timeout = self.engine.request_timeout
         changelog = TopicPartition(topology.changelog_topic(partition.topic), partition.partition)
@@ -55,7 +65,7 @@ class StateFiles:
         if (kept := len(info.partitions)) <= partition.partition:
             raise keys_have_moved(topology, partition.topic, kept, partition.partition + 1)
         identity = f"{cluster.metadata.cluster_id} {info.partitions[partition.partition].log_id}"
-        ending = f"-{partition.partition}.sqlite"
+        ending = f"-{partition.partition}{kind}.sqlite"
         path = self.folder.path / made(
             partition.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX
         )

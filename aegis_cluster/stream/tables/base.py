@@ -15,7 +15,14 @@ from aegis_cluster.errors import StorageFailed, UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.runtime.columns import Columns, own_copy
-from aegis_cluster.stream.stores.state import after, key_bytes, key_order, page_of, split_key
+from aegis_cluster.stream.stores.state import (
+    after,
+    key_bytes,
+    key_order,
+    page_of,
+    prefix_of,
+    split_key,
+)
 from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.wire.values import pack_record, unpack
 
@@ -25,6 +32,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.tables.specs import Input
     from aegis_cluster.stream.topology import Node
 
+RESULTS: Final = b"t"
+"""The tag of the entries that queries read. It comes after all others of a group."""
 _RESULT: Final = 2
 """Takes the place of an input's number for a result that has failed."""
 
@@ -218,14 +227,26 @@ class QueriedStep(LiveStep):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._rows = self._prefix(b"t")
+        self._rows = self._prefix(RESULTS)
 
     def _shown(self, stored: Any) -> Any:
         """Return the result for an entry, or None."""
         raise NotImplementedError
 
+    @property
+    def has_old_result(self) -> bool:
+        """Whether it can answer during a rebuild. A catalog may be ahead of the rows."""
+        consistency = self.context.consistency
+        return self.node.name in self.context.rebuild.progress.intact and consistency.is_at_point
+
+    @property
+    def _queried(self) -> bytes:
+        """The prefix of the entries that queries get."""
+        former = self.context.rebuild.progress.former.get(self.node.name)
+        return self._rows if former is None else prefix_of(former, RESULTS)
+
     def query(self, key: Any) -> Any:
-        stored = self._load(self._rows + key_bytes(canonical(key)))
+        stored = self._load(self._queried + key_bytes(canonical(key)))
         return None if stored is None else self._shown(stored)
 
     async def rows_from(self, low: bytes, count: int) -> list[tuple[bytes, Any]]:
@@ -234,7 +255,7 @@ class QueriedStep(LiveStep):
 
     def between(self, low: Any, high: Any) -> dict[Any, Any]:
         """Return the rows with keys from `low` to `high`."""
-        rows = ((split_key(name)[0], data) for name, data in entries(self._state, self._rows))
+        rows = ((split_key(name)[0], data) for name, data in entries(self._state, self._queried))
         return {
             key: row
             for key, data in rows

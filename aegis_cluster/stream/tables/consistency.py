@@ -114,6 +114,12 @@ class Consistency:
             self._state.put(_KEY, pack(saved))
 
 
+def was_at_point(state: TaskState) -> bool:
+    """Whether a task's last commit was at a consistent point of its feed, if it waits for one."""
+    incomplete, _, _, is_reading = unpack(state.get(_KEY) or pack([[], 0, False, False]))
+    return incomplete is not None and not is_reading
+
+
 def last_point(values: Sequence[Any]) -> int:
     """Return the number of records before the last point that is marked among them, or 0."""
     end = len(values)

@@ -114,6 +114,12 @@ class GroupStep(QueriedStep):
             self._state.put(self._rows + name, pack(stored))
         return self._shown(stored)
 
+    @property
+    def has_old_result(self) -> bool:
+        """An aggregator of the application may not understand the state of its last version."""
+        is_kept = self.node.name in self.context.rebuild.progress.former and not self._custom
+        return is_kept or super().has_old_result
+
     def _shown(self, stored: Any) -> Any:
         _, states, custom = stored
         if self._custom and custom is None:

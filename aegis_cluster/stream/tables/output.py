@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.stream.runtime.message_keys import key_in_topic
@@ -21,6 +21,27 @@ if TYPE_CHECKING:
 _DELETED: Final = pack_record(None)
 _UNKNOWN: Final = b"?"
 """The digest of a row that its sink may have lost."""
+KEYS: Final = b"m"
+
+
+class Keys(NamedTuple):
+    """The key columns of a captured table over several partitions; see `runtime.key_moves`.
+
+    shown: those of the rows that were sent. coming: those of the catalog. is_waiting: for other
+    tasks to delete their old rows.
+    """
+
+    shown: list[str] | None = None
+    coming: list[str] | None = None
+    is_waiting: bool = False
+
+    @classmethod
+    def decoded(cls, data: bytes | None) -> Keys:
+        return cls() if data is None else cls(*unpack(data))
+
+    @property
+    def is_moving(self) -> bool:
+        return self.shown != self.coming
 
 
 class OutputStep(LiveStep):
@@ -37,6 +58,18 @@ class OutputStep(LiveStep):
         self._is_for_topic = {type(reader.spec) for reader in readers} == {Sink}
         self._owners = self._prefix(b"k")
         self._is_final = is_final(context.topology, node)
+        self.keys = Keys.decoded(self._state.get(self._prefix(KEYS)))
+
+    def follow(self, key: list[str]) -> None:
+        """Note the key columns of its captured table, of which other tasks have rows too."""
+        self._note(self.keys._replace(shown=self.keys.shown or key, coming=key))
+
+    def release(self) -> None:
+        self._note(self.keys._replace(is_waiting=False))
+
+    def _note(self, keys: Keys) -> None:
+        self.keys = keys
+        self._state.replace(self._prefix(KEYS), pack([*keys]))
 
     async def _check_lineage(self) -> None:
         """If its table is computed again, delete all rows that do not come again."""
@@ -44,7 +77,8 @@ class OutputStep(LiveStep):
         progress = self.context.rebuild.progress
         is_old = self._state.replace(self._prefix(b"l"), lineage) not in (None, lineage)
         epoch = pack(progress.epoch) if progress.epoch else None
-        if self._state.replace(self._prefix(b"e"), epoch) != epoch or is_old:
+        is_new_epoch = self._state.replace(self._prefix(b"e"), epoch) != epoch
+        if is_old or (is_new_epoch and progress.is_active):  # release 0.4 adds outputs without one
             for prefix in (self._failed + b"\0", self._waiting, self._sent):
                 for name, _ in entries(self._state, prefix):
                     if prefix == self._sent and self.node.name in progress.resent:
@@ -97,6 +131,11 @@ class OutputStep(LiveStep):
         is_held = self._is_final and self.context.rebuild.is_active
         if is_held or self.node.name in self.context.consistency.filling:
             return
+        if self.keys.is_moving:
+            await self._show_deleted()
+            self._note(Keys(self.keys.coming, self.keys.coming, is_waiting=True))
+        if self.keys.is_waiting:
+            return
         fresh, self._fresh = self._fresh, {}
         for name, row in entries(self._state, self._waiting) if self._has_stored else ():
             self._state.delete(self._waiting + name)
@@ -104,6 +143,13 @@ class OutputStep(LiveStep):
         self._has_stored = False
         for name, row in fresh.items():
             await self._show(name, row)
+
+    async def _show_deleted(self) -> None:
+        self.flush()
+        for name, row in entries(self._state, self._waiting):
+            if row == _DELETED:
+                self._state.delete(self._waiting + name)
+                await self._show(name, row)
 
     async def _show(self, name: bytes, row: bytes) -> None:
         digest = None if row == _DELETED else blake2b(row, digest_size=16).digest()

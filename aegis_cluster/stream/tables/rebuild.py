@@ -7,6 +7,8 @@ them: those of captured tables, and of tables of topics. A captured table that l
 A source's task is *ready* once it has caught up, and any other once all its writers are. It tells
 the later tasks so. Then the outputs send how the new result differs from the old one.
 
+Queries get the old result meanwhile, from the steps that still have it.
+
 Each rebuild has an *epoch*, which its records in repartition topics carry, too.
 """
 
@@ -16,11 +18,13 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from aegis_cluster.wire.values import unpack
+
 if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state import TaskState
     from aegis_cluster.stream.topology import Node, Topology
 
-_KEY: Final = b"\xff\xffrebuild"
+PROGRESS: Final = b"\xff\xffrebuild"
 GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
 """Joins the labels of a task during a rebuild, so that release 0.4 refuses its state."""
 
@@ -44,6 +48,8 @@ class Progress(msgspec.Struct):
     is_repeat: whether its tables have had rows before. stale: the numbers of steps whose state is
     yet to be deleted. bases: the steps that have yet to send their rows; the first one those from
     the key `cursor` on. writers: those that are ready. resent: the outputs that send all rows.
+    intact: the steps whose rows are still the old result. former: for each group, the number under
+    which its old result is kept.
     """
 
     epoch: int = 0
@@ -56,15 +62,28 @@ class Progress(msgspec.Struct):
     load: Load | None = None
     writers: list[str] = []
     resent: list[str] = []
+    intact: list[str] = []
+    former: dict[str, int] = {}
 
     @classmethod
     def of(cls, state: TaskState) -> Progress:
-        data = state.get(_KEY)
+        return cls.decoded(state.get(PROGRESS))
+
+    @classmethod
+    def decoded(cls, data: bytes | None) -> Progress:
         return cls() if data is None else msgspec.msgpack.decode(data, type=cls)
 
     def save(self, state: TaskState) -> None:
         if self != Progress():
-            state.replace(_KEY, msgspec.msgpack.encode(self))
+            state.replace(PROGRESS, msgspec.msgpack.encode(self))
+
+    @property
+    def numbers(self) -> list[int]:
+        """The numbers of all state that was given up, and is not deleted yet."""
+        return sorted({*self.stale, *self.former.values()})
+
+    def has_ended(self, epoch: int) -> bool:
+        return self.epoch >= epoch and not self.is_active
 
     def reload(self, steps: list[str]) -> None:
         """Load these captured tables, and those that are being loaded, from the beginning."""
@@ -108,6 +127,11 @@ class Rebuild:
         if not self.is_active or self.progress.is_ready:
             return False
         return self.may_lag or self.progress.is_repeat or not self.has_all_rows
+
+
+def has_guard(saved: bytes) -> bool:
+    """Whether a task's saved progress is from within a rebuild."""
+    return GUARD.keys() <= {*unpack(saved)[3]}
 
 
 def is_final(topology: Topology, output: Node) -> bool:

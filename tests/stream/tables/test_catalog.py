@@ -19,6 +19,7 @@ from aegis_cluster.schemas.catalog import (
     CatalogTable,
     Column,
     Reference,
+    may_be_indirect,
 )
 from aegis_cluster.stream import Avg, Count, Max, Min, StreamProcessor, Sum, changes
 from aegis_cluster.stream.tables import base
@@ -28,6 +29,7 @@ from aegis_cluster.stream.tables.planner import distributed
 from aegis_cluster.stream.tables.shapes import Shapes
 from aegis_cluster.stream.topology import Topology
 from aegis_cluster.testing import TopologyTestDriver
+from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note
 
 
 def table(name, key="id", *, by=None, schema="public", parents=(), columns=None, **more):
@@ -224,6 +226,19 @@ def test_mistakes_are_named(build, refusal, warning, partitions):
     refusals = [it.text for it in shapes.refusals]
     for texts, wanted in ((refusals, refusal), (shapes.warnings, warning)):
         assert [wanted in text for text in texts] == [True] * bool(wanted), texts
+
+
+def test_the_writer_of_a_feed_tells_which_tables_need_the_catalog():
+    note = CatalogNote(SHOP.digest, 7, SHOP.indirect)
+    assert catalog_note(f"name=3{note}~1.2@3.4.5") == note
+    for needs_key, names in [(True, {"payments", "indexed"}), (False, {"payments"})]:
+        found = (
+            it
+            for it in SHOP.tables
+            if may_be_indirect(it.full_name, note.indirect, needs_key=needs_key)
+        )
+        assert {it.name for it in found} == names
+    assert not Catalog(POSTGRES, SHOP.tables[:5]).indirect
 
 
 def test_a_replica_identity_needs_one_partition():

@@ -9,9 +9,18 @@ from contextlib import contextmanager, nullcontext
 import pytest
 
 from aegis_cluster import StreamingEngine
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import Forbidden, OffsetOutOfRange, SourceError, TopologyChanged
+from aegis_cluster.errors import (
+    ConfigError,
+    Forbidden,
+    OffsetOutOfRange,
+    SourceError,
+    TopologyChanged,
+)
+from aegis_cluster.schemas.catalog import Catalog
+from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.stream import Count, Sum, TableSink, changes
 from aegis_cluster.stream.runtime import commit_cycle, feed_rows, rebuild_work
 from aegis_cluster.stream.tables import base
@@ -235,11 +244,32 @@ def test_a_processor_is_told_which_acl_lets_it_ask(shop):
     shop.aegis("acl add --user connector --connector shop")
     enforce(shop, "--processor app --topic shop --output out")
     with connector(shop):
-        with pytest.raises(Forbidden, match="may not ask its connector") as caught:
+        with pytest.raises(Forbidden, match="lacks the permission to ask its connector") as caught:
             shop.as_user("app", process)
         shop.aegis(str(caught.value).split("`")[1].removeprefix("aegis "))
         shop.as_user("app", process)
     assert shown(shop) == REVENUE
+
+
+def test_a_table_that_needs_a_hidden_catalog_is_refused(shop, monkeypatch):
+    def process(app):
+        async def work(engine):
+            await (await app.start(engine)).finish()
+
+        shop.as_user("app", work)
+
+    monkeypatch.setattr(Catalog, "is_indirect", lambda _, table: table.name == "wishes")
+    shop.aegis("acl add --user connector --connector shop")
+    capture(shop)
+    enforce(shop, "--processor app --topic shop --output out")
+    process(wishes := report(shop).table(changes("shop", "wishes")).sink(repr))
+    shop.aegis("acl remove --user app --allow read --topic aegis.cdc-control.shop")
+    with pytest.raises(ConfigError, match="needs the feed's catalog") as caught:
+        process(wishes)
+    process(report(shop, without="Ghana", revision=1))
+    assert shown(shop) == {"Chile": 100, "Nepal": 100}
+    shop.aegis(str(caught.value).split("`")[1].removeprefix("aegis "))
+    process(report(shop, revision=2).table(changes("shop", "wishes")).sink(repr))
 
 
 @pytest.mark.release
@@ -316,7 +346,143 @@ def test_workers_of_the_old_revision_lose_no_row_of_the_new_one(shop):
     assert table(shop) == {"Chile": 100, "Nepal": 100}
 
 
+def test_a_revision_passes_over_a_long_backlog(shop, monkeypatch):
+    monkeypatch.setattr(feed_rows, "HISTORY_MIN", 20)
+    capture(shop)
+    finish(shop, report(shop))
+    for revision, (is_running, read) in enumerate([(True, 33), (False, 300)], 1):
+        capture(shop, *["UPDATE orders SET total = total + 1"] * 10)
+        with connector(shop) if is_running else nullcontext():
+            assert shop.run(shop.start(report(shop, revision=revision)).finish()).read == read
+        assert table(shop) == shown(shop) == dict.fromkeys(REVENUE, 100 + 100 * revision)
+
+
+@pytest.mark.parametrize("command", ["", "stream reset app --yes"])
+def test_rows_that_a_renamed_key_moves_to_a_quicker_worker_stay(shop, command):
+    def app():
+        orders = shop.app().table(changes("shop", "orders"))
+        return orders.map(lambda row: row["total"]).sink("out")
+
+    capture(shop, partitions=2)
+    finish(shop, app())
+    if command:
+        shop.expire("shop")  # so that the rebuild ends only after the migration
+        shop.aegis(command)
+    quick, slow = shop.start(app()), shop.start(app())
+    shop.until("both have a task", lambda: quick.stats.tasks and slow.stats.tasks)
+    shop.run(slow.pause())
+    rename = "ALTER TABLE orders RENAME id TO number"
+    run(f"sqlite:{shop.directory}/shop.db", rename, "UPDATE orders SET total = 11")
+    with connector(shop):
+        shop.sleep(5)
+        shop.run(together(lambda worker: worker.finish(), (quick, slow)))
+    assert shown(shop) == {str(n): 11 for n in range(30)}
+
+
+def test_a_backlog_of_small_frames_takes_few_requests_for_the_catalog(shop, monkeypatch):
+    async def counted(*arguments):
+        requests.append(arguments)
+        return await read(*arguments)
+
+    with connector(shop):
+        for _ in range(60):
+            run(
+                f"sqlite:{shop.directory}/shop.db",
+                "UPDATE orders SET total = total + 1 WHERE id = 0",
+            )
+            shop.sleep(0.2)
+    requests, read = [], CatalogReader.read
+    monkeypatch.setattr(CatalogReader, "read", counted)
+    finish(shop, report(shop))
+    assert table(shop)["Chile"] == 160
+    assert len(requests) < 20
+
+
+# ---- queries
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_queries_get_the_old_result_during_a_rebuild(shop, partitions):
+    def answer(step):
+        return shop.run(running.range(step=step, timeout=5))
+
+    capture(shop, partitions=partitions)
+    finish(shop, report(shop))
+    capture(shop, NO_GHANA, partitions=partitions)
+    shop.expire("shop")
+    for revision, without in enumerate([None, "Chile", "Nepal"]):  # each waits for a snapshot
+        running = shop.start(report(shop, without=without, revision=revision))
+        shop.sleep(2)
+        assert answer("sums") == {"sums": REVENUE}
+        assert len(answer(None)["shop.orders"]) == 30
+        shop.run(running.stop())
+    with connector(shop):
+        running = shop.start(report(shop, without="Nepal", revision=2))
+        while (found := answer("sums")["sums"]) != {"Chile": 100}:
+            assert partitions > 1 or found == REVENUE
+            shop.sleep(0.01)
+        shop.until("it has ended", lambda: shown(shop) == {"Chile": 100})
+        for task in running._tasks.values():
+            numbers = {int.from_bytes(key[:2]) for key, _ in task.state.scan(b"", b"\xff")}
+            assert numbers <= {*task.state.numbers.values()}
+        shop.run(running.stop())
+
+
+# ---- release 0.4
+
+
+@pytest.mark.parametrize("partitions", [2, 1])
+def test_a_deployment_looks_unfinished_until_all_tasks_have_rebuilt(shop, partitions):
+    def unfinished():
+        return json.loads(shop.payloads("app.__topology.changelog")[-1])["unfinished"]
+
+    capture(shop, partitions=partitions)
+    finish(shop, report(shop))
+    assert not unfinished()
+    shop.expire("shop")
+    shop.aegis("stream reset app --yes")
+    assert unfinished() == "reset"
+    workers = [shop.start(report(shop)) for _ in range(2)]
+    shop.sleep(6)
+    assert unfinished() == "reset"
+    with connector(shop):
+        shop.until("the guard is lifted", lambda: not unfinished())
+    assert not any(task.rebuild.is_active for it in workers for task in it._tasks.values())
+    for worker in workers:
+        shop.run(worker.stop())
+
+
 # ---- sinks
+
+
+def test_a_reset_replaces_a_table_at_once_while_a_worker_is_slow(shop):
+    def app():
+        orders = shop.app().table(changes("shop", "orders")).map(lambda row: row["total"])
+        return orders.sink(TableSink(shop.directory / "report.db", "sums"))
+
+    capture(shop, partitions=2)
+    finish(shop, app())
+    capture(shop, NO_GHANA, partitions=2)
+    shop.expire("shop")
+    shop.aegis("stream reset app --yes")
+    quick, slow = shop.start(app()), shop.start(app())
+    shop.until("both have a task", lambda: quick.stats.tasks and slow.stats.tasks)
+    shop.run(slow.pause())
+    with connector(shop):
+        (task,) = quick._tasks.values()
+        shop.until("one has ended", lambda: not task.rebuild.is_active)
+        shop.sleep(3)
+        assert len(table(shop)) == 30
+        shop.run(quick.pause())
+        slow.resume()
+        shop.until("it is written", lambda: len(table(shop)) != 30, every_s=0.001)
+        assert table(shop) == {n: 10 for n in range(30) if n % 3 != 1}
+        quick.resume()
+        run(f"sqlite:{shop.directory}/shop.db", "UPDATE orders SET total = 11")
+        shop.until("both go on", lambda: {*table(shop).values()} == {11})
+    for worker in (quick, slow):
+        shop.run(worker.stop())
+    assert not [*shop.directory.rglob("*.copy.*")]
 
 
 def test_a_plan_checks_the_tables_of_sinks(shop):

@@ -13,10 +13,10 @@ from aegis_cluster.cdc.catalog_keeper import CatalogKeeper
 from aegis_cluster.errors import Misuse
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.stream import Avg, Count, Max, StreamProcessor, Sum, TableSink, changes
-from aegis_cluster.testing.mariadb_server import mariadb
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import connect, run
-from tests.needs import needs_mariadb, needs_postgres
+from tests.needs import needs_postgres
+from tests.stream.tables.test_servers import MARIADB, MYSQL
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("quiet")]
 
@@ -113,8 +113,9 @@ def test_a_feed_without_a_catalog_gets_one_and_its_tables_their_partitions(tmp_p
         asyncio.run(follow(server.dsn))
 
 
-@needs_mariadb
-def test_the_catalog_of_mariadb_follows_migrations_and_masks(tmp_path):
+@pytest.mark.sampled
+@pytest.mark.parametrize("started", [MARIADB, MYSQL])
+def test_the_catalog_of_mysql_follows_migrations_and_masks(started, tmp_path):
     async def described(engine, cdc):
         await cdc.is_idle({})
         found = await CatalogReader(engine.cluster, "shop").read(engine.deadline(None))
@@ -132,7 +133,7 @@ def test_the_catalog_of_mariadb_follows_migrations_and_masks(tmp_path):
             run(url, "ALTER TABLE t DROP PRIMARY KEY, ADD PRIMARY KEY (a), ADD c decimal(5, 2)")
             assert await described(engine, cdc) == (("a",), [*columns, ("c", "decimal(5,2)", ())])
 
-    with mariadb() as server:
+    with started() as server:
         columns = "a time, b enum('z', 'it''s'), secret enum('x'), PRIMARY KEY (b, a)"
         run(server.url, f"CREATE TABLE t ({columns})")
         asyncio.run(follow(server.url))

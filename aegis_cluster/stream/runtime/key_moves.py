@@ -1,0 +1,64 @@
+"""Orders the results of a captured table whose key has got other columns, or other names for them.
+
+A feed is partitioned by the names and values of a key. So one task then deletes a row that another
+one adds under the same key. Each output first sends only its deletions, and notes the new key.
+
+The rule it protects: no output sends a row under a new key before all have committed that note.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.client.read.subscriber import transactional_positions
+from aegis_cluster.errors import AegisError
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.deployments.application import Application
+from aegis_cluster.stream.stores.state import SAVED, name_in, prefix_of
+from aegis_cluster.stream.tables.output import KEYS, Keys
+from aegis_cluster.wire.values import unpack
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.read.subscriber import Subscriber
+    from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
+    from aegis_cluster.stream.tables.output import OutputStep
+
+ASK_EVERY_S: Final = 0.5
+
+
+class KeyMoves:
+    """Lets the waiting outputs of one worker go on."""
+
+    def __init__(self, tasks: ActiveTasks) -> None:
+        self._tasks, self._app = tasks, Application(tasks.engine, tasks.application_id)
+        self._ask_at = 0.0
+
+    async def tend(self, subscriber: Subscriber) -> None:
+        now = self._tasks.engine.cluster.now()
+        if now < self._ask_at or transactional_positions(subscriber).must_go_back:
+            return
+        self._ask_at = now + ASK_EVERY_S
+        for task in self._tasks.values():
+            for output in task.outputs:
+                if output.keys.is_waiting and await self._have_all_deleted(output):
+                    output.release()
+                    await task.settle()
+                    self._tasks.cycle.add(task)
+
+    async def _have_all_deleted(self, output: OutputStep) -> bool:
+        own = output.context.source
+        with suppress(AegisError):  # the next round retries
+            for number in range(self._tasks.layout.partitions[own.topic]):
+                keys = await self._committed(TopicPartition(own.topic, number), output.node.name)
+                if keys.shown not in (None, output.keys.shown):
+                    return False
+            return True
+        return False
+
+    async def _committed(self, task: TopicPartition, step: str) -> Keys:
+        saved = await self._app.last_value(task, SAVED)
+        for number, label in unpack(saved)[3].items() if saved else ():
+            if name_in(label) == step:
+                return Keys.decoded(await self._app.last_value(task, prefix_of(int(number), KEYS)))
+        return Keys()
