@@ -86,13 +86,6 @@ def refill_mirror(feature: Feature, command: str) -> None:
             feature.aegis(f"{command} {table} --feed {feature.source}")
 
 
-def refill_table(feature: Feature, command: str, step: str) -> None:
-    if not isinstance(feature, Processor):
-        raise Useless("it is no processor")
-    feature.aegis(f"{command} --feed {feature.source}")
-    feature.partial += (step,)
-
-
 def restart(feature: Feature) -> None:
     """Do nothing more than after every advice."""
 
@@ -102,7 +95,6 @@ ADVICE: Final[dict[str, Callable[..., None]]] = {
     r"is moved there with `aegis group reset`": reset_group,
     r"lost='(\w+)' skips them": set_lost,
     r"another application_id.* Add a key_by\(\)": start_anew_with_key_by,
-    r"`aegis (cdc snapshot \w+)` sends its rows again.*?partial=\['(.+?)'\]": refill_table,
     r"another name, and add drop=\['(.+?)'\]": rename_step,
     r"`aegis (stream reset \S+ --keep-state)` continues without": skip_deleted,
     r"`aegis stream reset \S+`": reset_processor,

@@ -56,6 +56,20 @@ def test_the_advice_to_start_again_is_complete(plan):
     assert any("stops with" in line for line in lines)
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "events",
+    [
+        ("acls", "absence", "reset", "new_version"),
+        ("new_version", "restore", "reset", "feed_made_again"),
+        ("retention", "recovery", "reset", "new_version"),
+    ],
+    ids=" ".join,
+)
+def test_live_tables_are_rebuilt_without_renaming_steps_or_emptying_sinks(events):
+    assert run(Plan(0, events, ("live_tables",))).findings == []
+
+
 class StillThere(Exception):
     pass
 

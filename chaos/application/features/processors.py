@@ -41,7 +41,6 @@ class Processor(Feature):
     acls = ("--processor {group} --topic orders --topic customers --output of-{group}",)
     running: Running | None = None
     dropped: tuple[str, ...] = ()
-    partial: tuple[str, ...] = ()
 
     def steps(self, app: StreamProcessor) -> Stream | Table:
         raise NotImplementedError
@@ -51,11 +50,7 @@ class Processor(Feature):
 
     async def run(self, engine: StreamingEngine) -> None:
         self.running = None
-        settings: Any = {
-            "revision": self.shop.version,
-            "drop": self.dropped,
-            "partial": self.partial,
-        }
+        settings: Any = {"revision": self.shop.version, "drop": self.dropped}
         app = StreamProcessor(engine, self.group, state_dir=self.shop.directory / STATE, **settings)
         self.steps(app).sink(self.sink())
         async with await app.start() as self.running:
@@ -208,28 +203,25 @@ class FeedTotals(Captured, Processor):
 
 class LiveTables(Captured, Processor):
     """Each order with the state of its cart, by customer. The database's own answer judges it.
-    Each version computes the groups again."""
+    Each version edits a function, and renames nothing. Nobody empties its sink for a reset."""
 
     group = "carts"
     acls = FeedTotals.acls
 
     def steps(self, app: StreamProcessor) -> Table:
         orders, carts = app.table(changes("shop", "orders")), app.table(changes("shop", "carts"))
-        rows = orders.join(carts, lambda a, b: a | (b or {}), on="id", how="left", name="rows")
-        return rows.group_by("customer").aggregate(Terms(), name=f"groups-{len(self.dropped)}")
-
-    def upgrade(self) -> None:
-        if not self.shop.deleted["shop"]:
-            self.dropped += (f"groups-{len(self.dropped)}",)
+        own = {"version": self.shop.version}
+        rows = orders.join(carts, lambda a, b: a | (b or {}) | own, on="id", how="left")
+        return rows.group_by("customer").aggregate(Terms())
 
     def result(self) -> Iterable[Fact]:
         groups = {each.key: each.payload for each in self.cluster.records(f"of-{self.group}")}
-        return [(r["id"], (key, r.get("state"))) for key in groups for r in groups[key] or ()]
+        rows = ((key, row) for key in groups for row in groups[key] or ())
+        return [(row["id"], (key, row.get("state"), row["version"])) for key, row in rows]
 
     def expected(self) -> Iterable[Fact]:
         query = "SELECT id, customer, state FROM orders LEFT JOIN carts USING (id)"
-        return [(number, (*rest,)) for number, *rest in self.shop.sql(DATABASE, query)]
+        return [(n, (*rest, self.shop.version)) for n, *rest in self.shop.sql(DATABASE, query)]
 
     def reset_state(self) -> None:
-        super().reset_state()
-        self.partial, self.given_up = (), set()
+        self.aegis("stream reset {group} --yes")
