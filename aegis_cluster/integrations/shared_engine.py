@@ -41,7 +41,7 @@ class SharedEngine:
             self._portal.close()
             raise
         engine = self._engine
-        self._portal.repairs(lambda: engine.session.has_failed, engine._rejoin)
+        self._portal.repairs(lambda: engine.session.has_failed, lambda: engine._rejoin())
 
     @property
     def here(self) -> SharedEngine:
