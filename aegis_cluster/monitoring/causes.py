@@ -26,6 +26,12 @@ _ADVICE: Final = {
     "transaction": "`aegis txn list` shows whose it is. It ends by its timeout at the latest.",
     "limit": "Replay the parked tasks, or settle the others.",
 }
+_DETAILED: Final = {
+    "group": "group",
+    "processor": "group",
+    "view": "group",
+    "queue": "subscription",
+}
 _DOWN: Final = ("stuck", "failed", "stopped")
 
 
@@ -104,6 +110,8 @@ def _state(consumer: Consumer) -> Finding:
         do = f"Start it. If it is retired, run `{retiring(consumer)}`."
     elif consumer.cause == "no_progress" and consumer.client:
         do = f"{do.removesuffix('.')}, {consumer.client}."
+    if consumer.cause == "no_progress" and (details := _DETAILED.get(consumer.kind)):
+        do += f" `aegis explain {details} {shlex.quote(consumer.name)}` says which one it is."
     is_idle = consumer.state == "stopped" and consumer.lag == 0
     blocks = consumer.state in (*_DOWN, "unknown") and not is_idle
     return Finding(consumer.cause, what, do, blocks, (consumer.client,) if consumer.client else ())

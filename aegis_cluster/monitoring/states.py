@@ -129,7 +129,7 @@ def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _V
     if report.state == "waiting":
         return _Verdict("stuck", "retrying", report.trouble)
     if report.state in ("starting", "standby"):
-        return _Verdict("starting", "starting", "It is getting ready, or restores its state.")
+        return _Verdict("starting", "starting", "It connects, or restores or rebuilds its state.")
     if any(it.records for it in facts.behind) and _has_crashed(facts, RESTARTING_S):
         return _Verdict("failed", "error", "It has made no progress since it ended with an error.")
     return _stuck(facts, report, stuck_s + report.patience_ms / 1000) or _Verdict(

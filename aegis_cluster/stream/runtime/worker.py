@@ -101,7 +101,7 @@ class Worker(Work):
             subject_of(layout.topology),
             report_of(layout.topology, settings),
         )
-        self._paused = False
+        self._paused = self._is_filling = False
         self._ticks = 0
         self._background = Tasks(self._member.fail)
         self._main: asyncio.Task[None] | None = None
@@ -173,7 +173,9 @@ class Worker(Work):
             return replace(self._links, state="waiting", trouble=f"A sink is down: {outage.why}")
         if self._paused:
             return replace(self._links, trouble="Its program has called pause().")
-        return replace(self._links, state="starting" if self.restoring else "running")
+        return replace(
+            self._links, state="starting" if self.restoring or self._is_filling else "running"
+        )
 
     async def pause(self) -> None:
         """Commit all processed records, and read no others until `resume`. The processor stays in
@@ -337,6 +339,7 @@ class Worker(Work):
         await self._feeds.tend(subscriber)
         await self._key_moves.tend(subscriber)
         is_rebuilding = await self._rebuilds.advance(subscriber)
+        self._is_filling = bool(fill or is_rebuilding)
         if fill:
             reading = read_some(tasks.engine, fill.source, fill.left)
             if read := await self._member.until_stopped(reading):

@@ -40,10 +40,10 @@ function rowsOf(nodes, edges) {
 }
 
 /** Moves each box of a row as near to the middle of its neighbours as the others let it. */
-function settle(row, side) {
+function settle(row, side, keepsOrder) {
   const wanted = (box) => (box[side].length ? box[side].reduce((sum, other) => sum + other.x, 0) / box[side].length : box.x);
   const wishes = new Map(row.map((box) => [box, wanted(box)]));
-  row.sort((a, b) => wishes.get(a) - wishes.get(b));
+  if (!keepsOrder) row.sort((a, b) => wishes.get(a) - wishes.get(b));
   let edge = -Infinity;
   for (const box of row) {
     box.x = Math.max(wishes.get(box), edge + box.width / 2);
@@ -83,7 +83,7 @@ export function layout({ nodes, edges }) {
   });
   const filled = rows.filter(Boolean);
   for (let sweep = 0; sweep <= SWEEPS; sweep++) {
-    for (const row of sweep % 2 ? filled.toReversed() : filled) settle(row, sweep % 2 ? "below" : "above");
+    for (const row of sweep % 2 ? filled.toReversed() : filled) settle(row, sweep % 2 ? "below" : "above", sweep === SWEEPS);
   }
   const all = filled.flat();
   const left = Math.min(...all.map((box) => box.x - box.width / 2));

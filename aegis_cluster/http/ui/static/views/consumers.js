@@ -64,7 +64,7 @@ function graphOf(consumers) {
   const node = (id, height, draw, more) => (nodes.has(id) || nodes.set(id, { id, height, draw, ...more }), id);
   const inOrder = consumers.toSorted((a, b) => `${a.name} ${a.kind}`.localeCompare(`${b.name} ${b.kind}`));
   for (const consumer of inOrder) {
-    const own = node(`consumer ${consumer.kind} ${consumer.name}`, 76, () => consumerNode(consumer), { isTroubled: consumer.needs_attention });
+    const own = node(`consumer ${consumer.kind} ${consumer.name}`, 76, () => consumerNode(consumer), { isTroubled: tone(consumer) === "bad" });
     const topic = (name, side) => node(name === HIDDEN ? `${side} ${own}` : `topic ${name}`, 32, () => topicNode(name));
     const database = (name, side) => node(`${side} ${name}`, 32, () => databaseNode(name));
     if (consumer.source) edges.push([database(consumer.source, "source"), own]);
