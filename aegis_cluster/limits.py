@@ -88,6 +88,8 @@ down, which is when its result matters most."""
 REPORT_TEXT_CHARS_MAX: Final = 1_000
 REPORT_NAMES_MAX: Final = 100
 """The topics that a consumer's report names as read, those as written, and its databases."""
+REPORT_BYTES_MAX: Final = 32 * KIB
+"""A report without its offsets. Coordinators keep them in memory."""
 REPORTS_OF_ANCHOR_MAX: Final = 1_000
 """The reporting consumers of one topic, so that its readers cannot crowd out all others."""
 REPORTS_OF_COORDINATOR_MAX: Final = 10_000

@@ -78,3 +78,25 @@ def test_schedules_are_shown_to_who_may_see_them():
         assert (await ask(await site.user("bob"), "/schedules"))["total"] == 0
 
     look(test)
+
+
+def test_each_user_gets_the_consumers_and_errors_that_it_may_see():
+    async def test(site, admin):
+        await site.engine.create_topic("jobs")
+        await site.engine.publish("jobs", 1)
+        options = {"max_deliveries": 1, "dead_letter": "secret"}
+        async with site.engine.persistent_subscription("jobs", "packers", **options) as jobs:
+            await (await anext(jobs)).nack(reason=KeyError("ann@example.org"))
+        await site.enforce()
+        eye = await site.user("eye", "describe topic jobs", "describe queue packers")
+        bob = await site.user("bob", "describe topic jobs")
+        found = await until(admin, "/consumers", lambda it: "ann@" in str(it))
+        assert (found["troubled"], found["consumers"][0]["writes"]) == (1, ["secret"])
+        for path in ("/consumers", "/explain/queue/packers"):
+            seen = str(await ask(eye, path))
+            assert ("KeyError" in seen, "ann@" in seen, "secret" in seen) == (True, False, False)
+        assert (await ask(bob, "/consumers"))["total"] == 0
+        assert 'error="KeyError"' in (await eye("GET /metrics")).text
+        assert "packers" not in (await bob("GET /metrics")).text
+
+    look(test)

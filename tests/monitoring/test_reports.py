@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 import pytest
 
 from aegis_cluster.broker.groups import reports
-from aegis_cluster.broker.groups.commands import CODEC
+from aegis_cluster.broker.groups.commands import CODEC, DropReport, KeepReport
 from aegis_cluster.broker.groups.reports import STORE_MS, Reports
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.client.reporter import fault_of
@@ -52,6 +54,19 @@ def test_any_error_can_be_sent():
     for error in (Mute(), ValueError("\ud800\n" * 10**5), type("E" * 500, (Exception,), {})()):
         fault = fault_of(error)
         assert msgspec.msgpack.decode(msgspec.msgpack.encode(fault), type=Fault) == fault
+
+
+REPORT = Report("waiting", "why", "host:1", ("a",), ("b",), "s", ("t",), ((0, 7),), 3, lag_ms=4)
+STORED = [
+    KeepReport(SUBJECT, REPORT, Fault("KeyError", "x"), (1, 2, 3), ("c",)),
+    DropReport(SUBJECT),
+]
+
+
+def test_stored_reports_keep_their_bytes():
+    lines = (Path(__file__).parents[1] / "data/golden/reports-v5.hex").read_text().split()
+    assert [CODEC.encode(command).hex() for command in STORED] == lines
+    assert [CODEC.decode(bytes.fromhex(line)) for line in lines] == STORED
 
 
 class Time:

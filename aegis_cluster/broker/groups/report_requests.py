@@ -12,7 +12,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.errors import Refused
-from aegis_cluster.limits import MIB
+from aegis_cluster.limits import MIB, REPORT_BYTES_MAX
 from aegis_cluster.wire.messages import reports as messages
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.ids import LogIndex
 
+OFFSET_BYTES: Final = 16
 PAGE_BYTES: Final = 1 * MIB
 TEND_MS: Final = 5_000
 """The interval at which the log learns of processes that have gone without a word."""
@@ -45,6 +46,10 @@ class ReportRequests:
     def _hear(
         self, coordinator: GroupCoordinator, exchange: Exchange, request: messages.SendReport
     ) -> None:
+        info = self._env.table.topics.get(request.subject.topic)
+        room = REPORT_BYTES_MAX + OFFSET_BYTES * len(info.partitions if info else ())
+        if len(msgspec.msgpack.encode(request)) > room:
+            raise Refused("Its report is too large. Use shorter names for its topics.")
         coordinator.reports.hear(exchange.client.key, *request)
         if (index := self._store(coordinator, request.subject)) is None:
             exchange.reply([])
