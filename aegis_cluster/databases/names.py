@@ -14,18 +14,18 @@ _POSTGRES = "postgresql://"
 
 
 def name_of(database: object) -> str:
-    """Return the absolute path or the URL of an address or a target; else what it calls itself."""
+    """Return the URL or the file of an address or a target; else what it calls itself. Folders are
+    left out, since they often change with each deployment."""
     if (address := database if isinstance(database, Address) else Address.of(database)) is None:
         name = getattr(database, "name", None) or getattr(database, "__name__", None)
         return without_passwords(name) if isinstance(name, str) else type(database).__name__
     if address.is_postgres:
         return _url_of(address.place) + (f".{address.schema}" if address.schema else "")
-    return address.place if address.place == ":memory:" else os.path.abspath(address.place)
+    return os.path.basename(address.place)
 
 
 def short(name: str) -> str:
-    """Leave out the folders, which often change with each deployment."""
-    return name.removeprefix(_POSTGRES) if name.startswith(_POSTGRES) else os.path.basename(name)
+    return name.removeprefix(_POSTGRES)
 
 
 @lru_cache(maxsize=64)

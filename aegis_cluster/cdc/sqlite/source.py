@@ -98,7 +98,7 @@ class SQLiteSource(SourceThread["_Database"]):
         name: str | None = None,
     ) -> None:
         self._path = Path(path)
-        self._place = str(self._path.absolute())
+        self._place = self._path.name
         super().__init__(name or self._path.stem)
         self._choice = TableChoice.of(tables, exclude)
         self._has_read = self._is_current = False

@@ -20,13 +20,14 @@ if TYPE_CHECKING:
 
 
 def consumer_metrics(found: Found) -> Iterator[Metric]:
-    prefix = "aegis_consumer_"
-    state = Metric(f"{prefix}state", "1 for the state that a consumer is in.")
-    processes = Metric(f"{prefix}processes", "Number of processes that run it.")
-    lag = Metric(f"{prefix}lag", "Number of records, tasks or ticks that it has not done.")
-    lag_s = Metric(f"{prefix}lag_seconds", "Age of the oldest of them.")
-    unknown = Metric(f"{prefix}lag_unknown", "1 if a part of its lag is not known.")
-    error = Metric(f"{prefix}last_error_age_seconds", "Time since its last error, with the type.")
+    state = Metric("aegis_consumer_state", "1 for the state that a consumer is in.")
+    processes = Metric("aegis_consumer_processes", "Number of processes that run it.")
+    lag = Metric("aegis_consumer_lag", "Number of records, tasks or ticks that it has not done.")
+    lag_s = Metric("aegis_consumer_lag_seconds", "Age of the oldest of them.")
+    unknown = Metric("aegis_consumer_lag_unknown", "1 if a part of its lag is not known.")
+    error = Metric(
+        "aegis_consumer_last_error_age_seconds", "Time since its last error, with the type."
+    )
     tasks = Metric("aegis_queue_tasks", "Number of a queue's tasks in each state.")
     oldest = Metric("aegis_queue_oldest_task_seconds", "Age of the oldest task that is not done.")
     for facts in found.facts:

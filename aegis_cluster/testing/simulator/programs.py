@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+import re
 import sqlite3
 import warnings
 from collections.abc import Callable, Coroutine
@@ -11,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import process_end
 from aegis_cluster.basics.loop_thread import started_in_thread
+from aegis_cluster.basics.passwords import without_passwords
+from aegis_cluster.client import reporter
 from aegis_cluster.client.connection import background, cluster, link
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.publish import losses
@@ -77,6 +80,7 @@ class Programs:
             (Leases, "ask", ViewLeases(scheduler).ask),
             (sqlite3, "connect", self._open_file),
             (running, "StateFolder", self._lock_folder),
+            (reporter, "without_passwords", _without_folders),
             *aiokafka_parts.PARTS,
         )
         self.surroundings = Surroundings(scheduler, self._generator(), parts)
@@ -139,3 +143,8 @@ class Programs:
             warnings.simplefilter("ignore", RuntimeWarning)
             for program in self.all:
                 program.close_coroutines()
+
+
+def _without_folders(text: str) -> str:
+    """Consumers report errors that name temporary files, which differ between runs of a seed."""
+    return re.sub(r"(?<![\w:/])/(?:[^/\s]+/)+", "", without_passwords(text))

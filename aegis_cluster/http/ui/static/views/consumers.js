@@ -57,7 +57,7 @@ function consumerNode(consumer) {
 const topicNode = (name) =>
   name === HIDDEN ? h("span.node.topic", muted(name)) : h("a.node.topic", { href: to`/topics/${name}`, title: name }, icon("topics"), h("span", name));
 
-const databaseNode = (name) => h("span.node.database", { title: name }, icon("feeds"), h("span", name.replace(/^(\/.*\/|\w+:\/\/)/, "")));
+const databaseNode = (name) => h("span.node.database", { title: name }, icon("feeds"), h("span", name.replace(/^\w+:\/\//, "")));
 
 function graphOf(consumers) {
   const [nodes, edges] = [new Map(), []];
