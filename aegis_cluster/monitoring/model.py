@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.topic_roles import HIDDEN_TOPIC
@@ -81,8 +81,12 @@ class Facts:
 
         behind = tuple(row for row in self.behind if sees(row.topic))
         writes = tuple(topic if sees(topic) else HIDDEN_TOPIC for topic in self.writes)
+        tasks = self.tasks
+        if tasks and tasks.dead and HIDDEN_TOPIC in writes[:1]:  # that of the dead letters
+            tasks = structs.replace(tasks, dead=None)
         return replace(
             self,
+            tasks=tasks,
             reported=self.reported and visible_part(self.reported, permits),
             behind=behind,
             reads=tuple(topic if sees(topic) else HIDDEN_TOPIC for topic in self.reads),

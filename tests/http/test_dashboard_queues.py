@@ -87,7 +87,7 @@ def test_each_user_gets_the_consumers_and_errors_that_it_may_see():
         options = {"max_deliveries": 1, "dead_letter": "secret"}
         async with site.engine.persistent_subscription("jobs", "packers", **options) as jobs:
             await (await anext(jobs)).nack(reason=KeyError("ann@example.org"))
-        await site.enforce()
+        await site.allow("admin", "all queue *")
         eye = await site.user("eye", "describe topic jobs", "describe queue packers")
         bob = await site.user("bob", "describe topic jobs")
         found = await until(admin, "/consumers", lambda it: "ann@" in str(it))
@@ -95,6 +95,7 @@ def test_each_user_gets_the_consumers_and_errors_that_it_may_see():
         for path in ("/consumers", "/explain/queue/packers"):
             seen = str(await ask(eye, path))
             assert ("KeyError" in seen, "ann@" in seen, "secret" in seen) == (True, False, False)
+        assert (await ask(eye, "/consumers"))["consumers"][0]["tasks"]["dead"] is None
         assert (await ask(bob, "/consumers"))["total"] == 0
         assert 'error="KeyError"' in (await eye("GET /metrics")).text
         assert "packers" not in (await bob("GET /metrics")).text
