@@ -40,8 +40,8 @@ class SharedEngine:
         except BaseException:
             self._portal.close()
             raise
-        engine = self._engine
-        self._portal.repairs(lambda: engine.session.has_failed, lambda: engine._rejoin())
+        if (engine := self._engine).is_embedded:
+            self._portal.repairs(lambda: engine.session.has_failed, engine._rejoin)
 
     @property
     def here(self) -> SharedEngine:

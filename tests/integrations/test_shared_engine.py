@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 class Engine:
     """An engine that needs no cluster."""
 
+    is_embedded = False
+
     @classmethod
     def connect(cls, _bootstrap: str) -> Engine:
         return cls()
