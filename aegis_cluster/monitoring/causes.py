@@ -13,7 +13,7 @@ from aegis_cluster.topic_roles import HIDDEN_TOPIC
 
 if TYPE_CHECKING:
     from aegis_cluster.explain.findings import Explanation
-    from aegis_cluster.monitoring.model import Consumer
+    from aegis_cluster.monitoring.model import ConsumerSummary
 
 _ADVICE: Final = {
     "no_answer": "Ask again in a moment; if that does not help, look at `aegis cluster status`.",
@@ -35,7 +35,7 @@ _DETAILED: Final = {
 _DOWN: Final = ("stuck", "failed", "stopped")
 
 
-def explain_consumer(consumer: Consumer, others: Sequence[Consumer]) -> Explanation:
+def explain_consumer(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Explanation:
     findings = [_state(consumer), *_given_up(consumer), *remarks(consumer, others)]
     if consumer.unknown and consumer.state != "unknown":
         findings.append(Finding("lag_unknown", f"Its lag is not fully known. {consumer.unknown}"))
@@ -44,7 +44,7 @@ def explain_consumer(consumer: Consumer, others: Sequence[Consumer]) -> Explanat
     return explanation(consumer.kind, consumer.name, findings)
 
 
-def remarks(consumer: Consumer, others: Sequence[Consumer]) -> Iterator[Finding]:
+def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Iterator[Finding]:
     """What a consumer's own offsets and members do not tell. None of it blocks."""
     if error := consumer.last_error:
         ago = seconds(round(1000 * error.age_seconds))
@@ -59,16 +59,16 @@ def remarks(consumer: Consumer, others: Sequence[Consumer]) -> Iterator[Finding]
         )
 
 
-def summary(consumer: Consumer) -> Finding:
+def summary(consumer: ConsumerSummary) -> Finding:
     """The state and lag in one finding that does not block."""
     return replace(_state(consumer), code="state", do="", blocks=False)
 
 
-def explaining(consumer: Consumer) -> str:
+def explaining(consumer: ConsumerSummary) -> str:
     return f"aegis explain {consumer.kind} {shlex.quote(consumer.name)}"
 
 
-def retiring(consumer: Consumer) -> str:
+def retiring(consumer: ConsumerSummary) -> str:
     """The command that removes a consumer from the monitoring."""
     topic, _, name = consumer.name.partition("/")
     words = {
@@ -83,7 +83,7 @@ def retiring(consumer: Consumer) -> str:
     return shlex.join(["aegis", *words.get(consumer.kind, forgetting)])
 
 
-def reader_of(topic: str, consumer: Consumer) -> Finding:
+def reader_of(topic: str, consumer: ConsumerSummary) -> Finding:
     """A line for the explanation of a topic."""
     part = next((it for it in consumer.topics if it.topic == topic), consumer)
     waiting = waiting_in_words(consumer.kind, part.lag, part.lag_seconds)
@@ -95,12 +95,12 @@ def reader_of(topic: str, consumer: Consumer) -> Finding:
     )
 
 
-def state_in_words(consumer: Consumer) -> str:
+def state_in_words(consumer: ConsumerSummary) -> str:
     words = {"failed": "has failed", "unknown": "is in an unknown state"}
     return words.get(consumer.state, f"is {consumer.state}")
 
 
-def _state(consumer: Consumer) -> Finding:
+def _state(consumer: ConsumerSummary) -> Finding:
     waiting = waiting_in_words(consumer.kind, consumer.lag, consumer.lag_seconds)
     what = f"The {consumer.label} {state_in_words(consumer)}, and {waiting}. {consumer.why}"
     do = _ADVICE.get(consumer.cause, "")
@@ -117,7 +117,7 @@ def _state(consumer: Consumer) -> Finding:
     return Finding(consumer.cause, what, do, blocks, (consumer.client,) if consumer.client else ())
 
 
-def _given_up(consumer: Consumer) -> Iterator[Finding]:
+def _given_up(consumer: ConsumerSummary) -> Iterator[Finding]:
     if (tasks := consumer.tasks) and (tasks.parked or tasks.dead):
         topic, _, name = consumer.name.partition("/")
         yield Finding(
@@ -128,7 +128,9 @@ def _given_up(consumer: Consumer) -> Iterator[Finding]:
         )
 
 
-def _down_before(consumer: Consumer, others: Sequence[Consumer]) -> Iterator[tuple[str, Consumer]]:
+def _down_before(
+    consumer: ConsumerSummary, others: Sequence[ConsumerSummary]
+) -> Iterator[tuple[str, ConsumerSummary]]:
     """The writers upstream that are not working, the nearest first."""
     topics, seen = [t for t in consumer.reads if t != HIDDEN_TOPIC], {consumer.label}
     for topic in topics:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.explain.findings import Explanation
     from aegis_cluster.monitoring.census import Found
-    from aegis_cluster.monitoring.model import Consumer, Facts
+    from aegis_cluster.monitoring.model import ConsumerSummary, Facts
 
 STUCK_S_MIN = 5.0
 """`explain` is asked when something seems wrong, so it is less patient than the monitoring."""
@@ -106,7 +106,7 @@ async def completed(
     return _with_state(explained, next(own, None), list(found.values()))
 
 
-def _with_readers(explained: Explanation, found: Mapping[Subject, Consumer]) -> Explanation:
+def _with_readers(explained: Explanation, found: Mapping[Subject, ConsumerSummary]) -> Explanation:
     """Add the readers that are no plain group or queue, each in the place of its group."""
     topic = explained.name
     own = {
@@ -126,7 +126,7 @@ def _with_readers(explained: Explanation, found: Mapping[Subject, Consumer]) -> 
 
 
 def _with_state(
-    explained: Explanation, consumer: Consumer | None, others: Sequence[Consumer]
+    explained: Explanation, consumer: ConsumerSummary | None, others: Sequence[ConsumerSummary]
 ) -> dict[str, Any]:
     if consumer is not None and consumer.state != "unknown":
         state = [causes.summary(consumer)] if consumer.lag or consumer.needs_attention else []
@@ -135,7 +135,7 @@ def _with_state(
     return explained.as_json() | {"consumer": msgspec.to_builtins(consumer)}
 
 
-async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consumer:
+async def forget(engine: StreamingEngine, name: str, kind: str | None) -> ConsumerSummary:
     """Remove a retired consumer from the monitoring. Raises `Misuse` if it runs, or if it would
     stay because the cluster has its offsets."""
     facts = named(await take(engine), name, kind)

@@ -114,7 +114,7 @@ class TopicLag(Struct, frozen=True):
     lag_seconds: float | None
 
 
-class Consumer(Struct, frozen=True):
+class ConsumerSummary(Struct, frozen=True):
     """A consumer of any kind. `cause`: a code for `why` it is in its state. `lag`: null if unknown,
     and a lower bound if `unknown` has a reason. `source`, `sinks`: databases."""
 

@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.explain.findings import counted, seconds
-from aegis_cluster.monitoring.model import Consumer, LastError, TopicLag, kind_of, name_of
+from aegis_cluster.monitoring.model import ConsumerSummary, LastError, TopicLag, kind_of, name_of
 from aegis_cluster.wire.messages.reports import SILENT, Report
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class _Verdict(NamedTuple):
     why: str
 
 
-def judged(facts: Facts, stuck_s: float | None = None) -> Consumer:
+def judged(facts: Facts, stuck_s: float | None = None) -> ConsumerSummary:
     """stuck_s: in the place of `STUCK_S`."""
     row, tasks = facts.reported, facts.tasks
     report = (row and row.report) or _UNREPORTED
@@ -52,7 +52,7 @@ def judged(facts: Facts, stuck_s: float | None = None) -> Consumer:
     has_given_up = bool(tasks and (tasks.parked or tasks.dead))
     fault = row and row.fault
     by_topic = groupby(sorted(facts.behind, key=lambda it: it.topic), lambda it: it.topic)
-    return Consumer(
+    return ConsumerSummary(
         kind_of(facts),
         name_of(facts.subject),
         *verdict,

@@ -21,7 +21,7 @@ from aegis_cluster.explain.findings import counted, listed, seconds
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import causes, lookup
 from aegis_cluster.monitoring.census import INCOMPLETE, Found, census_of
-from aegis_cluster.monitoring.model import KINDS, Consumer
+from aegis_cluster.monitoring.model import KINDS, ConsumerSummary
 from aegis_cluster.monitoring.states import judged
 
 if TYPE_CHECKING:
@@ -102,8 +102,8 @@ async def status_with_consumers(
     return view | {"consumers": consumers, "consumers_unknown": found.unknown}
 
 
-def _consumers_in(view: dict[str, Any]) -> list[Consumer]:
-    return msgspec.convert(view.get("consumers", []), list[Consumer])
+def _consumers_in(view: dict[str, Any]) -> list[ConsumerSummary]:
+    return msgspec.convert(view.get("consumers", []), list[ConsumerSummary])
 
 
 def troubled_consumers(view: dict[str, Any]) -> Iterator[str]:
@@ -112,7 +112,7 @@ def troubled_consumers(view: dict[str, Any]) -> Iterator[str]:
         yield listed(map(_trouble, troubled), 4)
 
 
-def _trouble(it: Consumer) -> str:
+def _trouble(it: ConsumerSummary) -> str:
     if it.tasks and (it.state == "running" or not it.lag) and it.state != "failed":
         given_up = it.tasks.parked + (it.tasks.dead or 0)
         return f"{it.label} has given up {counted(given_up, 'task')}"
@@ -131,7 +131,7 @@ def show_consumers(view: dict[str, Any]) -> None:
         note(unknown)
 
 
-def _show(consumers: Sequence[Consumer], empty: str, told: int | None = None) -> None:
+def _show(consumers: Sequence[ConsumerSummary], empty: str, told: int | None = None) -> None:
     columns = ("consumer", "kind", "state", "lag", "oldest", "last error")
     show(columns, map(_row, consumers), empty=empty)
     for it in (it for it in consumers if it.tasks):
@@ -145,7 +145,7 @@ def _show(consumers: Sequence[Consumer], empty: str, told: int | None = None) ->
         say(f"{it.name}: {it.why}{error} See `{causes.explaining(it)}`.", colour="yellow")
 
 
-def _row(it: Consumer) -> tuple[object, ...]:
+def _row(it: ConsumerSummary) -> tuple[object, ...]:
     error, lag = it.last_error, amount(it.lag)
     return (
         it.name,

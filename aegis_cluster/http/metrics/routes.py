@@ -51,9 +51,14 @@ class MetricRoutes:
         self._connectors = Connectors()
 
     def routes(self) -> list[Declared]:
-        of_cluster = Declared("/metrics", {"GET": (Open.TO_USERS, self._of_cluster)})
-        of_node = Declared("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)})
-        return [of_cluster] if self._node is None else [of_cluster, of_node]
+        return [
+            self.of_cluster(),
+            Declared("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)}),
+        ]
+
+    def of_cluster(self) -> Declared:
+        """The only route if there is no node."""
+        return Declared("/metrics", {"GET": (Open.TO_USERS, self._of_cluster)})
 
     async def close(self) -> None:
         await self._figures.close()

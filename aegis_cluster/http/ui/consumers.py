@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call
     from aegis_cluster.http.ui.watch import Watch
     from aegis_cluster.monitoring.census import Found
-    from aegis_cluster.monitoring.model import Consumer
+    from aegis_cluster.monitoring.model import ConsumerSummary
 
 
 async def visible(watch: Watch, call: Call) -> Found:
@@ -33,5 +33,5 @@ async def listed(watch: Watch, call: Call) -> shapes.Consumers:
     return shapes.Consumers(len(rows), troubled, page(call, rows), found.unknown)
 
 
-def _words(row: Consumer) -> str:
+def _words(row: ConsumerSummary) -> str:
     return " ".join([row.label, row.state, *row.reads, *row.writes]).casefold()

@@ -96,7 +96,7 @@ async def dashboard(
     engines = Engines(lambda _: connect())
     metrics = MetricRoutes(session, None)
     table = [
-        *metrics.routes(),
+        metrics.of_cluster(),
         *DataRoutes(engines, dashboard_routes(watch)).routes(),
         *page_routes(Open.TO_ALL),
         *SchemaRoutes(session, Examiner(workers.answer)).routes(),
@@ -116,7 +116,7 @@ async def dashboard(
         ends.callback(server.close)
         if for_metrics is not None:
             monitor = Entrance(gate, has_users=False, is_monitor=True)
-            only = application(metrics.routes(), monitor, host=for_metrics.getsockname()[0])
+            only = application([metrics.of_cluster()], monitor, host=for_metrics.getsockname()[0])
             accept = partial(Connection, config_of(only), state, {})
             server = await asyncio.get_running_loop().create_server(accept, sock=for_metrics)
             ends.callback(server.close)

@@ -562,7 +562,7 @@ class Consumers(Struct):
 
     total: int
     troubled: int
-    consumers: list[model.Consumer]
+    consumers: list[model.ConsumerSummary]
     unknown: str | None = None
 
 
@@ -584,4 +584,4 @@ class Explanation(Struct):
     blocked: bool
     summary: str
     findings: list[Finding]
-    consumer: model.Consumer | None = None
+    consumer: model.ConsumerSummary | None = None
