@@ -137,7 +137,7 @@ def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
             node.name,
             node.shape,
             topic,
-            _names_behind(topology, node),
+            names_behind(topology, node),
             tuple(tuple(sorted(_at(topology, origins, port))) for port in node.inputs),
             _fields(topology, node),
             isinstance(node.spec, TableSpec) and node.spec.is_automatic,
@@ -220,7 +220,7 @@ def _writer(topology: Topology, port: Port) -> Node:
     return node
 
 
-def _names_behind(topology: Topology, step: Node) -> tuple[str, ...]:
+def names_behind(topology: Topology, step: Node) -> tuple[str, ...]:
     names = {node.name if node.is_stateful else sink_name(node) for node in topology.behind([step])}
     return tuple(sorted(names - {""}))
 

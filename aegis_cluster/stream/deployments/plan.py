@@ -18,6 +18,7 @@ from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.deployments import fill_paths, functions
 from aegis_cluster.stream.deployments.deployment import (
     Fill,
+    names_behind,
     sink_name,
     sink_names,
     stored_steps,
@@ -110,16 +111,24 @@ def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
 
 
 def _with_stored_outputs(topology: Topology, stored: Deployment) -> Topology:
-    """Release 0.4 adds the table's name to that of an output behind a repartition. A new one gets
-    such a name too, for a rollback, but keeps it when its table changes."""
-    names = [step.name for step in stored.steps if step.is_output]
-    nodes = list(topology.nodes)
+    """Give each output the name under which it knows what it has sent, though its table may have
+    changed. Release 0.4 adds the table's name to that of one behind a repartition, so a new one
+    gets such a name too, for a rollback."""
+    left = {step.name: step.behind for step in stored.steps if step.is_output}
     later = {node.number for topic in topology.repartitions for node in topology.stateful(topic)}
-    for node in topology.nodes:
-        if isinstance(node.spec, TableOutput) and node.name not in names:
-            found = (name for name in names if name.rpartition("/")[0] == node.name)
-            ending = f"/{node.spec.inputs[0].lineage}" if node.number in later else ""
-            nodes[node.number] = replace(node, name=next(found, node.name + ending))
+    nodes, new = list(topology.nodes), []
+    for node in (node for node in topology.nodes if isinstance(node.spec, TableOutput)):
+        if found := [name for name in left if node.name in (name, name.rpartition("/")[0])]:
+            del left[found[0]]
+            nodes[node.number] = replace(node, name=found[0])
+        else:
+            new.append(node)
+    readers = [names_behind(topology, node) for node in new] if left else [()] * len(new)
+    for node, own in zip(new, readers, strict=True):
+        name = f"{node.name}/{node.spec.inputs[0].lineage}" if node.number in later else node.name
+        found = [old for old, behind in left.items() if behind == own and "/changes" in old]
+        is_successor = own and "/changes" in name and len(found) == readers.count(own) == 1
+        nodes[node.number] = replace(node, name=found[0] if is_successor else name)
     return Topology(topology.application_id, tuple(nodes))
 
 

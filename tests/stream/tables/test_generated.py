@@ -101,6 +101,8 @@ def long_rebuilds(monkeypatch):
         (5, 1, 1, CHANGES),
         (6, 1, 3, CHANGES),
         (7, 2, 1, CHANGES),
+        (5, 2, 1, CHANGES),
+        (6, 2, 3, CHANGES),
     ],
 )
 def test_results_stay_right_through_deployments_resets_and_expiry(

@@ -131,6 +131,39 @@ def test_a_revision_may_change_any_step(shop, partitions):
 
 
 @pytest.mark.parametrize("partitions", [1, 3])
+@pytest.mark.parametrize("is_function", [True, False])
+def test_a_sink_without_a_name_gets_the_deletions_of_an_added_filter(shop, is_function, partitions):
+    def app(revision):
+        sums = joined(shop.app(revision=revision)).group_by("country").aggregate(Sum("total"))
+        for country in ["Ghana", "Nepal"][:revision]:
+            sums = sums.filter(lambda key, _, other=country: key != other, with_key=True)
+        if is_function:
+            return sums.sink(lambda *row: sent.append(row), with_key=True)
+        return sums.changes.sink("out")
+
+    capture(shop, partitions=partitions)
+    for revision, rows in enumerate([[*REVENUE.items()], [("Ghana", None)], [("Nepal", None)]]):
+        sent = []
+        assert (finish(shop, app(revision)) or sorted(sent)) == rows
+
+
+@pytest.mark.release
+def test_a_paused_worker_reads_its_tables_again_after_a_gap(shop):
+    capture(shop)
+    running = shop.start(report(shop))
+    shop.until("it is right", lambda: shown(shop) == REVENUE)
+    shop.run(running.pause())
+    running._member._subscriber.pause()  # or it would fetch the changes in time
+    capture(shop, NO_GHANA)
+    shop.expire("shop")
+    running._member._subscriber.resume()
+    with connector(shop):
+        shop.run(running.finish())
+    assert shop.payloads("out")[3:] == [None]
+    assert snapshot_rows(shop) == 23
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
 def test_a_reset_sends_the_difference_and_fills_an_emptied_topic(shop, partitions):
     capture(shop, partitions=partitions)
     finish(shop, report(shop))
