@@ -98,7 +98,8 @@ class Committer:
         # The files come after the transaction: one that is behind catches up from its changelog,
         # but one that is ahead would count records twice.
         for partition, store in tasks.stores.items():
-            if partition in cycle.changed or is_due:
+            # An idle task may have changes that no transaction has had, such as its migration.
+            if partition in cycle.changed or (is_due and not tasks[partition].state.changes):
                 offset, fingerprint = written.get(partition, (None, 0))
                 store.commit(offset, now_ms() if is_due else None, fingerprint)
         self.count += 1

@@ -102,7 +102,7 @@ def long_rebuilds(monkeypatch):
         (6, 1, 3, CHANGES),
         (7, 2, 1, CHANGES),
         (5, 2, 1, CHANGES),
-        (6, 2, 3, CHANGES),
+        (6, 2, 1, CHANGES),
     ],
 )
 def test_results_stay_right_through_deployments_resets_and_expiry(

@@ -22,6 +22,8 @@ from aegis_cluster.errors import (
 from aegis_cluster.schemas.catalog import Catalog
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.stream import Count, Sum, TableSink, changes
+from aegis_cluster.stream.deployments.application import Application
+from aegis_cluster.stream.deployments.migration import GENERATION
 from aegis_cluster.stream.runtime import commit_cycle, feed_rows, rebuild_work
 from aegis_cluster.stream.tables import base
 from chaos.cdc.databases import read_tables, run
@@ -429,6 +431,19 @@ def test_a_backlog_of_small_frames_takes_few_requests_for_the_catalog(shop, monk
     finish(shop, report(shop))
     assert table(shop)["Chile"] == 160
     assert len(requests) < 20
+
+
+def test_the_migration_of_an_idle_task_reaches_its_changelog_after_a_refused_commit(shop):
+    """Otherwise its next worker would migrate it again, and so give up its rows."""
+    app = shop.totals()
+    app.source("customers").aggregate(Count(), name="customers").sink("more")
+    running = shop.start(app)
+    shop.order(1)
+    shop.until("the busy task has committed", lambda: shop.records("out"))
+    running._tasks.go_back()
+    shop.publish("customers", "Ann", key="ann")
+    shop.run(running.finish())
+    assert shop.run(Application(shop.engine, "app").saved("customers", GENERATION))
 
 
 # ---- queries
