@@ -123,7 +123,7 @@ def _with_stored_outputs(topology: Topology, stored: Deployment) -> Topology:
             nodes[node.number] = replace(node, name=found[0])
         else:
             new.append(node)
-    readers = [names_behind(topology, node) for node in new] if left else [()] * len(new)
+    readers = [names_behind(topology, node) if left else () for node in new]
     for node, own in zip(new, readers, strict=True):
         name = f"{node.name}/{node.spec.inputs[0].lineage}" if node.number in later else node.name
         found = [old for old, behind in left.items() if behind == own and "/changes" in old]
