@@ -10,6 +10,7 @@ from __future__ import annotations
 import socket
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import owners
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.security.keys import (
     KeyList,
@@ -72,6 +73,7 @@ def new_operator(config: NodeConfig) -> PublicKey | None:
     file = config.data / OPERATOR_NAME
     try:
         with_room(RealDisk(), str(config.data), lambda: replace_pair(pair, file))
+        owners.give(file)
     except OSError as error:
         if error.errno not in NO_ROOM or not file.exists():
             raise

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import owners
 from aegis_cluster.config import DEFAULT_FILE, load_streaming_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.security.keys import (
@@ -116,6 +117,7 @@ def _write_client_file(directory: Path) -> None:
     file = directory / DEFAULT_FILE
     if not file.exists():
         file.write_text(_CLIENT_KEYS, encoding="utf-8")
+        owners.give(file)
     elif load_streaming_config(file).security.key is None:
         error = ConfigError(
             f"{file} names no keys, and the cluster is to have some. Add these lines:",
