@@ -42,7 +42,7 @@ NODES = (
     "node.view", "node",
 )  # fmt: skip
 CLIENTS = (
-    "client.tracing",
+    "client.tracing", "client.outputs",
     "client.connection", "client.admin", "client.home_loop", "client.reporter",
     "client.session", "client.message",
     "client.topics", "client.health", "client.read", "client.publish", "client.subscriptions",

@@ -37,6 +37,7 @@ TOLD = {
     "shards per node": limits.SHARDS_PER_NODE_MAX,
     "public keys per directory": limits.KEYS_PER_LIST_MAX,
     "leases": limits.LEASES_MAX,
+    "monitored consumers of a topic, beside its groups": limits.REPORTS_OF_ANCHOR_MAX,
 }
 
 

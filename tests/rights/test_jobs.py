@@ -108,7 +108,7 @@ def test_the_advice_of_errors_is_enough_also_on_another_machine(live, features, 
 @pytest.mark.usefixtures("without_presets")
 def test_the_commands_of_an_audit_are_enough_also_on_another_machine(live, features):
     def enforce(app):
-        app.cluster.sleep(len(features))  # entries are limited to 20 a second
+        app.cluster.sleep(2 * len(features))  # entries are limited to 20 a second
         commands = {row["command"] for row in missing(app)} - {None}
         for command in sorted(commands):
             app.cluster.aegis(command.removeprefix("aegis "))
