@@ -418,7 +418,7 @@ def test_settings_take_durations_as_text() -> None:
     assert settings.idle_timeout == timedelta(seconds=3)
     assert settings.max_ahead_ms == 3_600_000
     for name in given:
-        for bad in ("soon", 5):
+        for bad in ("soon", -5):
             with pytest.raises(ConfigError, match=name):
                 ProcessorSettings.of({name: bad})
     with pytest.raises(ConfigError, match="commit_interval"):
