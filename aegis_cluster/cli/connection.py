@@ -243,6 +243,11 @@ def _directory_in(bootstrap: str | None) -> Path | None:
     path = Path(os.path.expanduser(bootstrap.strip()))
     if os.path.exists(path / IDENTITY_NAME):
         return path
+    if os.path.isdir(path) and any(path.glob("node-*.toml")):
+        raise ConfigError(
+            f"The directory {bootstrap!r} has the files of a cluster's nodes. Run the command in"
+            " the directory above it without --bootstrap, or name the nodes by host and port."
+        )
     if _may_create(bootstrap):
         with suppress(ConfigError):
             return path if isinstance(locate(bootstrap.strip(), None), Path) else None

@@ -170,6 +170,27 @@ def test_reload_follows_the_files_also_from_a_start_that_fails(site):
         assert running.code() == 0
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("kind", ["worker", "stream"])
+def test_sighup_follows_a_link_to_the_next_release(site):
+    current = site.path / "current"
+    for version in (2, 1):
+        site.write(version)
+        (release := site.path / f"release-{version}").mkdir()
+        (site.path / "app.py").rename(release / "app.py")
+        (release / "notes").symlink_to(site.path / "notes")
+    current.symlink_to("release-1")
+    words = *WORDS[site.kind].split(), f"--bootstrap={site.path / 'data'}", f"--health={site.port}"
+    with program(current, "aegis_cluster.cli", *words, PWD=str(current)) as running:
+        site.expect(1, 1)
+        (site.path / "next").symlink_to("release-2")
+        (site.path / "next").rename(current)
+        (site.path / "release-1" / "output-0").rename(current / "output-0")
+        running.process.send_signal(signal.SIGHUP)
+        until_replaced(site, running, 1)
+        site.expect(2, 2)
+
+
 @pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "code"), [("worker", 0), ("stream", 0), ("project", 0), ("cdc", 130)]

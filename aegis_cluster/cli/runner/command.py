@@ -139,15 +139,17 @@ def _run_parent(
 
     program = launch.program
     needs_parent = program.restarts or launch.processes > 1 or reloads or system.is_init()
-    # Both are made before the user's module can change the path or the environment.
-    words, variables = _child_command(), dict(os.environ)
+    # These are made before the user's module can change the path or the environment.
+    words = _child_command()
+    variables = os.environ | connection_variables(bootstrap)
+    directory = _linked_directory()
     with ExitStack() as stack:
         stack.enter_context(prepared_logging(settings.log_level, settings.log_format))
         if not needs_parent:
             program.load()
         parent = Parent(
             program,
-            partial(ChildProcess, words, variables | connection_variables(bootstrap)),
+            partial(ChildProcess, words, variables, directory),
             settings,
             Settler(engine, is_directory=bool(bootstrap) and engine().is_embedded),
             launch.processes,
@@ -157,6 +159,14 @@ def _run_parent(
         if health is not None:
             stack.enter_context(serving_probes(health, parent.troubles))
         return asyncio.run(parent.run())
+
+
+def _linked_directory() -> str | None:
+    """Return the current directory as the shell has entered it, if that was through a symbolic
+    link. A deployment may point it to another release."""
+    entered = os.environ.get("PWD", "")
+    is_here = os.path.isabs(entered) and os.path.realpath(entered) == os.getcwd()
+    return entered if is_here and entered != os.getcwd() else None
 
 
 def _child_command() -> list[str]:

@@ -64,12 +64,18 @@ class ChildProcess:
     """A child with its programs and its scoreboard. Raises `OSError`."""
 
     def __init__(
-        self, command: Sequence[str], variables: Mapping[str, str], settings: Settings
+        self,
+        command: Sequence[str],
+        variables: Mapping[str, str],
+        directory: str | None,
+        settings: Settings,
     ) -> None:
         tree = ProcessTree.new()
         self.board, descriptor = Scoreboard.create(Status(settings, tree))
         with open(descriptor, "rb") as file:
-            self._process, self._tree = tree.start(command, variables, stdin=file, stdout=None)
+            self._process, self._tree = tree.start(
+                command, variables, stdin=file, stdout=None, cwd=directory
+            )
         self.pid = self._process.pid
         self.code: int | None = None
         self.error: BaseException | None = None
