@@ -21,8 +21,10 @@ from aegis_cluster.basics.build import is_compiled
 from aegis_cluster.basics.printable import visible, visible_lines
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import (
+    Sentences,
     escape_unwritable,
     note,
+    say,
     terminal_width,
     wrapped,
     write,
@@ -203,6 +205,8 @@ def run(arguments: Sequence[str]) -> int:
         return _failed(error, WRONG_USAGE, f"{signs!r} cannot be written as {error.encoding}.")
     except (Exception, InvariantBroken) as error:  # noqa: BLE001 - the top of the program
         return _failed(error, FAILED, f"internal error ({type(error).__name__}): {error}")
+    finally:
+        Sentences.are_json = False
     return result if isinstance(result, int) else 0
 
 
@@ -264,6 +268,6 @@ def _failed(error: BaseException, code: int, text: str) -> int:
     lister = _LISTERS.get(type(error).__name__)
     if lister is not None:
         text = f"{text.removesuffix('.')}. `aegis {lister} list` shows all that exist."
-    note(f"aegis: {text}")
+    say(f"aegis: {text}", err=True, level="error")
     write(*getattr(error, "__notes__", ()), err=True)  # lines of a log or a file
     return code

@@ -147,7 +147,7 @@ def test_sighup_restarts_with_the_new_code_unless_that_cannot_be_loaded(site):
         site.expect(2, 3)
         running.process.terminate()
         assert running.code() == 0
-    logged = [json.loads(line) for line in running.said.splitlines() if line.startswith("{")]
+    logged = [json.loads(line) for line in running.said.splitlines()]
     assert [line["level"] for line in logged if "old code" in line["message"]] == ["error"]
     assert "Traceback" not in running.said
     if site.kind != "cdc":

@@ -13,11 +13,13 @@ import json
 import os
 import re
 import sys
+import time
 from collections.abc import Iterable
 from typing import Any, Final
 
 import click
 
+from aegis_cluster.basics.json_log import json_line
 from aegis_cluster.basics.printable import visible
 
 _COLUMNS: Final = 80
@@ -39,8 +41,18 @@ def escape_unwritable() -> None:
         sys.stdout.reconfigure(errors="aegis-escape")
 
 
-def say(*lines: str, colour: str | None = None, err: bool = False) -> None:
-    """Print sentences for people. err: to standard error."""
+class Sentences:
+    """are_json: whether they are printed as the lines of a log in JSON, for its collector."""
+
+    are_json = False
+
+
+def say(*lines: str, colour: str | None = None, err: bool = False, level: str = "info") -> None:
+    """Print sentences for people. err: to standard error. level: for a log in JSON."""
+    if Sentences.are_json:
+        fields = {"process": os.getpid(), "job": None, "source": "aegis"}
+        write(*(json_line(time.time(), level, line, **fields) for line in lines), err=err)
+        return
     columns = terminal_width(err=err)
     for line in lines:
         for part in wrapped(visible(line), columns):

@@ -27,6 +27,7 @@ from aegis_cluster.cli.connection import (
     connection_variables,
     timeout_option,
 )
+from aegis_cluster.cli.output.terminal import Sentences
 from aegis_cluster.cli.runner.probe import probe_address, serving_probes
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ def long_running(make: Callable[..., Launch]) -> Callable[..., int]:
         from aegis_cluster.cli.runner.scoreboard import Settings
 
         launch = make(**own)
+        Sentences.are_json = log_format == "json"
         if child_of is not None:
             from aegis_cluster.cli.runner.host import run_child
 
