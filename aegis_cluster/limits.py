@@ -370,6 +370,8 @@ STREAM_BATCH_TERMS_MAX: Final = 500_000
 """The same within one batch, whose records may each be in thousands of hopping windows."""
 STREAM_PAGE_ROWS: Final = 1_000
 """Rows of a live table that a step reads or passes on at once."""
+STREAM_MERGED_CHANGES_MAX: Final = 50_000
+"""Changes after which a view that is behind shows its next consistent result."""
 STREAM_RELEASE_RECORDS: Final = 2_000
 """Records that have waited for a join, and are processed in one go."""
 

@@ -295,6 +295,13 @@ def _database(directory: Path, address: str) -> object:
     return address.startswith(POSTGRES), server.removesuffix(":5432"), name or rest, chosen
 
 
+def source_at(address: str, **options: Any) -> Source:
+    """Return the source with an address as in `cdc.source`. Raises `ConfigError`, `Misuse`."""
+    if not address.startswith((SQLITE, *POSTGRES, *MYSQL)):
+        raise ConfigError(f"The source's address is unknown; allowed: {_KEYS['source'][1]}.")
+    return _source(Path(), {"source": address, **options})
+
+
 def target_at(address: str) -> Target:
     """Return the target with an address as in `cdc.mirror.target`. Raises `ConfigError`."""
     if not address.startswith((SQLITE, *POSTGRES)):

@@ -120,6 +120,7 @@ COMMANDS: Final = {
     "later": ("topics.delayed_commands:later", "List and cancel delayed messages."),
     "event": ("event_commands:event", "Append and load events, and build tables from them."),
     "stream": ("stream_commands:stream", "Run, check, reset and delete stream processors."),
+    "view": ("view_commands:view", "Keep materialized views of a database up to date."),
     "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),
     "explain": ("explain_commands:explain", "Explain why something makes no progress."),
     "doctor": ("doctor.command:doctor", "Check limits, clock, disk, ports and listeners."),

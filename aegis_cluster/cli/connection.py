@@ -270,7 +270,7 @@ def _may_create(bootstrap: str) -> bool:
         context = context.parent
     if bootstrap == os.environ.get(BOOTSTRAP_VARIABLE):
         return {"backup", "cluster", "node", "doctor"}.isdisjoint(words)
-    return " ".join(words) in ("topic create", "worker", "ui", "cdc run", "stream run")
+    return " ".join(words) in ("topic create", "worker", "ui", "cdc run", "stream run", "view run")
 
 
 def require_nodes(bootstrap: str | None) -> None:

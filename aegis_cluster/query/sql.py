@@ -25,6 +25,7 @@ from aegis_cluster.query.bounds import bounds_of, named_in
 from aegis_cluster.query.records import Records
 from aegis_cluster.query.statement import TOPICS, parsed
 from aegis_cluster.query.table import TopicTable, until_confirmed
+from aegis_cluster.query.trees import SETTINGS, sentence_of
 from aegis_cluster.query.wanted import Wanted, types_by_topic
 
 if TYPE_CHECKING:
@@ -35,10 +36,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _Field: TypeAlias = "tuple[TopicTable, Path]"
 
-_SETTINGS: Final = {
-    "autoinstall_known_extensions": False,  # it would download code
-    "python_enable_replacements": False,  # a name would find a variable of this module
-}
 _CONFINING: Final = """
     SET threads = 2;
     SET autoload_known_extensions = false;
@@ -123,7 +120,7 @@ def run_query(
 
             return _result(connection, statement, source, parameters, types or {}, take_from)
         except (duckdb.Error, OSError, pa.ArrowException) as error:
-            raise QueryFailed(f"The query has failed. {_sentence(error)}") from error
+            raise QueryFailed(f"The query has failed. {sentence_of(error)}") from error
 
 
 @cache
@@ -132,7 +129,7 @@ def _database(confined_to: int | None) -> Any:
     spill = "" if confined_to else mkdtemp(prefix="aegis-sql-")
     if spill:
         atexit.register(shutil.rmtree, spill, ignore_errors=True)
-    settings: Any = _SETTINGS | {"temp_directory": spill}
+    settings: Any = SETTINGS | {"temp_directory": spill}
     database = duckdb.connect(config=settings)
     database.execute("SET GLOBAL TimeZone = 'UTC'")
     if confined_to:
@@ -297,10 +294,7 @@ def _result(
         empty = (name for name, table in tables.items() if not table.has_fields)
         hints = [f"{name} has no message whose fields can be read." for name in empty]
         hints += [remark for table in tables.values() for remark in table.remarks()]
-        raise QueryFailed(" ".join(["The query has failed.", *hints, _sentence(error)])) from error
+        raise QueryFailed(
+            " ".join(["The query has failed.", *hints, sentence_of(error)])
+        ) from error
     return result, [*of_tables, *remarks]
-
-
-def _sentence(error: Exception) -> str:
-    """DuckDB's words, without its copy of the query."""
-    return " ".join(str(error).split("\n\nLINE")[0].split())

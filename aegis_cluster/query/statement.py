@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import duckdb
 
 from aegis_cluster.errors import Misuse
+from aegis_cluster.query.trees import nodes_in, tables_in, tree_of
 
 _COLUMN_OFFSET: Final = re.compile(rb"offset(?!\w|\s*[\d?$(])", re.IGNORECASE)
 """The word, unless a count follows as in `LIMIT 5 OFFSET 10`."""
@@ -62,24 +63,24 @@ class Statement(NamedTuple):
 def parsed(connection: Any, text: str) -> Statement:
     """Parse a query. Raises `Misuse` for anything but one query."""
     explain, text = _without_explain(text)
-    tree = _tree(connection, text)
+    tree = tree_of(connection, text)
     if tree["error"]:
         text = _with_offset_quoted(text)
-        tree = _tree(connection, text)
+        tree = tree_of(connection, text)
     if tree["error"] and tree["error_type"] == "parser":
         raise Misuse(f"The query is not valid SQL: {tree['error_message']}.{_hint(text)}")
     if tree["error"] and re.search(r"\bpivot\b", text, re.IGNORECASE):
         raise Misuse("PIVOT needs the values for its columns, as in ON city IN ('Oslo', 'Rome').")
     if tree["error"] or len(tree["statements"]) != 1:
         raise Misuse("Give one query, such as SELECT or DESCRIBE. SQL cannot change topics.")
-    nodes = list(_nodes(tree))
+    nodes = list(nodes_in(tree))
     if any(node.get("type") == "SHOW_REF" and node.get("query") is None for node in nodes):
         if not _SHOW_TABLES.search(text):
             raise Misuse("Each topic is a table, and SHOW TABLES names them.")
         return parsed(connection, explain + _SHOW_TABLES.sub(f'FROM "{TOPICS}"', text))
     columns = frozenset(name for node in nodes for name in _names(node))
     casts = [node for node in nodes if node.get("class") == "CAST"]
-    tables = list(_tables(tree))
+    tables = list(tables_in(tree))
     names = [
         ".".join(filter(None, (t["catalog_name"], t["schema_name"], t["table_name"])))
         for t in tables
@@ -123,12 +124,12 @@ def _names(node: dict[str, Any]) -> Iterator[str]:
     if re.search("extract|->", str(node.get("function_name", node.get("type"))).lower()):
         parts = node.get("children") or node.get("arguments") or []
         if not _columns_in(parts[:1]) & {"payload", "headers"}:
-            texts = (each["text"] for each in _nodes(parts[1:]) if each.get("kind") == "STRING")
+            texts = (each["text"] for each in nodes_in(parts[1:]) if each.get("kind") == "STRING")
             yield from (text.removeprefix("$.") for text in texts)
 
 
 def _columns_in(tree: Any) -> set[str]:
-    return {node["column_names"][-1].lower() for node in _nodes(tree) if node.get("column_names")}
+    return {node["column_names"][-1].lower() for node in nodes_in(tree) if node.get("column_names")}
 
 
 def _ordered(nodes: list[Any]) -> frozenset[str]:
@@ -217,37 +218,6 @@ def _takes_all(node: dict[str, Any], tables: set[str]) -> bool:
         or node.get("ref_type") == "NATURAL"
         or ".".join(node.get("column_names", "?")).lower() in tables
     )
-
-
-def _tree(connection: Any, text: str) -> Any:
-    return json.loads(connection.execute("SELECT json_serialize_sql(?)", [text]).fetchall()[0][0])
-
-
-def _nodes(tree: Any) -> Iterator[dict[str, Any]]:
-    ahead = [tree]
-    while ahead:
-        node = ahead.pop()
-        if isinstance(node, dict):
-            yield node
-            ahead += node.values()
-        elif isinstance(node, list):
-            ahead += node
-
-
-def _tables(tree: Any) -> Iterator[dict[str, Any]]:
-    """The nodes that name a table, unless a WITH before them has defined it."""
-    ahead: list[tuple[Any, frozenset[str]]] = [(tree, frozenset())]
-    while ahead:
-        node, own = ahead.pop()
-        if isinstance(node, list):
-            ahead += [(item, own) for item in node]
-        elif isinstance(node, dict):
-            for defined in node.get("cte_map", {}).get("map", ()):
-                ahead.append((defined["value"], own))
-                own |= {defined["key"].lower()}
-            ahead += [(item, own) for name, item in node.items() if name != "cte_map"]
-            if node.get("type") == "BASE_TABLE" and node["table_name"].lower() not in own:
-                yield node
 
 
 def _with_offset_quoted(text: str) -> str:

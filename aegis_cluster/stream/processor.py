@@ -18,6 +18,7 @@ from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.service import Part, Service
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX, TOPIC_NAME_CHARS_MAX
+from aegis_cluster.query.calls import require
 from aegis_cluster.stream import describe
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of
@@ -25,7 +26,7 @@ from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.deployments.deploy import planned
 from aegis_cluster.stream.deployments.deployment import has_message_keys
 from aegis_cluster.stream.event_time import time_reader
-from aegis_cluster.stream.other_sources import feed_source
+from aegis_cluster.stream.other_sources import changes, feed_source
 from aegis_cluster.stream.running import ProcessorService, start
 from aegis_cluster.stream.runtime.columns import Columns, check_form
 from aegis_cluster.stream.runtime.pool import check_pooled
@@ -170,6 +171,44 @@ class StreamProcessor(Part):
         return _LiveTable(
             self, self._add("table", made, (self._add("source", reader, (), None),), name)
         )
+
+    def sql(
+        self,
+        query: str,
+        *,
+        name: str,
+        feed: str | None = None,
+        key: str | Sequence[str] | None = None,
+    ) -> Table:
+        """Return a table that stays equal to the result of a query, in DuckDB's SQL. Its rows are
+        dicts. It needs the extra `sql`.
+
+        query: a `SELECT` over the captured tables of one feed, such as `shop.orders`, and over the
+        views that this processor has got before, by their names.
+
+        feed: that of the tables which the query names without one.
+
+        key: the columns that tell its rows apart. By default those of `GROUP BY` or `DISTINCT ON`,
+        if it selects them all. Otherwise, or with `()`, rows get a key of their own, `_row`.
+
+        Raises `ConfigError`. Columns are checked by `start`.
+        """
+        check_name("name", name)
+        if not isinstance(query, str):
+            raise refusal("query", query, "a SELECT, as text")
+        if feed is not None:
+            check_name("feed", feed)
+        names = None if key is None else keys.columns_in("key", key)
+        require("duckdb")
+        from aegis_cluster.stream.views.statements import view_of
+
+        earlier = {it.name: it.spec for it in self._nodes if isinstance(it.spec, specs.View)}
+        view = view_of(name, query, earlier, feed, names)
+        sources = (changes(view.feed, table) for table in view.tables)
+        tables = [self._captured(source, None, missing_ok=False)._live() for source in sources]
+        view = replace(view, inputs=tuple(table._input for table in tables))
+        port = self._add("view", view, tuple(table._port for table in tables), name)
+        return _LiveTable(self, port, view.key or (specs.ROW,))
 
     def describe(self, style: str = "text") -> str:
         """Return the topology as text, or as a diagram for Mermaid (`style="mermaid"`)."""

@@ -34,6 +34,7 @@ from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.sinks.table_sinks import Databases
 from aegis_cluster.stream.stores.state import MemoryStore, key_order
 from aegis_cluster.stream.tables.planner import distributed, with_snapshot_steps
+from aegis_cluster.stream.tables.specs import View
 from aegis_cluster.stream.topology import PooledMap, WriteRows
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.payload import (
@@ -82,6 +83,11 @@ class TopologyTestDriver:
     def __init__(self, processor: StreamProcessor, *, partitions: int = 1) -> None:
         if partitions < 1:
             raise Misuse(f"partitions = {partitions}; a topic has 1 or more.")
+        if any(isinstance(node.spec, View) for node in processor.topology.nodes):
+            raise Misuse(
+                "A view takes its types from a connector, which the test driver lacks. Test it with"
+                " a CDCEngine on a SQLite file."
+            )
         counts = dict.fromkeys(processor.topology.source_topics, partitions)
         self._topology = with_snapshot_steps(
             distributed(processor.topology, counts), (), may_add=False

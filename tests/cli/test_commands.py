@@ -86,7 +86,7 @@ def test_a_mistyped_command_is_answered_with_the_similar_one(
 
 
 NOT_FOR_SCRIPTS = {
-    *("cdc run", "node run", "stream run", "worker"),  # they run until they are stopped
+    *("cdc run", "node run", "stream run", "view run", "worker"),  # they run until they are stopped
     *("stream describe", "completion"),  # they have formats of their own
     "node health",  # its exit code is the answer
 }

@@ -228,6 +228,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "cdc verify": ["feed.toml"],
     "cdc snapshot": ["users"],
     "stream run": ["processor:processor"],
+    "view run": ["views.sql", "--source", "sqlite:shop.db", "--into", "sqlite:report.db"],
     "stream plan": ["processor:processor"],
     "stream reset": ["app"],
     "stream delete": ["app"],
@@ -287,6 +288,7 @@ def fails_with_a_sentence(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "input.txt").write_text("a line\n")
     (tmp_path / "feed.toml").write_text('[cdc]\nsource = "sqlite:shop.db"\n')
+    (tmp_path / "views.sql").write_text("CREATE MATERIALIZED VIEW v AS SELECT * FROM users")
     node = '[node]\nname = "new"\nbase_port = 7900\ndata = "new"\njoin = "127.0.0.1:7100"\n'
     (tmp_path / "node.toml").write_text(node)
     (tmp_path / "processor.py").write_text(PROCESSOR)

@@ -60,6 +60,7 @@ nav:
       - docs/guides/web.md
       - docs/guides/django.md
       - docs/guides/streams.md
+      - docs/guides/views.md
       - docs/guides/tables.md
       - docs/guides/events.md
       - docs/guides/cdc.md

@@ -55,7 +55,7 @@ class ConnectorProgram(Program):
         )
         with unlogged(log):
             followers = list(_followers(capture, config, self._skip))
-            await host.serve(engine, [_Capture(capture, config)], followers)
+            await host.serve(engine, [ShownCapture(capture, config)], followers)
         say(f"feed {capture.feed}: stopped")
 
     def exit_code(self, signal: int, *, was_ready: bool) -> int:
@@ -75,7 +75,7 @@ def _followers(
         yield Follower(capture, "publishing for Debezium", partial(capture.debezium, form))
 
 
-class _Capture(Service):
+class ShownCapture(Service):
     """Runs the connector, and shows what it does."""
 
     def __init__(self, capture: CDCEngine, config: ConnectorConfig) -> None:

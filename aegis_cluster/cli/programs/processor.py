@@ -43,11 +43,11 @@ class ProcessorProgram(Program):
     async def run(self, engine: StreamingEngine, host: Host) -> None:
         with guarded_descendants(), unlogged(LOG):
             processor = self._make(engine)
-            service = _Shown(processor, self._until_end, self._closes_windows)
+            service = ShownProcessor(processor, self._until_end, self._closes_windows)
             await host.serve(engine, [service])
 
 
-class _Shown(ProcessorService):
+class ShownProcessor(ProcessorService):
     """Shows a processor's restore, its start and its totals."""
 
     def __init__(self, processor: StreamProcessor, until_end: bool, closes_windows: bool) -> None:

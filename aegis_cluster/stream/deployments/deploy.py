@@ -27,7 +27,7 @@ from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
 from aegis_cluster.stream.deployments.layout import check_topics, laid_out, sources_of
-from aegis_cluster.stream.deployments.plan import Comparison, Facts, Plan
+from aegis_cluster.stream.deployments.plan import Comparison, Facts, Plan, StepPlan
 from aegis_cluster.stream.deployments.sink_checks import checked_sinks
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
@@ -56,11 +56,17 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         comparison = await survey.compare(is_preview=True)
         plan = comparison.plan
         await check_topics(engine, comparison.topology)
-        plan = replace(plan, warnings=(*plan.warnings, *await check_catalogs(engine, topology)))
+        catalogs = await check_catalogs(engine, topology)
+        steps = (_with_way(step, catalogs.ways.get(step.name)) for step in plan.steps)
+        plan = replace(plan, steps=tuple(steps), warnings=(*plan.warnings, *catalogs.warnings))
         refusals = await losses(app, comparison.topology, comparison.deployment)
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
         refusals = [str(error)]
     return replace(plan, refusals=(*plan.refusals, *refusals))
+
+
+def _with_way(step: StepPlan, way: str | None) -> StepPlan:
+    return replace(step, detail="; ".join(filter(None, (step.detail, way))))
 
 
 async def deployed(
@@ -85,8 +91,11 @@ async def _deployed(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
 ) -> Layout:
     app = Application(engine, topology.application_id)
-    for warning in await check_catalogs(engine, topology):
+    catalogs = await check_catalogs(engine, topology)
+    for warning in catalogs.warnings:
         LOG.warning("%s: %s", app.id, warning)
+    for view, way in catalogs.ways.items():
+        LOG.info("%s: view %s: %s.", app.id, view, way)
     try:
         while (layout := await _deploy(app, topology, settings)) is None:
             LOG.debug("Another process has deployed %s meanwhile.", app.id)

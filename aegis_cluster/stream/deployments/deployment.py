@@ -13,7 +13,14 @@ from msgspec import Struct, field
 
 from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.deployments.functions import digest_of
-from aegis_cluster.stream.tables.specs import DERIVED, CapturedTable, GroupBy, TableSpec, is_derived
+from aegis_cluster.stream.tables.specs import (
+    DERIVED,
+    CapturedTable,
+    GroupBy,
+    TableSpec,
+    View,
+    is_derived,
+)
 from aegis_cluster.stream.topology import (
     Call,
     Merge,
@@ -243,7 +250,7 @@ def _key_field(topology: Topology, port: Port) -> str:
     """Return what the keys at a port are; "" if that cannot be told."""
     node = _writer(topology, port)
     while node.inputs:
-        if isinstance(node.spec, Merge | CapturedTable | GroupBy):
+        if isinstance(node.spec, Merge | CapturedTable | GroupBy | View):
             return ""
         if isinstance(node.spec, Call) and node.spec.key_field is not None:
             return node.spec.key_field and f"the field {node.spec.key_field!r}"

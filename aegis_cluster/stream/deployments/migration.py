@@ -31,6 +31,7 @@ from aegis_cluster.stream.tables.specs import (
     CapturedTable,
     GroupBy,
     TableOutput,
+    View,
     is_derived,
     is_live,
 )
@@ -115,7 +116,7 @@ def _old_results(
     found = {}
     for number, label in labels.items():
         node = steps.get(name := name_in(label))
-        is_queried = node is not None and isinstance(node.spec, CapturedTable | GroupBy)
+        is_queried = node is not None and isinstance(node.spec, CapturedTable | GroupBy | View)
         if not (node and is_queried and label.endswith(f" {node.spec.detail}")):
             continue
         if name in progress.former:

@@ -148,6 +148,7 @@ class Comparison:
         self._old = {step.name: step for step in stored.steps}
         self._new = {step.name: step for step in stored_steps(self.topology)}
         self._is_revised = settings.revision > stored.revision or not stored.is_deployed
+        self._is_revised |= any(map(self._is_edited_view, stored.steps))
         self._refusals: list[str] = []
         self._gone = [name for name in self._old if self._is_gone(name)]
         dropped = (self._old[name] for name in self._gone)
@@ -194,6 +195,11 @@ class Comparison:
         return bool(self._refusals)
 
     # ---- live tables
+
+    def _is_edited_view(self, old: StoredStep) -> bool:
+        """A view's text says all that it does, so an edit needs no new revision."""
+        new = self._new.get(old.name)
+        return old.shape.startswith("View ") and (new is None or new.shape != old.shape)
 
     def _is_gone(self, name: str) -> bool:
         """Whether a step is not in the new topology, or is one of a live table that cannot use its

@@ -19,6 +19,7 @@ from aegis_cluster.wire.values import pack
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
+    from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.stream.database import DatabaseSink
     from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.runtime.watermarks import TaskTime
@@ -82,6 +83,10 @@ async def _keep_in_memory() -> None:
     """Spill nothing, for tasks without a worker."""
 
 
+async def _at_once(work: Callable[[], Any]) -> Any:
+    return work()
+
+
 async def _unfenced(sink: DatabaseSink, rows: list[Any]) -> dict[int, Exception]:
     return await sink.write(rows)
 
@@ -110,6 +115,10 @@ class Context:
     write_rows: Callable[[DatabaseSink, list[Any]], Awaitable[dict[int, Exception]]] = _unfenced
     spill: Callable[[], Awaitable[None]] = _keep_in_memory
     """Moves results and changes of state out of memory, if there are many. It commits nothing."""
+    in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _at_once
+    """Runs long work of a library, so that the worker stays in its group meanwhile."""
+    catalog: Catalog | None = None
+    """That of the task's feed, once it is known."""
     rebuild: Rebuild = field(init=False)
     consistency: Consistency = field(init=False)
 

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.subscriber import transactional_positions
@@ -105,6 +106,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         if partition in self.offsets.gaps:
             task.reload()
         task.context.spill = partial(self._spill, partition)
+        task.context.in_thread = in_thread_to_end
         return task
 
     @asynccontextmanager
@@ -200,6 +202,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         new = part_of(batch, done, len(batch)) if done else batch
         self.touch(partition)
         await self.catalogs.give_for(task, new.offsets[-1] + 1, fetched)
+        task.context.consistency.fetched = fetched
         await task.process(new, self.now_ms(), new.columns.appended_ms)
         task.last = Point(task.position, batch.columns.fingerprint)
         self.cycle.absorbed += task.absorbed(len(new))

@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster import versions
 from aegis_cluster.acl.feed_topics import how_to_allow
+from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.errors import AegisError, ConfigError, TopicNotFound
 from aegis_cluster.schemas.catalog import POSTGRES, may_be_indirect
@@ -21,6 +23,7 @@ from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.captured import Reading
 from aegis_cluster.stream.tables.declared import MOMENT
 from aegis_cluster.stream.tables.shapes import Refusal, Shapes
+from aegis_cluster.stream.tables.specs import View
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -40,15 +43,15 @@ MIGRATION_S: Final = 15.0
 """How long a worker waits for the rest of a migration that has taken away what it reads."""
 
 
-async def check_catalogs(engine: StreamingEngine, topology: Topology) -> list[str]:
-    """Return warnings about a topology. Raises `ConfigError` if it does not fit its catalogs."""
+async def check_catalogs(engine: StreamingEngine, topology: Topology) -> Catalogs:
+    """Return the catalogs of a topology. Raises `ConfigError` if it does not fit them."""
     catalogs, begun = Catalogs(engine, topology), engine.cluster.now()
     while True:
         with suppress(TopicNotFound):  # which `laid_out` explains
             await catalogs.look()
         refusals = catalogs.refusals
         if not refusals:
-            return catalogs.warnings
+            return catalogs
         if engine.cluster.now() - begun >= min(map(catalogs.patience_s, refusals)):
             raise _refused(refusals)
         await asyncio.sleep(ASK_EVERY_S)
@@ -109,6 +112,11 @@ class Catalogs:
         ]
         return [*hidden, *dict.fromkeys(self._shapes.warnings)]
 
+    @property
+    def ways(self) -> dict[str, str]:
+        """See `Shapes`."""
+        return self._shapes.ways
+
     def full_name(self, node: Node) -> str:
         """Return the name of a captured table with its schema; empty if that is not known."""
         table = self._shapes.tables.get(node.number)
@@ -145,7 +153,9 @@ class Catalogs:
     async def _derive(self, deadline: float) -> None:
         topics, nodes = self._cluster.metadata.topics, self._topology.nodes
         partitions = {feed: len(topics[feed].partitions) for feed in self._catalogs.keys() & topics}
-        self._shapes = Shapes(self._topology, self._catalogs, partitions)
+        derive = partial(Shapes, self._topology, self._catalogs, partitions)
+        has_views = any(isinstance(node.spec, View) for node in nodes)  # each takes DuckDB a moment
+        self._shapes = await in_thread_to_end(derive) if has_views else derive()
         self._partitions = partitions
         self._readings = {
             number: Reading.of(self._catalogs[nodes[number].spec.feed], table)

@@ -203,6 +203,7 @@ class Task:
         """Follow the catalog of the task's feed. readings: of its live tables, by node. since: the
         offset from which the feed fits it. has_types: whether texts may get their types.
         is_shared: whether the feed has other partitions."""
+        self.context.catalog = catalog
         for step in self.captured:
             if (reading := readings.get(step.node.number)) is not None:
                 await step.adopt(reading, since)
@@ -217,6 +218,7 @@ class Task:
                 root.reader = by_catalog(root.node.spec.reader, catalog, own, has_types=has_types)
         self._readers = {root.node.number: getattr(root, "reader", None) for root in self.roots}
         is_early = any(step.is_early for step in self.captured)
+        is_early |= any(isinstance(it.node.spec, specs.View) for it in self._steps.values())
         is_early |= any(output.keys.is_moving for output in self.outputs)
         read = [name for it in self._readers.values() if it for name in it.parts]
         self.context.consistency.expect(since if is_early else 0, self.position, read)
@@ -503,16 +505,24 @@ class Task:
                 if isinstance(step, SourceStep):
                     step.reader = self._readers.get(node.number, step.reader)
                 continue
-            is_end = isinstance(node.spec, spec.Repartition)
-            is_ordered = is_end and topology.repartition_topic(node) in self._ordered
-            kind = stateless.SendInOrderStep if is_ordered else _STEPS[type(node.spec)]
-            step = steps[node.number] = kind(node, context)
+            step = steps[node.number] = self._step_for(node, steps)
             delays = {i: _delay_after(steps[port.node], port.output) for i, port in inputs}
             step.delay = max(delays.values())
             step.shifts = [step.delay - delays.get(i, step.delay) for i in range(len(node.inputs))]
             for index, port in inputs:
                 steps[port.node].next.setdefault(port.output, []).append((step, index))
         return steps
+
+    def _step_for(self, node: Node, earlier: Mapping[int, Step]) -> Step:
+        context = self.context
+        if isinstance(node.spec, specs.View):
+            from aegis_cluster.stream.views.step import ViewStep  # it needs the extra `sql`
+
+            return ViewStep(node, context, [earlier[port.node] for port in node.inputs])
+        is_end = isinstance(node.spec, spec.Repartition)
+        if is_end and context.topology.repartition_topic(node) in self._ordered:
+            return stateless.SendInOrderStep(node, context)
+        return _STEPS[type(node.spec)](node, context)
 
 
 def _reads_clock(root: Node) -> bool:

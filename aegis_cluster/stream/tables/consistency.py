@@ -9,8 +9,9 @@ from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.limits import STREAM_MERGED_CHANGES_MAX
 from aegis_cluster.stream.stores.state import NEVER
-from aegis_cluster.stream.tables.specs import AwaitTable, CapturedTable, TableSpec
+from aegis_cluster.stream.tables.specs import AwaitTable, CapturedTable, TableSpec, View
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
@@ -55,6 +56,12 @@ class Consistency:
         """The offset after the last record; and the first one at which a point counts."""
         self.is_refused = False
         """Whether the topology does not fit the feed's catalog, as during a migration."""
+        self.fetched = 0
+        """The offset up to which the worker has records."""
+        self._merges = topology.may_lag and any(isinstance(spec, View) for spec in specs)
+        """Whether it passes over points while records wait. A view takes about as long for one
+        transaction as for a thousand."""
+        self._last_point = 0
         self._named = [*self.tables]
         self.ceiling = NEVER
         """The watermark that may not be passed while records wait for a snapshot."""
@@ -89,6 +96,10 @@ class Consistency:
             self.has_marks, self.is_reading = True, not self.is_at_point
         else:  # a connector of a release up to 0.3 never says that its snapshot has ended
             self.is_reading = self.has_snapshot_rows or (self.is_reading and self.has_marks)
+        if self._merges and end < min(self.fetched, self._last_point + STREAM_MERGED_CHANGES_MAX):
+            self.is_postponed = True
+        elif self.is_at_point:
+            self._last_point = end
 
     def note(self, offset: int) -> None:
         """Note that the feed is consistent here, though no change says so."""

@@ -22,6 +22,14 @@ def fields_in(what: str, given: Any) -> tuple[By, ...]:
     return fields
 
 
+def columns_in(what: str, given: Any) -> tuple[str, ...]:
+    """Return the names in an argument. Raises `ConfigError`."""
+    names = tuple(given) if isinstance(given, list | tuple) else (given,)
+    if not all(isinstance(name, str) for name in names) or len({*names}) < len(names):
+        raise refusal(what, given, "the name of a column, or several different ones")
+    return names
+
+
 def described(fields: Sequence[By]) -> str:
     return ", ".join(by if isinstance(by, str) else "a function" for by in fields)
 

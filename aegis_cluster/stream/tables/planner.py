@@ -71,6 +71,12 @@ def distributed(topology: Topology, partitions: Mapping[str, int]) -> Topology:
     copy = _Copy(topology)
     for node in topology.nodes:
         inputs = copy.inputs(node)
+        if isinstance(node.spec, specs.View) and partitions.get(node.spec.feed, 1) > 1:
+            raise ConfigError(
+                f"View {node.name} reads feed {node.spec.feed}, whose partitions have no common"
+                " order. Capture its tables into a feed with one partition.",
+                key="sql",
+            )
         if isinstance(node.spec, specs.LiveJoin | specs.GroupBy):
             topic, *others = copy.topics(inputs)
             if others or not topic or partitions.get(topic, 1) > 1:

@@ -64,6 +64,8 @@ class Shapes:
         self.tables: dict[int, CatalogTable | None] = {}
         self.refusals: list[Refusal] = []
         self.warnings: list[str] = []
+        self.ways: dict[str, str] = {}
+        """For each view, how it follows changes."""
         for node in topology.nodes:
             first = self._feeds.get(node.inputs[0].node, "") if node.inputs else ""
             self._feeds[node.number] = getattr(node.spec, "feed", first)
@@ -86,6 +88,8 @@ class Shapes:
                 return [self._joined(node, self.of_input(node), self.of_input(node, 1))]
             case specs.GroupBy():
                 return [self._grouped(node, self.of_input(node))]
+            case specs.View():
+                return [self._viewed(node)]
             case specs.TableOutput() | specs.Route() | specs.Collect() | WriteTable():
                 return [self.of_input(node)]
             case Repartition():
@@ -217,6 +221,31 @@ class Shapes:
             self.refusals.append(Refusal(text))
         else:
             self.warnings.append(f"Unless a function changes these fields, no rows match: {text}")
+
+    # ---- views
+
+    def _viewed(self, node: Node) -> Shape:
+        from aegis_cluster.stream.views import database  # it needs the extra `sql`
+
+        view = node.spec
+        catalog = self._catalogs.get(view.feed)
+        if catalog is None or (columns := database.columns_of(view, catalog)) is None:
+            return Shape()
+        try:
+            results, notes = database.bound(view, columns)
+        except database.ViewError as error:
+            self.refusals.append(Refusal(f"View {node.name} is wrong. {error}.", view.feed))
+            return Shape()
+        needed = (column for table in database.needed(view, columns) for column in table)
+        if rounded := [column.name for column in needed if column.is_rounded]:
+            self.warnings.append(
+                f"View {node.name} reads {', '.join(rounded)} as DOUBLE, which rounds. For exact"
+                " results, give a numeric column a size of at most 38 digits, as in numeric(12, 2)."
+            )
+        self.ways[node.name] = "; ".join(notes) or "incremental"
+        fields = {it.name: Field(Column(it.name, it.declared), POSTGRES) for it in results}
+        key = tuple(fields[name] for name in view.key)
+        return Shape(fields, True, key or (Field(Column(specs.ROW, "text"), POSTGRES),))
 
     # ---- groups
 

@@ -10,6 +10,10 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.aggregates import Aggregator
 
 
+ROW: Final = "_row"
+"""The name of the key of a view that has no key among its columns."""
+
+
 class Transform(NamedTuple):
     """A `filter` or `map` of a table. It runs within the next step, which can retry its rows."""
 
@@ -80,6 +84,23 @@ class GroupBy(TableSpec):
     by: tuple[Any, ...] = ()
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class View(TableSpec):
+    """Keeps the result of an SQL query.
+
+    queries: the name and the text of each view that it reads, in order, and lastly its own.
+    tables: the name of each input in the feed. columns: the names that the queries may mean, in
+    lower case; None: any. key: the columns of its key; none: it may have duplicates.
+    """
+
+    is_automatic: ClassVar[bool] = False
+    queries: tuple[tuple[str, str], ...]
+    feed: str
+    tables: tuple[str, ...]
+    columns: frozenset[str] | None
+    key: tuple[str, ...]
+
+
 class TableOutput(TableSpec):
     """Sends the changed rows of a table at each consistent point of its source."""
 
@@ -104,7 +125,7 @@ class SeenKeys(TableSpec):
     """Turns the rows that a snapshot repeats into updates, before an aggregate counts them."""
 
 
-DERIVED: Final = (LiveJoin, GroupBy, TableOutput, Route, Collect)
+DERIVED: Final = (LiveJoin, GroupBy, View, TableOutput, Route, Collect)
 """The steps whose state follows from the current rows of other steps."""
 
 

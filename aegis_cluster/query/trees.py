@@ -1,0 +1,58 @@
+"""What queries and views share of DuckDB: its settings, its syntax trees and its errors."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, Final
+
+Tree = dict[str, Any]
+
+SETTINGS: Final[dict[str, Any]] = {
+    "autoinstall_known_extensions": False,  # it would download code
+    "python_enable_replacements": False,  # a name would find a variable of the caller
+}
+
+
+def tree_of(connection: Any, text: str) -> Tree:
+    """Return the statements of a text, or the parser's error."""
+    ((data,),) = connection.execute("SELECT json_serialize_sql(?)", [text]).fetchall()
+    tree: Tree = json.loads(data)
+    return tree
+
+
+def nodes_in(tree: Any) -> Iterator[Tree]:
+    ahead = [tree]
+    while ahead:
+        node = ahead.pop()
+        if isinstance(node, dict):
+            yield node
+            ahead += node.values()
+        elif isinstance(node, list):
+            ahead += node
+
+
+def tables_in(tree: Any) -> Iterator[Tree]:
+    """Yield the nodes that name a table, unless a WITH before them has defined it."""
+    ahead: list[tuple[Any, frozenset[str]]] = [(tree, frozenset())]
+    while ahead:
+        node, own = ahead.pop()
+        if isinstance(node, list):
+            ahead += [(item, own) for item in node]
+        elif isinstance(node, dict):
+            for defined in node.get("cte_map", {}).get("map", ()):
+                ahead.append((defined["value"], own))
+                own |= {defined["key"].lower()}
+            for name, item in node.items():
+                if name == "right" and node.get("type") == "RECURSIVE_CTE_NODE":
+                    ahead.append((item, own | {node["cte_name"].lower()}))
+                elif name != "cte_map":
+                    ahead.append((item, own))
+            is_table = node.get("type") == "BASE_TABLE"
+            if is_table and (node["schema_name"] or node["table_name"].lower() not in own):
+                yield node
+
+
+def sentence_of(error: Exception) -> str:
+    """Return DuckDB's words, without its copy of the query."""
+    return " ".join(str(error).split("\n\nLINE")[0].split())

@@ -1,0 +1,263 @@
+"""Turns one `SELECT` into relations: its joins first, then its aggregates, windows and limits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.stream.views import syntax
+from aegis_cluster.stream.views.aggregates import aggregates
+from aegis_cluster.stream.views.groups import Groups, Totals, input_columns, input_name
+from aegis_cluster.stream.views.joins import Joined
+from aegis_cluster.stream.views.relations import Union, Whole
+from aegis_cluster.stream.views.scopes import Reader, Source, Sources, halves, has_sets
+from aegis_cluster.stream.views.syntax import Unsupported
+
+if TYPE_CHECKING:
+    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.stream.views.relations import Relation
+
+_STAR_OPTIONS: Final = ("columns", "replace_list", "rename_list", "qualified_exclude_list")
+
+
+class _Columns:
+    """Distinct expressions in the order of their first use, which become a relation's columns."""
+
+    def __init__(self, identity: Callable[[Tree], str]) -> None:
+        self._identity = identity
+        self._numbers: dict[str, int] = {}
+        self.expressions: list[Tree] = []
+
+    def __len__(self) -> int:
+        return len(self.expressions)
+
+    def find(self, expression: Tree) -> int | None:
+        return self._numbers.get(self._identity(expression))
+
+    def add(self, expression: Tree) -> int:
+        number = self._numbers.setdefault(self._identity(expression), len(self))
+        if number == len(self):
+            self.expressions.append(syntax.named(expression, ""))
+        return number
+
+
+class Select:
+    """Compiles a query without WITH. Raises `Unsupported`, `duckdb.Error`."""
+
+    def __init__(self, query: Tree, compiler: Sources) -> None:
+        self._query = query
+        self._compiler = compiler
+        self._tables = compiler.tables
+        names = Reader(deepcopy(query), compiler)
+        self._scope = names.scope
+        self._shown = names.shown
+        self._selected = [each for it in query["select_list"] for each in self._expanded(it)]
+        self._below = _Columns(self._scope.identity)
+        """What the joins have to deliver."""
+
+    def relation(self) -> Relation:
+        query = self._query
+        self._check_expressions()
+        modifiers = self._modifiers()
+        later = [self._selected, query["having"], query["qualify"], modifiers]
+        if query["group_sets"] or query["having"] or syntax.has_aggregate(later):
+            return self._aggregated(modifiers)
+        if query["aggregate_handling"] == "FORCE_AGGREGATES":
+            return self._aggregated(modifiers)
+        windows = [it for it in syntax.expressions_in(later) if it["class"] == "WINDOW"]
+        is_distinct = bool(modifiers) and modifiers[0].get("distinct_on_targets") == []
+        if windows or len(modifiers) > is_distinct:
+            return self._by_group(modifiers, windows)
+        joined = self._joined(self._selected)
+        if not is_distinct:
+            return joined
+        return self._compiler.checked(Totals(self._tables, joined, range(joined.width)))
+
+    # ---- spelling the query out
+
+    def _expanded(self, expression: Tree) -> list[Tree]:
+        if expression["class"] != "STAR":
+            return [expression]
+        if any(expression[option] for option in _STAR_OPTIONS) or expression["alias"]:
+            raise Unsupported("COLUMNS, REPLACE or RENAME")
+        columns = self._shown
+        if alias := expression["relation_name"]:
+            items = [item for item in self._scope.items if item.alias.lower() == alias.lower()]
+            columns = [syntax.column(item.alias, name) for item in items for name in item.columns]
+        excluded = {name.lower() for name in expression["exclude_list"]}
+        return [it for it in columns if it["column_names"][-1].lower() not in excluded]
+
+    def _check_expressions(self) -> None:
+        """Refuse what would see the columns that the relations add."""
+        aliases = {item.alias.lower() for item in self._scope.items}
+        rest = {**self._query, "select_list": self._selected}
+        for part in syntax.expressions_in(rest):
+            if part["class"] in ("STAR", "POSITIONAL_REFERENCE"):
+                raise Unsupported("* or a position within an expression")
+        if syntax.bare_names(rest) & aliases - self._column_names():
+            raise Unsupported("a whole row as one value")
+        if has_sets(self._query):
+            raise Unsupported("GROUPING SETS, ROLLUP or CUBE")
+
+    def _column_names(self) -> set[str]:
+        return {name.lower() for item in self._scope.items for name in item.columns}
+
+    def _modifiers(self) -> list[Tree]:
+        """Return those that decide which rows there are, with expressions for names and numbers."""
+        distinct, order, limit = (
+            syntax.modifier(self._query, kind) for kind in ("DISTINCT", "ORDER", "LIMIT")
+        )
+        if distinct:
+            targets = [*map(self._sorted_by, distinct["distinct_on_targets"])]
+            distinct = {**distinct, "distinct_on_targets": targets}
+        if order and (limit or (distinct and distinct["distinct_on_targets"])):
+            terms = [
+                {**it, "expression": self._sorted_by(it["expression"])} for it in order["orders"]
+            ]
+            order = {**order, "orders": terms}
+        else:
+            order = None
+        return [each for each in (distinct, order, limit) if each]
+
+    def _sorted_by(self, expression: Tree) -> Tree:
+        """In ORDER BY and DISTINCT ON, the name of a result goes before that of a column."""
+        name = syntax.bare_name(expression)
+        found = [it for it in self._selected if name and _result_name(it) == name]
+        if len({*map(self._scope.identity, found)}) > 1:
+            raise Unsupported("two results of the same name")
+        return syntax.named(found[0], "") if found else self._numbered(expression)
+
+    def _grouped_by(self, expression: Tree) -> Tree:
+        name = syntax.bare_name(expression)
+        if name and not self._scope.owners(expression):
+            return self._sorted_by(expression)
+        return self._numbered(expression)
+
+    def _numbered(self, expression: Tree) -> Tree:
+        number = syntax.ordinal(expression)
+        return expression if number is None else syntax.named(self._selected[number], "")
+
+    # ---- joins
+
+    def _joined(self, expressions: Sequence[Tree]) -> Relation:
+        """Return the relation for these expressions over the query's FROM and WHERE."""
+        if any(it["class"] == "WINDOW" for it in syntax.expressions_in([*expressions])):
+            raise Unsupported("a window function beside a subquery")
+        expressions = expressions or syntax.query_of("SELECT 1")["select_list"]
+        where = self._query["where_clause"]
+        first, *others = parts = [
+            self._one_join(deepcopy(syntax.select(expressions, from_table=it, where_clause=where)))
+            for it in halves(self._query["from_table"])
+        ]
+        return self._compiler.checked(Union(self._tables, parts)) if others else first
+
+    def _one_join(self, query: Tree) -> Relation:
+        width = len(query["select_list"])
+        reader = Reader(query, self._compiler)
+        reader.read_conditions()
+        preserved, others = reader.preserved, reader.others()
+        query["select_list"] += [syntax.column(item.id_name) for item in preserved]
+        text = syntax.sql_of(query)
+        if not reader.scope.items and not others:
+            return self._compiler.checked(Whole(self._tables, text, ()))
+        return self._compiler.checked(Joined(self._tables, text, width, preserved, others))
+
+    def _from_below(self, expression: Tree) -> Tree:
+        return syntax.column(input_name(self._below.add(expression)))
+
+    def _is_of_rows(self, expression: Tree) -> bool:
+        """Whether the joins have to deliver an expression, whatever surrounds it."""
+        is_column = syntax.is_column(expression) and bool(self._scope.owners(expression))
+        return is_column or expression["class"] == "SUBQUERY"
+
+    def _replaced(self, tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
+        def outside_of_lambdas(expression: Tree) -> Tree | None:
+            other = replace(expression)
+            is_lambda = expression.get("syntax_type") == "LAMBDA_KEYWORD"
+            if other is None and is_lambda and self._scope.owners_in(expression["lhs"]):
+                raise Unsupported("a lambda's parameter with the name of a column")
+            return other
+
+        return syntax.replaced(tree, outside_of_lambdas)
+
+    # ---- aggregates
+
+    def _aggregated(self, modifiers: list[Tree]) -> Relation:
+        """Compute the keys and aggregates first, and the rest as a query over these."""
+        keys = [*map(self._grouped_by, self._query["group_expressions"])]
+        if self._query["aggregate_handling"] == "FORCE_AGGREGATES":
+            keys = [it for it in self._selected if not syntax.has_aggregate(it)]
+            keys = [it for it in keys if self._scope.owners_in(it)]
+        above = _Columns(self._scope.identity)
+        for key in keys:
+            self._below.add(key)
+            above.add(key)
+        key_count = len(above)
+
+        def from_groups(expression: Tree) -> Tree | None:
+            is_made = syntax.is_aggregate(expression) or above.find(expression) is not None
+            if not is_made or expression["class"] == "CONSTANT":
+                return None
+            return syntax.column(input_name(above.add(expression)))
+
+        rest = syntax.select(
+            self._replaced(self._selected, from_groups),
+            where_clause=self._replaced(self._query["having"], from_groups),
+            qualify=self._replaced(self._query["qualify"], from_groups),
+            modifiers=self._replaced(modifiers, from_groups),
+        )
+        if not above:
+            raise Unsupported("a group without aggregates")
+        groups = self._aggregates(key_count, above.expressions[key_count:])
+        unnamed = [syntax.named(it, "") for it in rest["select_list"]]
+        if {**rest, "select_list": unnamed} == syntax.select(input_columns(groups.width)):
+            return groups
+        source = Source(groups, [*map(input_name, range(groups.width))])
+        rest["from_table"] = syntax.table(self._compiler.define("groups", source), "#groups")
+        return self._compiler.source(rest).relation
+
+    def _aggregates(self, keys: int, calls: Sequence[Tree]) -> Relation:
+        def argument(expression: Tree) -> Tree | None:
+            is_varying = any(map(self._is_of_rows, syntax.expressions_in(expression)))
+            return self._from_below(expression) if is_varying else None
+
+        calls = [
+            {name: syntax.replaced(part, argument) for name, part in call.items()} for call in calls
+        ]
+        return aggregates(self._compiler, self._joined(self._below.expressions), keys, calls)
+
+    # ---- windows, DISTINCT ON and limits
+
+    def _by_group(self, modifiers: list[Tree], windows: list[Tree]) -> Relation:
+        """Rows are independent of each other if they differ in what all of these divide by."""
+        divisions = [window["partitions"] for window in windows]
+        names = [f"{window['function_name']}() OVER" for window in windows]
+        for each in modifiers:
+            if each["type"] == "LIMIT_MODIFIER":
+                divisions.append([])
+                names.append("LIMIT")
+            elif each["type"] == "DISTINCT_MODIFIER":
+                divisions.append(each["distinct_on_targets"] or self._selected)
+                names.append("DISTINCT ON" if each["distinct_on_targets"] else "DISTINCT")
+        shared = set.intersection(*({*map(self._scope.identity, it)} for it in divisions))
+        for key in divisions[0]:
+            if self._scope.identity(key) in shared and self._scope.is_over_columns(key):
+                self._below.add(key)
+        keys = len(self._below)
+
+        def from_rows(expression: Tree) -> Tree | None:
+            return self._from_below(expression) if self._is_of_rows(expression) else None
+
+        selected = self._replaced(self._selected, from_rows)
+        clauses = {
+            "qualify": self._replaced(self._query["qualify"], from_rows),
+            "modifiers": self._replaced(modifiers, from_rows),
+        }
+        source = self._joined(self._below.expressions)
+        return self._compiler.checked(Groups(source, keys, selected, clauses, names))
+
+
+def _result_name(expression: Tree) -> str:
+    name: str = expression["alias"] or expression.get("column_names", [""])[-1]
+    return name.lower()

@@ -1,0 +1,180 @@
+"""Takes queries apart and puts them together again, as DuckDB's syntax trees."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+from typing import Any, Final
+
+import duckdb
+
+from aegis_cluster.query.trees import SETTINGS, Tree, nodes_in, tree_of
+
+_PLACES: Final = ("query_location", "query_location_length")
+
+
+class Unsupported(Exception):
+    """A query has to be recomputed as a whole. The message names what it uses."""
+
+
+@cache
+def _parser() -> Any:
+    return duckdb.connect(config={**SETTINGS, "threads": 1})
+
+
+def parser() -> Any:
+    """Return a connection of the caller's own to a database without tables."""
+    return _parser().cursor()
+
+
+def query_of(text: str) -> Tree:
+    """Return the tree of one valid query. Equal expressions have equal trees."""
+    node: Tree = _without_places(tree_of(parser(), text)["statements"][0]["node"])
+    return node
+
+
+def _without_places(tree: Any) -> Any:
+    if isinstance(tree, list):
+        return [*map(_without_places, tree)]
+    if isinstance(tree, dict):
+        return {name: _without_places(it) for name, it in tree.items() if name not in _PLACES}
+    return tree
+
+
+def sql_of(query: Tree) -> str:
+    data = json.dumps({"error": False, "statements": [{"node": query, "named_param_map": []}]})
+    ((text,),) = parser().execute("SELECT json_deserialize_sql(?)", [data]).fetchall()
+    return str(text)
+
+
+def text_of(expression: Tree) -> str:
+    return sql_of(select([named(expression, "")])).removeprefix("SELECT ")
+
+
+def quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+# ---- making nodes
+
+
+def select(expressions: Sequence[Tree], **clauses: Any) -> Tree:
+    return {**_empty_select(), "select_list": [*expressions], **clauses}
+
+
+@cache
+def _empty_select() -> Tree:
+    return query_of("SELECT 1")
+
+
+def column(*names: str) -> Tree:
+    return {"class": "COLUMN_REF", "type": "COLUMN_REF", "alias": "", "column_names": [*names]}
+
+
+def table(name: str, alias: str = "") -> Tree:
+    node = {**_plain_table(), "alias": alias or name}
+    rename_table(node, [name])
+    return node
+
+
+def rename_table(node: Tree, path: Sequence[str]) -> None:
+    """Let a table stand for another one, in place. Its columns keep their prefix."""
+    node["alias"] = node["alias"] or node["table_name"]
+    node["qualified_name"] = {"path": [*path]}
+    node["catalog_name"], node["schema_name"], node["table_name"] = ["", "", *path][-3:]
+
+
+@cache
+def _plain_table() -> Tree:
+    node: Tree = query_of("FROM t")["from_table"]
+    return node
+
+
+def star() -> Tree:
+    node: Tree = query_of("SELECT *")["select_list"][0]
+    return node
+
+
+def named(expression: Tree, alias: str) -> Tree:
+    return {**expression, "alias": alias}
+
+
+def become(node: Tree, other: Tree) -> None:
+    """Change a node in place, for all trees that it is a part of."""
+    node.clear()
+    node.update(other)
+
+
+# ---- reading nodes
+
+
+def is_column(expression: Tree) -> bool:
+    return expression.get("class") == "COLUMN_REF"
+
+
+def bare_name(expression: Tree) -> str | None:
+    """Return the name of a column without its table, in lower case."""
+    names = expression.get("column_names", ())
+    return names[0].lower() if len(names) == 1 else None
+
+
+def bare_names(tree: Any) -> set[str]:
+    """Return the names of all columns without a table, also in subqueries."""
+    return {name for node in nodes_in(tree) if (name := bare_name(node))}
+
+
+def ordinal(expression: Tree) -> int | None:
+    """Return the index of the selected column that a number stands for, as in `GROUP BY 1`."""
+    literal = expression.get("literal", {})
+    return int(literal["text"]) - 1 if literal.get("kind") == "INTEGER" else None
+
+
+def modifier(query: Tree, kind: str) -> Tree | None:
+    """Return a query's `DISTINCT`, `ORDER` or `LIMIT`."""
+    return next((it for it in query["modifiers"] if it["type"] == f"{kind}_MODIFIER"), None)
+
+
+def conjuncts(condition: Tree | None) -> Iterator[Tree]:
+    if condition is not None and condition["type"] == "CONJUNCTION_AND":
+        for child in condition["children"]:
+            yield from conjuncts(child)
+    elif condition is not None:
+        yield condition
+
+
+def expressions_in(tree: Any) -> Iterator[Tree]:
+    """Yield all expressions at any depth, except for those within subqueries."""
+    if isinstance(tree, list):
+        for item in tree:
+            yield from expressions_in(item)
+    elif isinstance(tree, dict):
+        if "class" in tree:
+            yield tree
+        yield from expressions_in([it for name, it in tree.items() if name != "subquery"])
+
+
+def replaced(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
+    """Return a copy in which the largest possible expressions are replaced, outside of subqueries.
+    The function returns None to go into an expression."""
+    if isinstance(tree, list):
+        return [replaced(item, replace) for item in tree]
+    if not isinstance(tree, dict):
+        return tree
+    if "class" in tree and (other := replace(tree)) is not None:
+        return named(other, tree["alias"])
+    return {name: it if name == "subquery" else replaced(it, replace) for name, it in tree.items()}
+
+
+def is_aggregate(expression: Tree) -> bool:
+    return expression["class"] == "FUNCTION" and expression["function_name"] in _aggregates()
+
+
+def has_aggregate(tree: Any) -> bool:
+    return any(map(is_aggregate, expressions_in(tree)))
+
+
+@cache
+def _aggregates() -> frozenset[str]:
+    names = "SELECT function_name FROM duckdb_functions() WHERE function_type = 'aggregate'"
+    return frozenset(name for (name,) in parser().execute(names).fetchall())

@@ -1,0 +1,148 @@
+"""After each change, a view equals DuckDB's answer to its query over the whole tables."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import closing
+from random import Random
+
+import duckdb
+import pytest
+
+from aegis_cluster.stream.views import groups, joins, relations, scopes
+from aegis_cluster.stream.views.database import ViewDatabase, needed
+from aegis_cluster.stream.views.statements import view_of
+from aegis_cluster.stream.views.values import Incoming
+from tests.stream.views.queries import TABLES, Queries, some_changes
+
+
+def follow(query, seed=0, commits=12):
+    """Compare a view with its query through generated commits. Returns the notes of its plan."""
+    rng, view = Random(seed), view_of("v", query, {}, None, None)
+    columns = tuple(tuple(Incoming(it, "INTEGER") for it in TABLES[name]) for name in view.tables)
+    shown = Counter()
+    with (
+        duckdb.connect(config={"threads": 1}) as judge,
+        closing(ViewDatabase(view, needed(view, columns))) as database,
+    ):
+        judge.execute("CREATE SCHEMA shop")
+        rows = {name: {} for name in TABLES}
+        for commit in range(commits):
+            changes = [*some_changes(rng, rng.choice((1, 1, 2, 6)) if commit else 20)]
+            for name, number, row in changes:
+                rows[name][number] = row
+            for side, name in enumerate(view.tables):
+                own = [(number, row) for table, number, row in changes if table == name]
+                if own := own if commit else [it for it in rows[name].items() if it[1]]:
+                    database.add(side, [bytes([it]) for it, _ in own], [row for _, row in own])
+                if own or not commit:
+                    store(judge, name, filter(None, rows[name].values()))
+            is_whole, pages = database.refresh()
+            shown = Counter() if is_whole else shown
+            for weight, row in (change for page in pages for change in page):
+                shown[repr([*row.values()])] += weight
+            wanted = Counter(repr([*row]) for row in judge.execute(query).fetchall())
+            assert shown == wanted, f"commit {commit} of {query} over {rows}"
+        return database.notes
+
+
+def store(judge, name, rows):
+    columns = ", ".join(f"{column} INTEGER" for column in TABLES[name])
+    judge.execute(f"CREATE OR REPLACE TABLE shop.{name} ({columns})")
+    if values := ", ".join(str((*row.values(),)) for row in rows):
+        judge.execute(f"INSERT INTO shop.{name} VALUES {values.replace('None', 'NULL')}")
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(8), *(pytest.param(it, marks=pytest.mark.release) for it in range(8, 400))]
+)
+def test_a_generated_query(seed):
+    follow(Queries(Random(seed)).query(), seed, commits=8)
+
+
+LEFT = "SELECT a.id, b.y FROM shop.a LEFT JOIN shop.b ON a.k = b.k"
+BEHIND_A_NULL = (
+    "SELECT a.id, c.id AS other FROM shop.a LEFT JOIN shop.b ON a.k = b.k"
+    " LEFT JOIN shop.c ON coalesce(b.y, 1) = c.j"
+)
+NOT_IN = "SELECT id FROM shop.a WHERE k NOT IN (SELECT y FROM shop.b WHERE k = 1)"
+SELF = "SELECT l.id, r.x FROM shop.a l JOIN shop.a r ON l.k = r.k"
+SUMS = "SELECT k, sum(x), avg(x * 0.25), count(x) FILTER (id > 1) FROM shop.a GROUP BY k"
+INCREMENTAL = [
+    LEFT,
+    NOT_IN,
+    SELF,
+    SUMS,
+    "SELECT * FROM shop.a LEFT JOIN shop.b USING (k, id)",
+    "SELECT shop.a.x, c.* EXCLUDE (x) FROM shop.a, shop.c WHERE c.j < a.k",
+    "SELECT id, (SELECT max(y) FROM shop.b WHERE k = a.x) FROM shop.a",
+    "SELECT x + 1 AS z, z * 2 FROM shop.a WHERE z > 1 AND EXISTS (FROM shop.c WHERE j = k)",
+    "SELECT k % 2 AS odd, count(*) AS n FROM shop.a GROUP BY odd HAVING n > 1 ORDER BY n",
+    "WITH w(m) AS (SELECT k FROM shop.a UNION SELECT j FROM shop.c) SELECT count(*), sum(m) FROM w",
+    "SELECT k, x, y FROM shop.a FULL JOIN shop.b USING (k) WHERE x IS DISTINCT FROM 1",
+    "SELECT k, count(DISTINCT x), sum(DISTINCT id), max(x), count(*) FROM shop.a GROUP BY k",
+    "SELECT min(x), max(k::VARCHAR) FILTER (x > 0), count(DISTINCT k) FROM shop.a",
+    "SELECT n, unnest([x, x]) FROM shop.a JOIN range(3) r(n) ON n = k",
+]
+RECOMPUTED = {
+    BEHIND_A_NULL: "rereads all rows when c changes, which no equality ties to them",
+    "SELECT k, max(x), sum(x / 4) FROM shop.a GROUP BY 1": (
+        "recomputes each changed group for sum() of DOUBLE"
+    ),
+    "SELECT *, lag(x) OVER (PARTITION BY k ORDER BY id) FROM shop.a": (
+        "recomputes each changed group for lag() OVER"
+    ),
+    "SELECT -k AS k FROM shop.a GROUP BY a.k ORDER BY k LIMIT 2": "recomputes one group for LIMIT",
+    "SELECT id FROM shop.a ANTI JOIN shop.b ON x = y": "recomputed, because of its ANTI JOIN",
+    "SELECT k, x, count(*) FROM shop.a GROUP BY ROLLUP (k, x)": (
+        "recomputed, because of GROUPING SETS, ROLLUP or CUBE"
+    ),
+    "SELECT a::VARCHAR FROM shop.a": "recomputed, because of a whole row as one value",
+    "WITH RECURSIVE w AS (SELECT k FROM shop.a UNION SELECT x FROM w JOIN shop.a ON id = w.k)"
+    " FROM w": "recomputed, because of WITH RECURSIVE",
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("query", [*INCREMENTAL, *RECOMPUTED])
+def test_the_plan_says_how_a_query_follows_changes(query):
+    assert follow(query, commits=8) == ([RECOMPUTED[query]] if query in RECOMPUTED else [])
+
+
+def test_a_value_that_only_a_part_of_the_query_would_see_does_not_stop_it(caplog):
+    inner = "SELECT k, (CASE WHEN k = 2 THEN 'two' ELSE '1' END)::INTEGER AS n FROM shop.a"
+    notes = follow(f"SELECT n FROM ({inner}) WHERE k <> 2", commits=6)
+    assert notes == ["recomputed, because of a value that fails"]
+    assert "Could not convert string 'two'" in caplog.text
+
+
+def test_deleted_rows_are_given_up(monkeypatch):
+    monkeypatch.setattr(relations, "GARBAGE_ROWS", -1000)
+    assert follow(SELF) == []
+
+
+MISTAKES = {
+    "a null does not count for IN": (NOT_IN, joins.Joined, "_linked", " IS NOT FALSE", ""),
+    "a result of two changed rows comes twice": (SELF, joins.Joined, "_over", "ANTI", "SEMI"),
+    "null is no group": (SUMS, groups, "_in_groups", "IS NOT DISTINCT FROM", "="),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_planted_mistake_is_found(mistake, monkeypatch):
+    query, owner, method, right, wrong = MISTAKES[mistake]
+    original = getattr(owner, method)
+
+    def mistaken(*arguments):
+        return original(*arguments).replace(right, wrong)
+
+    monkeypatch.setattr(owner, method, mistaken)
+    with pytest.raises(AssertionError, match="commit"):
+        follow(query, commits=60)
+
+
+def test_a_function_of_a_row_that_may_be_missing_links_nothing(monkeypatch):
+    monkeypatch.setattr(scopes, "_is_strict", lambda *_: True)
+    with pytest.raises(AssertionError, match="commit"):
+        follow(BEHIND_A_NULL, commits=60)

@@ -1,0 +1,173 @@
+"""Views on a simulated node: their keys, deployments, migrations and mistakes."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from aegis_cluster.cdc import CDCEngine, SQLiteSource
+from aegis_cluster.client.topics import TopicConfig
+from aegis_cluster.errors import ConfigError, ProcessingFailed
+from aegis_cluster.stream import Sum, TableSink
+from aegis_cluster.stream.views import database, step
+from chaos.cdc.databases import read_tables, run
+from tests.stream.deploying import opened_shop
+
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
+REVENUE = """
+    SELECT u.country, count(*) AS orders, sum(o.total) AS revenue
+    FROM shop.orders o JOIN shop.users u ON u.id = o.user_id
+    GROUP BY 1
+"""
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    monkeypatch.setattr(step, "STREAM_PAGE_ROWS", 7)
+    monkeypatch.setattr(database, "STREAM_PAGE_ROWS", 2)
+    run(
+        f"sqlite:{tmp_path}/shop.db",
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY, user_id INTEGER, total INTEGER)",
+        "CREATE TABLE users (id INTEGER PRIMARY KEY, country TEXT)",
+        "INSERT INTO users VALUES (0, 'Chile'), (1, 'Ghana'), (2, NULL)",
+        f"INSERT INTO orders VALUES {', '.join(f'({n}, {n % 3}, 10)' for n in range(30))}",
+    )
+    with opened_shop(tmp_path) as shop:
+        yield shop
+
+
+def capture(shop, *statements, partitions=1):
+    async def work():
+        source = SQLiteSource(shop.directory / "shop.db")
+        async with CDCEngine(shop.engine, source, topic=TopicConfig(partitions)):
+            await asyncio.sleep(0.3)
+
+    run(f"sqlite:{shop.directory}/shop.db", *statements)
+    shop.run(work())
+
+
+def viewing(shop, query, **options):
+    view = shop.app().sql(query, name="v", **options)
+    view.sink(TableSink(shop.directory / "report.db", "v"))
+    return view.sink("out")
+
+
+def reported(shop):
+    rows = read_tables(f"sqlite:{shop.directory}/report.db").get("v", [])
+    return sorted(((*row.values(),) for row in rows), key=repr)
+
+
+def sent_by(shop, app):
+    before = len(shop.records("out"))
+    shop.process(app)
+    return [(record.key, record.payload) for record in shop.records("out")[before:]]
+
+
+def test_an_edited_view_sends_only_how_its_result_differs(shop):
+    capture(shop)
+    assert shop.process(viewing(shop, REVENUE))["v"]["Chile"]["revenue"] == 100
+    assert reported(shop) == [("Chile", 10, 100), ("Ghana", 10, 100), (None, 10, 100)]
+    capture(shop, "DELETE FROM orders WHERE id = 0")
+    assert sent_by(shop, viewing(shop, REVENUE)) == [
+        ("Chile", {"country": "Chile", "orders": 9, "revenue": 90})
+    ]
+    edited = viewing(shop, f"{REVENUE} HAVING median(o.id) < 15.2")
+    assert [it.detail for it in shop.plan(edited).steps if it.name == "v"] == [
+        "from the current rows; recomputes each changed group for median()"
+    ]
+    assert sent_by(shop, edited) == [(None, None)]
+    without_orders = "SELECT country, 10 AS orders, 100 AS revenue FROM users WHERE id = 1"
+    assert sent_by(shop, viewing(shop, without_orders, feed="shop", key="country")) == [
+        ("Chile", None)
+    ]
+    assert reported(shop) == [("Ghana", 10, 100)]
+
+
+def test_duplicates_follow_changes_and_migrations_while_it_runs(shop):
+    def shows(*wanted):
+        shop.until("it is right", lambda: sorted(row[1:] for row in reported(shop)) == [*wanted])
+
+    capture(shop)
+    running = shop.start(viewing(shop, "SELECT * EXCLUDE (id) FROM shop.orders WHERE id % 3 = 1"))
+    shows(*[(1, 10)] * 10)
+    capture(shop, "DELETE FROM orders WHERE id > 7", "UPDATE orders SET total = 5 WHERE id = 1")
+    shows((1, 5), (1, 10), (1, 10))
+    capture(shop, "ALTER TABLE orders ADD note TEXT DEFAULT 'new'")
+    shows((1, 5, "new"), (1, 10, "new"), (1, 10, "new"))
+    shop.run(running.stop())
+
+
+def test_a_backlog_of_transactions_is_one_batch(shop, monkeypatch):
+    def counted(self):
+        refreshes.append(self)
+        return refresh(self)
+
+    refreshes, refresh = [], database.ViewDatabase.refresh
+    capture(shop)
+    running = shop.start(viewing(shop, "SELECT sum(total) AS t FROM shop.orders", key="t"))
+    shop.until("it shows", lambda: reported(shop) == [(300,)])
+    monkeypatch.setattr(database.ViewDatabase, "refresh", counted)
+    shop.run(running.pause())
+    for number in range(10):
+        capture(shop, f"DELETE FROM orders WHERE id = {number}")
+    running.resume()
+    shop.until("it has caught up", lambda: reported(shop) == [(200,)])
+    assert len(refreshes) <= 3
+    shop.run(running.stop())
+
+
+def test_views_feed_views_and_other_steps(shop):
+    capture(shop)
+    app = shop.app()
+    app.sql(REVENUE, name="revenue")
+    named = app.sql("SELECT * FROM Revenue WHERE country IS NOT NULL", name="named")
+    named.group_by("orders").aggregate(Sum("revenue"), name="sums")
+    assert shop.process(app)["sums"] == {10: 200}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("query", "key", "words"),
+    [
+        ("SELECT totl FROM shop.orders", None, 'View v is wrong.*"totl".*"total"'),
+        ("SELECT 1 FROM shop.order", None, "no table 'order'; did you mean 'orders'"),
+        ("SELECT id FROM shop.users", "di", "no column 'di' for its key; there are: id"),
+        ("SELECT sum(country) FROM shop.users", None, r"sum\(VARCHAR\)"),
+    ],
+)
+def test_a_mistake_is_refused_at_the_start(shop, query, key, words):
+    capture(shop)
+    shop.refusal(viewing(shop, query, key=key), words, ConfigError)
+
+
+def test_a_feed_with_partitions_is_refused(shop):
+    capture(shop, partitions=2)
+    shop.refusal(viewing(shop, REVENUE), "a feed with one partition", ConfigError)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ("total = 'x'", "Column total is BIGINT, and has the value 'x'"),
+        ("total = 1.5", "has the value 1.5"),
+        ("total = 9223372036854775807", "Overflow in multiplication"),
+        ("user_id = 1", r"Two rows have \(user_id\) = 1"),
+    ],
+)
+def test_a_bad_row_stops_it_until_it_is_corrected(shop, change, words):
+    def app():
+        query = "SELECT user_id, total * 2 AS twice FROM shop.orders WHERE id < 2"
+        return viewing(shop, query, key="user_id")
+
+    capture(shop)
+    running = shop.start(app())
+    shop.until("it shows", lambda: reported(shop) == [(0, 20), (1, 20)])
+    capture(shop, f"UPDATE orders SET {change} WHERE id = 0")
+    with pytest.raises(ProcessingFailed, match=words):
+        shop.run(running.wait())
+    assert reported(shop) == [(0, 20), (1, 20)]
+    capture(shop, "UPDATE orders SET user_id = 0, total = 1 WHERE id = 0")
+    shop.process(app())
+    assert reported(shop) == [(0, 2), (1, 20)]

@@ -1,0 +1,162 @@
+"""Views over real databases: their types, and `aegis view run` while it is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from random import Random
+
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.cdc import CDCEngine, PostgresSource
+from aegis_cluster.stream import StreamProcessor, TableSink
+from aegis_cluster.testing.mariadb_server import mariadb
+from aegis_cluster.testing.postgres_server import postgres
+from chaos.cdc.databases import connect, run
+from tests.needs import needs_mariadb, needs_postgres
+from tests.waiting import wait_until
+from tests.worker.processes import program
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("quiet")]
+VALUES = {
+    "smallint": "-3", "bigint": "9223372036854775807", "real": "0.5", "float8": "'-Infinity'",
+    "numeric(30, 9)": "123456789012345678901.123456789", "boolean": "false", "text": "'Größe'",
+    "char(5)": "'ab'", "bytea": r"'\x00ff'", "uuid": "'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11'",
+    "date": "'infinity'", "timestamp": "'2026-02-03 04:05:06.789'", "time": "'23:59:59.5'",
+    "timestamptz": "'2026-02-03 04:05:06+02'", "interval": "'1 year -3 days 04:00:00.5'",
+    "jsonb": """'{"a": [1.5, null, "b"]}'""", "integer[]": "'{1,NULL}'",
+    "text[]": """'{"a,b",""}'""",
+}  # fmt: skip
+
+
+def ask(address, query):
+    with closing(connect(address)) as connection, closing(connection.cursor()) as cursor:
+        cursor.execute(query)
+        return [*cursor.fetchall()]
+
+
+@needs_postgres()
+def test_values_come_back_to_postgres_as_they_were(tmp_path):
+    names = [f"c{number}" for number in range(len(VALUES))]
+
+    async def work(dsn):
+        app = StreamProcessor(None, "app")
+        app.sql("FROM shop.public.t", name="v", key="id").sink(TableSink(dsn, "v"))
+        async with (
+            StreamingEngine.open(tmp_path) as engine,
+            CDCEngine(engine, PostgresSource(dsn, name="shop", tables=["t"])),
+            await app.start(engine),
+        ):
+            await asyncio.to_thread(wait_until, lambda: len(rows_of(dsn, "v")) == 2, "its rows")
+
+    with postgres() as server:
+        columns = ", ".join(f"{name} {kind}" for name, kind in zip(names, VALUES, strict=True))
+        run(server.dsn, f"CREATE TABLE t (id int PRIMARY KEY, {columns})")
+        run(server.dsn, f"INSERT INTO t VALUES (1, {', '.join(VALUES.values())})")
+        run(server.dsn, "INSERT INTO t VALUES (2)")
+        asyncio.run(work(server.dsn))
+        for name, kind in zip(names, VALUES, strict=True):
+            differing = f"t.{name}::text IS DISTINCT FROM v.{name}::text"
+            query = (
+                f"SELECT t.{name}::text, v.{name}::text FROM t JOIN v USING (id) WHERE {differing}"
+            )
+            assert ask(server.dsn, query) == [], kind
+
+
+def rows_of(address, table):
+    with suppress(Exception):  # it does not exist yet
+        return sorted(ask(address, f"SELECT * FROM {table}"))
+    return []
+
+
+BY_BRANCH = """
+    SELECT b.name, coalesce(sum(a.balance), 0) AS total
+    FROM branches b LEFT JOIN accounts a ON a.branch = b.id GROUP BY b.name
+"""
+VIEWS = f"""
+    CREATE MATERIALIZED VIEW by_branch AS {BY_BRANCH};
+    CREATE MATERIALIZED VIEW richest AS
+    SELECT name, total FROM by_branch GROUP BY name, total ORDER BY total DESC, name LIMIT 1;
+"""
+
+
+def transfer(source, stop):
+    """Move money and accounts, so that all balances add up to 2000 after each transaction."""
+    rng = Random(1)
+    with closing(connect(source)) as connection, closing(connection.cursor()) as cursor:
+        while not stop.wait(0.01):
+            one, other, amount = rng.randrange(20), rng.randrange(20), rng.randrange(50)
+            cursor.execute("BEGIN IMMEDIATE" if source.startswith("sqlite") else "BEGIN")
+            cursor.execute(f"UPDATE accounts SET balance = balance - {amount} WHERE id = {one}")
+            cursor.execute(f"UPDATE accounts SET branch = {rng.randrange(3)} WHERE id = {other}")
+            cursor.execute(f"UPDATE accounts SET balance = balance + {amount} WHERE id = {other}")
+            cursor.execute("COMMIT")
+
+
+@pytest.fixture
+def source(request, tmp_path):
+    if request.param is None:
+        yield f"sqlite:{tmp_path}/bank.db"
+        return
+    with request.param() as server:
+        yield server.dsn if request.param is postgres else server.url
+
+
+@pytest.mark.processes
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("source", "kills"),
+    [
+        (None, 1),
+        (None, 8),
+        pytest.param(postgres, 8, marks=needs_postgres()),
+        pytest.param(mariadb, 2, marks=needs_mariadb),
+    ],
+    indirect=["source"],
+)
+def test_the_command_shows_only_whole_transactions_through_kills(source, kills, tmp_path):
+    into = source if source.startswith("postgres") else f"sqlite:{tmp_path}/report.db"
+    words = "view", "run", "views.sql", "--source", source, "--into", into, "--bootstrap=./data"
+    seen = set()
+
+    def has_shown(count):
+        if rows := rows_of(into, "by_branch"):
+            assert sum(total for _, total in rows) == 2000
+            seen.add(repr(rows))
+        assert rows or not seen
+        return len(seen) >= count
+
+    def is_equal():
+        wanted = sorted(ask(source, BY_BRANCH))
+        richest = min(wanted, key=lambda row: (-row[1], row[0]))
+        return (rows_of(into, "by_branch"), rows_of(into, "richest")) == (wanted, [richest])
+
+    (tmp_path / "views.sql").write_text(VIEWS)
+    run(
+        source,
+        "CREATE TABLE branches (id integer PRIMARY KEY, name varchar(9))",
+        "CREATE TABLE accounts (id integer PRIMARY KEY, branch integer, balance integer)",
+        "INSERT INTO branches VALUES (0, 'east'), (1, 'north'), (2, 'south'), (3, 'west')",
+        f"INSERT INTO accounts VALUES {', '.join(f'({n}, 0, 100)' for n in range(20))}",
+    )
+    stop = threading.Event()
+    with ThreadPoolExecutor() as threads:
+        writing = threads.submit(transfer, source, stop)
+        try:
+            for _ in range(kills):
+                with program(tmp_path, "aegis_cluster.cli", *words) as running:
+                    running.until_it_says("is running")
+                    wait_until(partial(has_shown, len(seen) + 4), "for new results")
+        finally:
+            stop.set()
+        writing.result()
+    with program(tmp_path, "aegis_cluster.cli", *words) as running:
+        running.until_it_says("is running")
+        wait_until(lambda: has_shown(0) and is_equal(), "until the views equal their queries")
+        running.process.send_signal(signal.SIGTERM)
+        assert running.code() == 0, running.said
