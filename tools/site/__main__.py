@@ -15,7 +15,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 BUILD: Final = ROOT / "build" / "docs"
 SOURCES: Final = (
     "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "LICENSE", "docs/**/*.*",
-    "examples/*.*",
+    "examples/*.*", "nodes/alerts.yml",
 )  # fmt: skip
 
 
