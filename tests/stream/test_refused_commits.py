@@ -123,3 +123,30 @@ def test_every_record_counts_once_when_commits_fail(
 
     with simulated(seed) as world:
         world.run(work())
+
+
+def test_slow_commits_leave_most_of_the_time_to_a_backlog_of_small_batches(monkeypatch, tmp_path):
+    async def slowly(transaction):
+        commits.append(transaction)
+        await asyncio.sleep(0.3)
+        await end(transaction)
+
+    async def step(value):
+        await asyncio.sleep(0.01)
+        return value
+
+    async def work():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            for topic in ("in", "out"):
+                await engine.create_topic(topic, partitions=1)
+            for number in range(200):
+                await engine.publish("in", number)
+            monkeypatch.setattr(Transaction, "_end_committed", slowly)
+            app = StreamProcessor(engine, "app", state_dir=tmp_path)
+            running = await app.source("in").map(step).sink("out").start()
+            assert (await running.finish()).written == 200
+
+    commits, end = [], Transaction._end_committed
+    with simulated(0) as world:
+        world.run(work())
+    assert 2 <= len(commits) <= 5  # two seconds of work; each interval would make it twenty

@@ -93,6 +93,11 @@ class ReadBuffer:
             raise Misuse("This subscriber has not started; enter it with 'async with' first.")
         return self.fetcher
 
+    @property
+    def has_more(self) -> bool:
+        """Whether fetched records wait."""
+        return bool(self._blocks) or (self.fetcher is not None and self.fetcher.has_batches)
+
     def positions(self) -> dict[TopicPartition, int]:
         """The next offset to deliver from each partition."""
         positions = self.fetcher.positions if self.fetcher else {}

@@ -33,6 +33,9 @@ BUSY_RECORDS: Final = 1_000
 BUSY_INTERVALS: Final = 10
 """Under load (`BUSY_RECORDS` in one commit), up to this number of commit intervals pass between two
 commits."""
+WORK_PER_COMMIT: Final = 4
+"""While fetched records wait, a worker processes them for this many times as long as its last
+commit took. Otherwise slow commits would keep it from catching up with many small transactions."""
 TRANSACTION_S: Final = 20
 """The transaction timeout, after which the open transaction of a dead worker is aborted. If it is
 too short to send everything, the next transaction has twice as long."""
@@ -47,6 +50,7 @@ class Committer:
         self._interval_s = arguments.seconds(tasks.settings.commit_interval)
         self._transaction_s = TRANSACTION_S
         self._commit_at = self._checkpoint_at = 0.0
+        self._took_s = 0.0
         self.count = 0
         self.notices = Notices(tasks.application_id, tasks.settings.max_ahead)
         self.zones, release = Zones(), self._engine.cluster.metadata.release
@@ -64,12 +68,14 @@ class Committer:
         )
         return self._producer
 
-    def is_due(self, now: float) -> bool:
+    def is_due(self, now: float, *, is_behind: bool) -> bool:
         """Whether it is time to commit. Under load transactions are larger and rarer, because a key
-        that changes often is written only once in each."""
+        that changes often is written only once in each. is_behind: whether fetched records wait."""
         cycle, late_s = self._tasks.cycle, self._interval_s * (BUSY_INTERVALS - 1)
-        until = self._commit_at + (late_s if cycle.records >= BUSY_RECORDS else 0.0)
-        return bool(cycle.changed) and (now >= until or cycle.is_full)
+        if cycle.records < BUSY_RECORDS:
+            wanted_s = WORK_PER_COMMIT * self._took_s - self._interval_s if is_behind else 0.0
+            late_s = min(late_s, max(0.0, wanted_s))
+        return bool(cycle.changed) and (now >= self._commit_at + late_s or cycle.is_full)
 
     async def commit_or_go_back(self) -> None:
         """Commit. If the transaction is refused, go back to the last commit, within the group."""
@@ -108,7 +114,8 @@ class Committer:
         tasks.begin_cycle()
         # The interval begins when the commit ends. Otherwise, after a slow commit, the next one
         # would follow the first record.
-        self._commit_at = asyncio.get_running_loop().time() + self._interval_s
+        ended = asyncio.get_running_loop().time()
+        self._commit_at, self._took_s = ended + self._interval_s, ended - now
         if is_due:
             self._checkpoint_at = now + CHECKPOINT_S
         if is_settled_late:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -323,11 +324,13 @@ class Worker(Work):
                     await self._time.advance(subscriber, is_paused=is_paused, was_blocked=stall)
                     committer.notices.tell(now())
                     tick_at, self._ticks = now() + TICK_S, self._ticks + 1
+                is_behind = not is_paused and subscriber._buffer.has_more
+                is_due = partial(committer.is_due, is_behind=is_behind)
                 # A stop may have interrupted the subscriber on its way back to the last commit.
-                if is_joining and not member.is_stopping and (is_tick or committer.is_due(now())):
+                if is_joining and not member.is_stopping and (is_tick or is_due(now())):
                     await self._joins.pass_ends(subscriber)
                 # This comes last: after a refused transaction, the subscriber has to go back first.
-                if committer.is_due(now()):
+                if is_due(now()):
                     await committer.commit_or_go_back()
             last_round = now()
             await asyncio.sleep(0)  # lets other tasks run, even if batches are always ready
