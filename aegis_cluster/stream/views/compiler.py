@@ -65,6 +65,8 @@ class Compiler:
             reason = "the types of its columns"
         except Unsupported as error:
             reason = str(error)
+        except RecursionError:
+            reason = "its deep nesting"
         except duckdb.Error:
             reason = "names or functions that cannot be moved to another part of the query"
         inputs = (self._sources[table["table_name"]].relation for table in tables_in(query))

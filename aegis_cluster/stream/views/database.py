@@ -137,7 +137,9 @@ class ViewDatabase:
         self._relations = [it for it in in_order(source.relation) if it not in self._captured]
         self._result = source.relation
         types = self._tables.types(f"FROM {self._result.name}")
-        self.results = [*map(Outgoing.of, source.columns, types)]
+        spelled = {name.lower(): name for name in self._view.key}
+        names = [spelled.get(name.lower(), name) for name in source.columns]
+        self.results = [*map(Outgoing.of, names, types)]
 
     # ---- changes
 
@@ -213,5 +215,5 @@ class ViewDatabase:
 def _explained() -> Iterator[None]:
     try:
         yield
-    except (duckdb.Error, ValueError, OverflowError, pa.ArrowException) as error:
+    except (duckdb.Error, ValueError, OverflowError, RecursionError, pa.ArrowException) as error:
         raise ViewError(_OWN_NAME.sub("", sentence_of(error)).rstrip(".!")) from error

@@ -123,7 +123,7 @@ class Select:
     def _sorted_by(self, expression: Tree) -> Tree:
         """In ORDER BY and DISTINCT ON, the name of a result goes before that of a column."""
         name = syntax.bare_name(expression)
-        found = [it for it in self._selected if name and _result_name(it) == name]
+        found = [it for it in self._selected if name and syntax.result_name(it).lower() == name]
         if len({*map(self._scope.identity, found)}) > 1:
             raise Unsupported("two results of the same name")
         return syntax.named(found[0], "") if found else self._numbered(expression)
@@ -256,8 +256,3 @@ class Select:
         }
         source = self._joined(self._below.expressions)
         return self._compiler.checked(Groups(source, keys, selected, clauses, names))
-
-
-def _result_name(expression: Tree) -> str:
-    name: str = expression["alias"] or expression.get("column_names", [""])[-1]
-    return name.lower()

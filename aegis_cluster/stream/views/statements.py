@@ -75,9 +75,12 @@ def within(name: str, text: str, database: str, feed: str) -> str:
 def _read(name: str, text: str) -> tuple[Statement, Tree]:
     try:
         read = parsed(syntax.parser(), text)
+        query = syntax.query_of(read.text)
     except Misuse as error:
         raise ConfigError(f"View {name}: {error}", key="sql") from None
-    query = syntax.query_of(read.text)
+    except RecursionError:
+        text = f"View {name} is nested too deeply; compute some of it in another view."
+        raise ConfigError(text, key="sql") from None
     if problem := "is no SELECT" if read.explain else _problem(query, read.functions):
         raise ConfigError(f"View {name} {problem}.", key="sql")
     return read, query
@@ -146,6 +149,9 @@ def _key(query: Tree) -> tuple[str, ...]:
     for part in syntax.expressions_in(selected):
         if part["class"] == "STAR" or part.get("function_name") == "unnest":
             return ()
+    results = [name.lower() for name in map(syntax.result_name, selected) if name]
+    if len({*results}) < len(results):
+        return ()
     distinct = syntax.modifier(query, "DISTINCT") or {}
     keys = distinct.get("distinct_on_targets") or query["group_expressions"]
     if not keys and query["aggregate_handling"] == "FORCE_AGGREGATES":
@@ -156,15 +162,20 @@ def _key(query: Tree) -> tuple[str, ...]:
 
 def _selected_as(key: Tree, selected: list[Tree]) -> str:
     """Return the name of the result that is this key; empty if there is none."""
+    word = syntax.bare_name(key)
     for number, expression in enumerate(selected):
-        own, other = (it.get("column_names", ()) for it in (key, expression))
-        name: str = expression["alias"] or (other[-1] if other else "")
+        name = syntax.result_name(expression)
+        own, other = ([*map(str.lower, it.get("column_names", ()))] for it in (key, expression))
         is_column = bool(own and other) and 1 in (len(own), len(other)) and own[-1] == other[-1]
-        if (
-            is_column
-            or syntax.ordinal(key) == number
-            or syntax.named(key, "") == syntax.named(expression, "")
-            or syntax.bare_name(key) == expression["alias"].lower()
-        ):
+        # A column of that name would go before the alias.
+        is_alias = word == name.lower() and not _may_be_column(word, expression)
+        is_same = syntax.named(key, "") == syntax.named(expression, "")
+        if is_column or is_alias or is_same or syntax.ordinal(key) == number:
             return name
     return ""
+
+
+def _may_be_column(name: str | None, expression: Tree) -> bool:
+    """Whether it shows in a result that its alias is also a column's name."""
+    used = (it["column_names"][-1].lower() for it in nodes_in(expression) if syntax.is_column(it))
+    return name in used or syntax.has_aggregate(expression)

@@ -119,6 +119,12 @@ def bare_name(expression: Tree) -> str | None:
     return names[0].lower() if len(names) == 1 else None
 
 
+def result_name(expression: Tree) -> str:
+    """Return the name of a selected expression; empty if DuckDB makes one up."""
+    name: str = expression["alias"] or expression.get("column_names", [""])[-1]
+    return name
+
+
 def bare_names(tree: Any) -> set[str]:
     """Return the names of all columns without a table, also in subqueries."""
     return {name for node in nodes_in(tree) if (name := bare_name(node))}

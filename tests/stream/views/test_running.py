@@ -105,7 +105,7 @@ def test_a_backlog_of_transactions_is_one_batch(shop, monkeypatch):
 
     refreshes, refresh = [], database.ViewDatabase.refresh
     capture(shop)
-    running = shop.start(viewing(shop, "SELECT sum(total) AS t FROM shop.orders", key="t"))
+    running = shop.start(viewing(shop, "SELECT sum(total) AS t FROM shop.orders", key="T"))
     shop.until("it shows", lambda: reported(shop) == [(300,)])
     monkeypatch.setattr(database.ViewDatabase, "refresh", counted)
     shop.run(running.pause())

@@ -26,6 +26,10 @@ def view(query, **options):
         ("SELECT a, count(*) FROM s.t GROUP BY ROLLUP (a)", ("_row",)),
         ("SELECT a, unnest(list(b)) FROM s.t GROUP BY a", ("_row",)),
         ("SELECT a FROM s.t", ("_row",)),
+        ("SELECT A, lower(b) AS c FROM s.t GROUP BY t.a, C", ("A", "c")),
+        ("SELECT t.id, u.id FROM s.t, s.u GROUP BY 1, 2", ("_row",)),
+        ("SELECT a % 2 AS a FROM s.t GROUP BY a", ("_row",)),
+        ("SELECT sum(b) AS a FROM s.t GROUP BY a", ("_row",)),
     ],
 )
 def test_the_key_is_what_it_groups_by_if_it_selects_that(query, key):
@@ -49,6 +53,7 @@ def test_the_key_is_what_it_groups_by_if_it_selects_that(query, key):
         ("FROM s.t USING SAMPLE 3", "uses a sample"),
         ("FROM s.t, read_csv('x.csv')", r"reads read_csv\(\)"),
         ("FROM s.t WHERE a = ?", "has a parameter"),
+        pytest.param(f"SELECT {'a + ' * 400} 1 FROM s.t", "nested too deeply", id="deep"),
         (None, "a SELECT, as text"),
     ],
 )
