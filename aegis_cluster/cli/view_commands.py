@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
+from aegis_cluster.cli.connection import as_seconds
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds
 
 
 @click.group()
@@ -36,8 +41,14 @@ def view() -> None:
     "--name",
     help="That of the application. Its feed is NAME-source.  [default: the file's, without .sql]",
 )
+@click.option(
+    "--refresh",
+    callback=as_seconds,
+    metavar="DURATION",
+    help="How often now() and current_date move on, for the views that use them.",
+)
 @long_running
-def run(*, file: Path, source: str, into: str, name: str | None) -> Launch:
+def run(*, file: Path, source: str, into: str, name: str | None, refresh: Seconds | None) -> Launch:
     """Capture the tables of some views, and keep their results in a database.
 
     FILE has CREATE MATERIALIZED VIEW statements. It runs until Ctrl-C or SIGTERM. After an edit,
@@ -49,4 +60,4 @@ def run(*, file: Path, source: str, into: str, name: str | None) -> Launch:
     """
     from aegis_cluster.cli.programs.views import ViewsProgram
 
-    return Launch(ViewsProgram(file, source, into, name or file.stem))
+    return Launch(ViewsProgram(file, source, into, name or file.stem, refresh))

@@ -179,6 +179,7 @@ class StreamProcessor(Part):
         name: str,
         feed: str | None = None,
         key: str | Sequence[str] | None = None,
+        refresh: Seconds | None = None,
     ) -> Table:
         """Return a table that stays equal to the result of a query, in DuckDB's SQL. Its rows are
         dicts. It needs the extra `sql`.
@@ -191,6 +192,8 @@ class StreamProcessor(Part):
         key: the columns that tell its rows apart. By default those of `GROUP BY` or `DISTINCT ON`,
         if it selects them all. Otherwise, or with `()`, rows get a key of their own, `_row`.
 
+        refresh: how often `now()` and `current_date` move on. A query that uses them needs it.
+
         Raises `ConfigError`. Columns are checked by `start`.
         """
         check_name("name", name)
@@ -199,11 +202,12 @@ class StreamProcessor(Part):
         if feed is not None:
             check_name("feed", feed)
         names = None if key is None else keys.columns_in("key", key)
+        refresh_ms = None if refresh is None else span_ms(refresh, "refresh")
         require("duckdb")
         from aegis_cluster.stream.views.statements import view_of
 
         earlier = {it.name: it.spec for it in self._nodes if isinstance(it.spec, specs.View)}
-        view = view_of(name, query, earlier, feed, names)
+        view = view_of(name, query, earlier, feed, names, refresh_ms)
         sources = (changes(view.feed, table) for table in view.tables)
         tables = [self._captured(source, None, missing_ok=False)._live() for source in sources]
         view = replace(view, inputs=tuple(table._input for table in tables))

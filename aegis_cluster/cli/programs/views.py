@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster import StreamingEngine
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.cli.runner.program import Host
 
 RETENTION: Final = "7d"
@@ -30,12 +31,15 @@ RETENTION: Final = "7d"
 class ViewsProgram(Program):
     """Runs the views of a file. source, into: addresses of databases."""
 
-    def __init__(self, file: Path, source: str, into: str, application_id: str) -> None:
+    def __init__(
+        self, file: Path, source: str, into: str, application_id: str, refresh: Seconds | None
+    ) -> None:
         super().__init__(str(file))
         self.files = [file]
         self._file = file
         self._source = source
         self._into = into
+        self._refresh = refresh
         self._application_id = application_id
         self._feed = f"{application_id}-source"
         """Its own, since another feed would lose the tables that no view names."""
@@ -44,7 +48,7 @@ class ViewsProgram(Program):
         require("duckdb")
         self._processor = StreamProcessor(None, self._application_id)
         for name, query in self._queries().items():
-            view = self._processor.sql(query, name=name, feed=self._feed)
+            view = self._processor.sql(query, name=name, feed=self._feed, refresh=self._refresh)
             view.sink(TableSink(self._into, name))
         specs = (node.spec for node in self._processor.topology.nodes)
         tables = [spec.table for spec in specs if isinstance(spec, CapturedTable)]

@@ -117,6 +117,8 @@ class Context:
     """Moves results and changes of state out of memory, if there are many. It commits nothing."""
     in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _at_once
     """Runs long work of a library, so that the worker stays in its group meanwhile."""
+    now_ms: Callable[[], int] = int
+    """The worker's clock, which only views with a refresh interval read."""
     catalog: Catalog | None = None
     """That of the task's feed, once it is known."""
     rebuild: Rebuild = field(init=False)

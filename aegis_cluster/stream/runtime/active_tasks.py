@@ -107,6 +107,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             task.reload()
         task.context.spill = partial(self._spill, partition)
         task.context.in_thread = in_thread_to_end
+        task.context.now_ms = self.now_ms
         return task
 
     @asynccontextmanager

@@ -52,6 +52,8 @@ class FeedEnds:
                 consistency.end = (await stored_offsets(self._tasks.engine, source)).stop
             elif may_lag and not consistency.tables and not consistency.is_postponed:
                 consistency.end = NEVER
+            if any(view.is_due for view in task.views):
+                consistency.is_settled = False
             if consistency.is_settled or isinstance(task, FillTask):
                 self._warn_at.pop(source, None)
             elif is_time and not transactional_positions(subscriber).must_go_back:

@@ -2,7 +2,7 @@
 
 A task takes records, and collects results, changes of state and failures until `take` returns them.
 It uses no clock, socket or random number: the same records give the same results, wherever batches
-end. It is `async` only because users' functions may be.
+end. Only a view may ask its worker for the time. It is `async` because users' functions may be.
 
 On the way to a join with a table, a task also has a *stamp*, by which `stored_order` sorts.
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state import Store
     from aegis_cluster.stream.tables.captured import Reading
     from aegis_cluster.stream.topology import Node, SpecialTopic, Topology
+    from aegis_cluster.stream.views.step import ViewStep
 
 _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     spec.Call: stateless.CallStep,
@@ -218,7 +219,7 @@ class Task:
                 root.reader = by_catalog(root.node.spec.reader, catalog, own, has_types=has_types)
         self._readers = {root.node.number: getattr(root, "reader", None) for root in self.roots}
         is_early = any(step.is_early for step in self.captured)
-        is_early |= any(isinstance(it.node.spec, specs.View) for it in self._steps.values())
+        is_early |= bool(self.views)
         is_early |= any(output.keys.is_moving for output in self.outputs)
         read = [name for it in self._readers.values() if it for name in it.parts]
         self.context.consistency.expect(since if is_early else 0, self.position, read)
@@ -488,6 +489,8 @@ class Task:
         self.ends = Repartitions(self.context, ends, self._ordered)
         self.table_sinks = [step for step in steps.values() if isinstance(step, WriteTableStep)]
         self.captured = [step for step in steps.values() if isinstance(step, CapturedStep)]
+        views = [step for step in steps.values() if isinstance(step.node.spec, specs.View)]
+        self.views = cast("list[ViewStep]", views)
         self.outputs = [step for step in steps.values() if isinstance(step, OutputStep)]
         self._waiting = [s for s in steps.values() if isinstance(s, snapshots.AwaitTableStep)]
         counting = {step.counts_states for step in steps.values() if step.node.is_stateful}

@@ -91,6 +91,7 @@ class View(TableSpec):
     queries: the name and the text of each view that it reads, in order, and lastly its own.
     tables: the name of each input in the feed. columns: the names that the queries may mean, in
     lower case; None: any. key: the columns of its key; none: it may have duplicates.
+    refresh_ms: how often it reads the clock; None: it does not use it.
     """
 
     is_automatic: ClassVar[bool] = False
@@ -99,6 +100,7 @@ class View(TableSpec):
     tables: tuple[str, ...]
     columns: frozenset[str] | None
     key: tuple[str, ...]
+    refresh_ms: int | None = None
 
 
 class TableOutput(TableSpec):

@@ -19,8 +19,9 @@ import pyarrow as pa
 from aegis_cluster.basics.hints import listed
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.query.trees import SETTINGS, nodes_in, sentence_of
+from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.tables.specs import ROW
-from aegis_cluster.stream.views import syntax
+from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.compiler import Compiler, point_to
 from aegis_cluster.stream.views.relations import Captured, Relation, Tables, in_order
 from aegis_cluster.stream.views.scopes import Source
@@ -91,6 +92,8 @@ class ViewDatabase:
 
     def __init__(self, view: View, columns: Columns) -> None:
         self._view = view
+        if view.refresh_ms:
+            columns = *columns, (Incoming(clock.COLUMN, "TIMESTAMPTZ"),)
         self._columns = columns
         spill = mkdtemp(prefix="aegis-view-")
         self._remove_spill = weakref.finalize(self, shutil.rmtree, spill, ignore_errors=True)
@@ -122,13 +125,12 @@ class ViewDatabase:
         is_collated = any(it.get("class") == "COLLATE" for it in nodes_in([*queries.values()]))
         reason = "a value that fails" if self._is_plain else "COLLATE" if is_collated else ""
         compiler = Compiler(self._tables, only_whole=reason)
-        feed = self._view.feed
-        tables = zip(self._view.tables, self._captured, self._columns, strict=True)
-        for table, captured, columns in tables:
+        paths = [*([self._view.feed, table] for table in self._view.tables), [clock.TABLE]]
+        for path, captured, columns in zip(paths, self._captured, self._columns, strict=False):
             names = [column.name or "#none" for column in columns]
-            name = compiler.define(f"{feed}.{table}", Source(captured, names))
+            name = compiler.define(".".join(path), Source(captured, names))
             for query in queries.values():
-                point_to(query, [feed, table], name)
+                point_to(query, path, name)
         while queries:
             source = compiler.source(queries.pop(view := next(iter(queries))))
             name = compiler.define(view, source)
@@ -155,6 +157,10 @@ class ViewDatabase:
             self._connection.from_arrow(pa.table(arrays, names)).insert_into(captured.inbox)
         self._places += len(keys)
         self._waiting.add(captured)
+
+    def set_time(self, now_ms: int) -> None:
+        """Collect a change of the clock, for a view that uses it."""
+        self.add(len(self._view.tables), [b""], [{clock.COLUMN: moment_of(now_ms)}])
 
     def refresh(self) -> tuple[bool, Iterator[Page]]:
         """Bring the result up to date. Returns whether these are all of its rows, or else how they

@@ -13,16 +13,12 @@ from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.query.statement import Statement, parsed
 from aegis_cluster.query.trees import nodes_in, tables_in
 from aegis_cluster.stream.tables.specs import View
-from aegis_cluster.stream.views import syntax
+from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.scopes import has_sets
 
 if TYPE_CHECKING:
     from aegis_cluster.query.trees import Tree
 
-_CLOCK: Final = re.compile(
-    r"now|today|ago|(get_)?current_(local)?(date|time|timestamp)|transaction_timestamp"
-)
-_CLOCK_WORDS: Final = re.compile(r"current_(date|time|timestamp)|localtime(stamp)?")
 _VARYING: Final = re.compile(
     r"random|uuid(v4|v7)?|gen_random_uuid|(next|curr|set)val|setseed|stats|sleep_ms|write_log"
     r"|txid_current|current_(query|connection_id|query_id|transaction_id|setting)"
@@ -31,10 +27,15 @@ _TABLE_FUNCTIONS: Final = {"range", "generate_series", "unnest", "json_each", "j
 
 
 def view_of(
-    name: str, text: str, earlier: Mapping[str, View], feed: str | None, key: Sequence[str] | None
+    name: str,
+    text: str,
+    earlier: Mapping[str, View],
+    feed: str | None,
+    key: Sequence[str] | None,
+    refresh_ms: int | None = None,
 ) -> View:
     """Return the spec of a view, without its inputs. earlier: the views that it may read. feed,
-    key: see `StreamProcessor.sql`. Raises `ConfigError`."""
+    key, refresh_ms: see `StreamProcessor.sql`. Raises `ConfigError`."""
     read, query = _read(name, text)
     tables, views = _sources(name, query, earlier, feed)
     tables |= {(view.feed, table) for view in views for table in view.tables}
@@ -49,6 +50,16 @@ def view_of(
     names += [None if view.columns is None else {*view.columns} for view in views]
     queries = dict.fromkeys(each for view in views for each in view.queries)
     key = _key(query) if key is None else tuple(key)
+    intervals = [view.refresh_ms for view in views if view.refresh_ms]
+    if uses := clock.uses_in(query):
+        if refresh_ms is None:
+            raise ConfigError(
+                f"View {name} uses {syntax.text_of(uses[0])}, so it changes without its tables. Say"
+                ' how often it is to read the clock: refresh="1m", or --refresh 1m.',
+                key="refresh",
+            )
+        intervals.append(refresh_ms)
+        clock.point_to_table(query)
     edition = json.dumps([text, key, feeds, [view.detail for view in views]])
     return View(
         detail=blake2b(edition.encode(), digest_size=8).hexdigest(),
@@ -57,6 +68,7 @@ def view_of(
         tables=tuple(sorted(table for _, table in tables)),
         columns=None if None in names else frozenset(n for each in names for n in each or ()),
         key=key,
+        refresh_ms=min(intervals, default=None),
     )
 
 
@@ -126,13 +138,6 @@ def _problem(query: Tree, table_functions: Collection[str]) -> str:
         return f"reads {function}(), whose changes no feed reports; capture its rows as a table"
     for node in nodes_in(query):
         function = node.get("function_name", "").lower()
-        word = syntax.bare_name(node) or ""
-        is_age = function == "age" and len(node["arguments"]) == 1
-        if _CLOCK.fullmatch(function) or is_age or _CLOCK_WORDS.fullmatch(word):
-            return (
-                f"uses {function or word}, so it would change without its tables. Compare with"
-                " the time when you read the view, or keep the time in a captured table"
-            )
         if _VARYING.fullmatch(function) or node.get("sample"):
             return f"uses {function or 'a sample'}, so its result is not determined by its tables"
         if node.get("type") == "SHOW_REF":

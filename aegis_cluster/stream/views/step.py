@@ -40,6 +40,7 @@ class ViewStep(QueriedStep):
         self._catalog: Catalog | None = None
         self._columns: Columns = ()
         self._is_outdated = False
+        self._refresh_at_ms = 0
         if context.catalog is None:
             context.consistency.awaited = NEVER  # until the task knows its catalog
 
@@ -58,13 +59,18 @@ class ViewStep(QueriedStep):
             except ViewError:  # the row may be gone by the next consistent point
                 self._close()
 
+    @property
+    def is_due(self) -> bool:
+        """Whether it has to read the clock again."""
+        return bool(self.node.spec.refresh_ms) and self.context.now_ms() >= self._refresh_at_ms
+
     async def _settle(self) -> None:
         if self._catalog is None or self._catalog is not self.context.catalog:
             self._follow_catalog()
         try:
             if self._database is None:
                 await self._load_tables()
-            if self._is_outdated:
+            if self._is_outdated or self.is_due:
                 await self._refresh()
         except (ViewError, UnsupportedPayload) as error:
             self._close()
@@ -97,7 +103,7 @@ class ViewStep(QueriedStep):
     async def _load_tables(self) -> None:
         create = partial(ViewDatabase, self.node.spec, self._columns)
         self._database = database = await self.context.in_thread(create)
-        self._is_outdated = True
+        self._is_outdated, self._refresh_at_ms = True, 0
         for side, table in enumerate(self._captured):
             low = b""
             while page := await table.rows_from(low, STREAM_PAGE_ROWS):
@@ -109,6 +115,10 @@ class ViewStep(QueriedStep):
 
     async def _refresh(self) -> None:
         assert self._database is not None
+        if self.is_due:
+            now_ms, interval_ms = self.context.now_ms(), self.node.spec.refresh_ms
+            self._refresh_at_ms = (now_ms // interval_ms + 1) * interval_ms
+            await self.context.in_thread(partial(self._database.set_time, now_ms))
         self._is_outdated = False
         is_whole, pages = await self.context.in_thread(self._database.refresh)
         await (self._replace_rows(pages) if is_whole else self._change_rows(pages))

@@ -116,6 +116,27 @@ def test_a_value_that_only_a_part_of_the_query_would_see_does_not_stop_it(caplog
     assert "Could not convert string 'two'" in caplog.text
 
 
+def test_each_way_to_read_the_clock_gives_the_time_of_the_refresh():
+    wanted = {
+        "now()": "2026-03-04 05:06:07+00",
+        "current_timestamp": "2026-03-04 05:06:07+00",
+        "current_date": "2026-03-04",
+        "today()": "2026-03-04",
+        "current_time": "05:06:07+00",
+        "localtime": "05:06:07",
+        "localtimestamp": "2026-03-04 05:06:07",
+        "ago(INTERVAL 1 DAY)": "2026-03-03 05:06:07+00",
+        "age(now() - INTERVAL 2 DAY)": "1 day 18:53:53",
+    }
+    query = f"SELECT {', '.join(f'{it}::VARCHAR' for it in wanted)} FROM shop.a"
+    view = view_of("v", query, {}, None, None, refresh_ms=1)
+    with closing(ViewDatabase(view, ((Incoming("id", "INTEGER"),),))) as database:
+        database.add(0, [b"1"], [{"id": 1}])
+        database.set_time(1_772_600_767_000)
+        (((_, row),),) = database.refresh()[1]
+    assert [*row.values()] == [*wanted.values()]
+
+
 def test_deleted_rows_are_given_up(monkeypatch):
     monkeypatch.setattr(relations, "GARBAGE_ROWS", -1000)
     assert follow(SELF) == []

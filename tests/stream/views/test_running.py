@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
+from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import Sum, TableSink
@@ -115,6 +116,25 @@ def test_a_backlog_of_transactions_is_one_batch(shop, monkeypatch):
     shop.until("it has caught up", lambda: reported(shop) == [(200,)])
     assert len(refreshes) <= 3
     shop.run(running.stop())
+
+
+def test_rows_leave_a_view_as_time_goes_on(shop):
+    capture(shop, "CREATE TABLE offers (id INTEGER PRIMARY KEY, until INTEGER)")
+    app = shop.app()
+    app.sql("FROM shop.offers WHERE to_timestamp(until) > now()", name="open", refresh="5s")
+    app.sql("SELECT id FROM open", name="v", key="id").sink(
+        TableSink(shop.directory / "report.db", "v")
+    )
+    running, now = shop.start(app), shop.run(seconds_now())
+    capture(shop, f"INSERT INTO offers VALUES (1, {now + 10}), (2, {now + 99}), (3, {now - 10})")
+    shop.until("it shows", lambda: reported(shop) == [(1,), (2,)])
+    shop.until("one has left", lambda: reported(shop) == [(2,)])
+    assert 10 <= shop.run(seconds_now()) - now <= 17
+    shop.run(running.stop())
+
+
+async def seconds_now():
+    return now_ms() // 1000
 
 
 def test_views_feed_views_and_other_steps(shop):

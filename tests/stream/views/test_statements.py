@@ -46,7 +46,7 @@ def test_the_key_is_what_it_groups_by_if_it_selects_that(query, key):
         ("SELECT a FROM t", "with its feed, as in shop.t"),
         ("SELECT 1", "reads no table"),
         ("FROM s.t, other.u", r"the feeds \['other', 's'\]"),
-        ("FROM s.t WHERE a > now()", "uses now"),
+        ("FROM s.t WHERE a > now()", r"uses now\(\).*refresh="),
         ("FROM s.t WHERE a > current_date - 30", "uses current_date"),
         ("SELECT age(a) FROM s.t", "uses age"),
         ("SELECT random() FROM s.t", "uses random"),
