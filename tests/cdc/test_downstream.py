@@ -33,6 +33,8 @@ from aegis_cluster.cdc.envelope import RowChange, encode_row_key
 from aegis_cluster.cdc.mirror.mirror import Mirror
 from aegis_cluster.client.message import ReceivedMessage
 from aegis_cluster.client.read.subscribe_config import AckMode
+from aegis_cluster.client.service import Part
+from aegis_cluster.client.session import Work
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import (
     ConfigError,
@@ -629,4 +631,5 @@ def test_the_blocking_api_works_without_asyncio(
         with capture.subscribe("users", CDCConfig(operations=[Operation.INSERT])) as changes:
             assert [next(changes).key for _ in range(3)][-1] == {"id": 1}
     public = {n for n in dir(cdc.CDCEngine) if not n.startswith("_")}
-    assert public <= set(dir(sync.CDCEngine))
+    life_cycle = {*vars(Part), *vars(Work)} - {"healthy"}  # only runners and sandboxes call these
+    assert public - life_cycle <= set(dir(sync.CDCEngine))

@@ -32,7 +32,7 @@ plugins:
           options:
             extensions: [tools.site.docstrings]
             docstring_style: null
-            filters: ["!^_"]
+            filters: ["!^_", "!^(as_service|check_together|is_idle|end_idle_timeout|due_in_ms)$"]
             inherited_members: true
             merge_init_into_class: true
             separate_signature: true
