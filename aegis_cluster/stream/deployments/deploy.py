@@ -34,7 +34,7 @@ from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
 from aegis_cluster.stream.tables.planner import distributed
-from aegis_cluster.stream.tables.specs import TableSpec
+from aegis_cluster.stream.tables.specs import TableSpec, View
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -56,6 +56,7 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         comparison = await survey.compare(is_preview=True)
         plan = comparison.plan
         await check_topics(engine, comparison.topology)
+        await _require_views(engine, topology, is_preview=True)
         catalogs = await check_catalogs(engine, topology)
         steps = (_with_way(step, catalogs.ways.get(step.name)) for step in plan.steps)
         plan = replace(plan, steps=tuple(steps), warnings=(*plan.warnings, *catalogs.warnings))
@@ -63,6 +64,17 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
         refusals = [str(error)]
     return replace(plan, refusals=(*plan.refusals, *refusals))
+
+
+async def _require_views(engine: StreamingEngine, topology: Topology, *, is_preview: bool) -> None:
+    """Raise `UnsupportedVersion` for views before the cluster is finalized. A start finalizes a
+    single node."""
+    cluster = engine.cluster
+    if is_preview and len(cluster.metadata.nodes) < 2:
+        return
+    has_views = any(isinstance(node.spec, View) for node in topology.nodes)
+    if has_views and not await cluster.may_write(versions.VIEWS, engine.deadline(None)):
+        raise versions.not_finalized("Views in SQL", cluster.metadata.release)
 
 
 def _with_way(step: StepPlan, way: str | None) -> StepPlan:
@@ -91,6 +103,7 @@ async def _deployed(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
 ) -> Layout:
     app = Application(engine, topology.application_id)
+    await _require_views(engine, topology, is_preview=False)
     catalogs = await check_catalogs(engine, topology)
     for warning in catalogs.warnings:
         LOG.warning("%s: %s", app.id, warning)

@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
+from aegis_cluster import versions
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import ConfigError, ProcessingFailed
+from aegis_cluster.errors import ConfigError, ProcessingFailed, UnsupportedVersion
 from aegis_cluster.stream import Sum, TableSink
 from aegis_cluster.stream.views import database, step
 from chaos.cdc.databases import read_tables, run
@@ -159,6 +160,14 @@ def test_views_feed_views_and_other_steps(shop):
 def test_a_mistake_is_refused_at_the_start(shop, query, key, words):
     capture(shop)
     shop.refusal(viewing(shop, query, key=key), words, ConfigError)
+
+
+def test_a_view_waits_for_the_cluster_to_be_finalized(shop, monkeypatch):
+    capture(shop)
+    monkeypatch.setattr(versions, "VIEWS", versions.VIEWS._replace(since=versions.NEWEST + 1))
+    with pytest.raises(UnsupportedVersion, match="aegis cluster finalize"):
+        shop.start(viewing(shop, REVENUE))
+    assert not [topic for topic in shop.topics() if topic.startswith("app.")]
 
 
 def test_a_feed_with_partitions_is_refused(shop):
