@@ -90,6 +90,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "later": Row(35, later.run_seed),
     "retries": Row(20, partial(later.run_seed, workload="retries")),
     "workers": Row(30, workers.run_seed),
+    "single_tries": Row(10, partial(workers.run_seed, workload="single tries")),
     "schedules": Row(3, reporting(schedules.problems_of)),
     "event_order": Row(15, event_order.run_seed),
     "events_with_messages": Row(15, partial(workers.run_seed, workload="orders")),

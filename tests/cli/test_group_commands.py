@@ -8,9 +8,10 @@ import pytest
 
 from aegis_cluster import GroupDescription, Offset
 from aegis_cluster.cli.app import run
-from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.errors import OffsetOutOfRange, RequestTimeout
 from aegis_cluster.explain import gather
 from aegis_cluster.explain.findings import Explanation, Finding
+from aegis_cluster.monitoring import lookup
 
 if TYPE_CHECKING:
     from tests.cli.fake_engine import FakeEngine
@@ -52,7 +53,11 @@ def test_control_characters_in_group_names_are_escaped(
     async def explain(*_: Any) -> Explanation:
         return Explanation("group", RED, (Finding("idle", f"Group {RED}", f"Do {RED}"),))
 
+    async def no_census(_: Any) -> NoReturn:
+        raise RequestTimeout("No coordinator answers.")
+
     monkeypatch.setattr(gather, "group", explain)
+    monkeypatch.setattr(lookup, "take", no_census)
     assert run(command) == 0
     said = capsys.readouterr().out
     assert "\x1b" not in said
