@@ -84,7 +84,7 @@ def test_weekly_windows_may_begin_on_mondays() -> None:
         ({"zone": ""}, "allowed: a time zone"),
         ({"zone": UTC}, "allowed: a time zone"),
         ({"offset": DAY}, "less than the window size"),
-        ({"offset": -DAY}, "0 or more"),
+        ({"offset": -DAY}, "0 ms or more"),
         ({"size": timedelta(hours=6), "zone": "Europe/Berlin"}, "whole days"),
     ],
 )
