@@ -7,6 +7,7 @@ import subprocess
 import sys
 import sysconfig
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -153,23 +154,26 @@ def test_windows_imports_everything_and_says_that_it_runs_no_nodes(tmp_path):
     assert not {"data", "nodes"} & {path.name for path in tmp_path.iterdir()}
 
 
-UNTIL_STOPPED = """
-import asyncio
-from aegis_cluster.cli.connection import until_stopped
+PROCESSOR = """
+from aegis_cluster.stream import StreamProcessor
 
-async def work():
-    print("works", flush=True)
-    await asyncio.Event().wait()
-
-asyncio.run(until_stopped(work()))
+processor = StreamProcessor(None, "app").source("orders").sink(print)
 """
 
 
-def test_ctrl_c_stops_a_command_of_windows_in_order(tmp_path):
-    with Machine(tmp_path, "windows").start("-c", UNTIL_STOPPED) as command:
-        try:
-            assert command.stdout.readline() == "works\n"
-            command.send_signal(signal.SIGTERM)
-            assert command.wait(PATIENCE_S) == 0
-        finally:
-            command.kill()
+@pytest.mark.sampled
+@pytest.mark.parametrize("workers", [1, 2])
+def test_ctrl_c_stops_a_command_of_windows_in_order(tmp_path, workers):
+    (tmp_path / "app.py").write_text(PROCESSOR)
+    windows = Machine(tmp_path, "windows")
+    words = "stream", "run", "app:processor"
+    with Machine(tmp_path).node():
+        windows.aegis("topic create orders")
+        with windows.start("-m", "aegis_cluster", *words, f"--workers={workers}") as command:
+            try:
+                said = [*takewhile(lambda line: "is running" not in line, command.stderr)]
+                command.send_signal(signal.SIGTERM)
+                assert command.wait(PATIENCE_S) == 0, said
+                assert "app has stopped" in command.stderr.read()
+            finally:
+                command.kill()

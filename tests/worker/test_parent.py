@@ -262,7 +262,7 @@ def test_the_options_of_the_command_reach_its_children(made, monkeypatch):
     program, start, settings, _, count = made.call_args.args
     assert (program.name, settings, count) == ("app:jobs", Settings(True, "DEBUG", 9, 2**30), 2)
     assert probes.call_args.args[0] == ("127.0.0.1", 80)
-    words, variables = start.args
+    words, variables, _ = start.args
     monkeypatch.setenv("AEGIS_BOOTSTRAP", variables["AEGIS_BOOTSTRAP"])
     assert (run(words[words.index("worker") :]), made.call_count) == (0, 1)
     ((program, connect),) = [call.args for call in run_child.call_args_list]
