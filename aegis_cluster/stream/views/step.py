@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -39,6 +39,8 @@ class ViewStep(QueriedStep):
         self._database: ViewDatabase | None = None
         self._catalog: Catalog | None = None
         self._columns: Columns = ()
+        self._changes: defaultdict[int, dict[bytes, Any]] = defaultdict(dict)
+        """For each input, the changes that its database has yet to get."""
         self._is_outdated = False
         self._refresh_at_ms = 0
         if context.catalog is None:
@@ -49,15 +51,23 @@ class ViewStep(QueriedStep):
 
     async def process(self, batch: Batch, index: int) -> None:
         self._time = batch.times[-1]
-        if self._database is not None:
-            self._is_outdated = True
+        if self._database is None:
+            return
+        self._is_outdated = True
+        self._changes[index].update(zip(map(key_bytes, batch.keys), batch.values, strict=True))
+        if len(self._changes[index]) >= STREAM_PAGE_ROWS:
             try:
-                names = [*map(key_bytes, batch.keys)]
-                await self.context.in_thread(
-                    partial(self._database.add, index, names, batch.values)
-                )
+                await self._hand_over()
             except ViewError:  # the row may be gone by the next consistent point
                 self._close()
+
+    async def _hand_over(self) -> None:
+        assert self._database is not None
+        changes, self._changes = self._changes, defaultdict(dict)
+        for side, rows in changes.items():
+            await self.context.in_thread(
+                partial(self._database.add, side, [*rows], [*rows.values()])
+            )
 
     @property
     def is_due(self) -> bool:
@@ -79,6 +89,7 @@ class ViewStep(QueriedStep):
                 raise ProcessingFailed(text, step=self.node.name) from error
 
     def _close(self) -> None:
+        self._changes.clear()
         if self._database is not None:
             self._database.close()
             self._database = None
@@ -115,6 +126,7 @@ class ViewStep(QueriedStep):
 
     async def _refresh(self) -> None:
         assert self._database is not None
+        await self._hand_over()
         if self.is_due:
             now_ms, interval_ms = self.context.now_ms(), self.node.spec.refresh_ms
             self._refresh_at_ms = (now_ms // interval_ms + 1) * interval_ms
