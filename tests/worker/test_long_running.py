@@ -1,4 +1,4 @@
-"""The four long-running commands have one runner: its probe, log, signals and restarts."""
+"""The long-running commands have one runner: its probe, log, signals and restarts."""
 
 from __future__ import annotations
 

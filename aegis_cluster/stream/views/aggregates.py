@@ -93,5 +93,5 @@ def _column_of(expression: Tree) -> int | None:
 
 
 def _in_words(call: Tree, total: Total | None) -> str:
-    name = call["function_name"]
+    name = call["function_name"].removesuffix("_star")
     return f"{name}()" if total is None else f"{name}() of {total.kind}"

@@ -84,11 +84,9 @@ class Compiler:
             raise Unsupported("LIMIT after UNION")
         parts = [self.source(child).relation for child in query["children"]]
         union = self.checked(Union(self.tables, parts))
-        return (
-            union
-            if query["setop_all"]
-            else self.checked(Totals(self.tables, union, range(union.width)))
-        )
+        if query["setop_all"]:
+            return union
+        return self.checked(Totals(self.tables, union, range(union.width)))
 
     def _read_definitions(self, query: Tree) -> None:
         """Replace the names of a query's WITH by those of their relations."""

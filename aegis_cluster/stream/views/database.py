@@ -68,8 +68,10 @@ def bound(view: View, columns: Columns) -> Bound:
     database = ViewDatabase(view, columns)
     try:
         names = [column.name for column in database.results]
-        for name in (name for name in view.key if name not in names):
-            raise ViewError(f"It has no column {name!r} for its key; {listed(name, names)[:-1]}")
+        for name in view.key:
+            if name not in names:
+                others = listed(name, names).removesuffix(".")
+                raise ViewError(f"It has no column {name!r} for its key; {others}")
         if not view.key and ROW in names:
             raise ViewError(f"Its key is called {ROW}; rename that column, or give it as key=")
         return Bound(database.results, database.notes)
@@ -105,7 +107,8 @@ class ViewDatabase:
         self._waiting: set[Captured] = set()
         self._places = 0
         self._is_filled = False
-        self._is_plain = False
+        self._has_failed = False
+        """Whether a part has failed at a value, so that the query runs as a whole."""
         with _explained():
             for captured in self._captured:
                 captured.create()
@@ -121,9 +124,11 @@ class ViewDatabase:
 
     def _compile(self) -> None:
         queries = {name: syntax.query_of(text) for name, text in self._view.queries}
-        # Collations hold across the parts of a query, but not across tables.
-        is_collated = any(it.get("class") == "COLLATE" for it in nodes_in([*queries.values()]))
-        reason = "a value that fails" if self._is_plain else "COLLATE" if is_collated else ""
+        reason = ""
+        if self._has_failed:
+            reason = "a value that fails"
+        elif any(it.get("class") == "COLLATE" for it in nodes_in([*queries.values()])):
+            reason = "COLLATE"  # it holds across the parts of a query, but not across tables
         compiler = Compiler(self._tables, only_whole=reason)
         paths = [*([self._view.feed, table] for table in self._view.tables), [clock.TABLE]]
         for path, captured, columns in zip(paths, self._captured, self._columns, strict=False):
@@ -131,8 +136,8 @@ class ViewDatabase:
             name = compiler.define(".".join(path), Source(captured, names))
             for query in queries.values():
                 point_to(query, path, name)
-        while queries:
-            source = compiler.source(queries.pop(view := next(iter(queries))))
+        for view in [*queries]:
+            source = compiler.source(queries.pop(view))
             name = compiler.define(view, source)
             for query in queries.values():
                 point_to(query, [view], name)
@@ -171,9 +176,10 @@ class ViewDatabase:
                 is_whole = self._follow(changed)
             except duckdb.Error as error:
                 # The query itself may never look at the value at which a part has failed.
-                if self._is_plain:
+                if self._has_failed:
                     raise
-                self._is_plain, self._is_filled = True, False
+                self._has_failed = True
+                self._is_filled = False
                 self._compile()
                 is_whole = self._follow(changed)
                 text = "View %s is recomputed at each change until its next start. %s"

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 import duckdb
 
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.query.trees import tree_of
+from aegis_cluster.stream.views.syntax import parser
 
 _HEAD: Final = re.compile(
     r'create (?:or replace )?materialized view (?:if not exists )?("[^"]+"|[^\s"]+) as ',
@@ -50,14 +52,20 @@ def _statements(text: str) -> Iterator[tuple[list[_Token], int]]:
     """Yield the tokens of each statement, without comments, and the offset of its end."""
     data = text.encode()
     tokens: list[_Token] = []
+    ended_at = 0
     for (start, kind), (end, _) in pairwise([*duckdb.tokenize(text), (len(data), None)]):
         word = _TOKEN.match(data, start, end)
         if kind == duckdb.token_type.comment or word is None:
             continue
         if word[0] != b";":
             tokens.append(_Token(start, word[0].decode()))
-        elif tokens:
+            continue
+        if tokens:
             yield tokens, start
-            tokens = []
+        tokens = []
+        ended_at = word.end()
     if tokens:
         yield tokens, len(data)
+    elif tree_of(parser(), data[ended_at:].decode())["error"]:  # the tokens end there in silence
+        line = data.count(b"\n", 0, ended_at) + 1
+        raise ConfigError(f"a comment or a text from line {line} on has no end; close it.")

@@ -21,7 +21,7 @@ it has rows."""
 
 
 class Tables:
-    """The connection of one view. types, names: of a query's columns, without running it."""
+    """Runs statements on the connection of one view, and describes queries without running them."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection

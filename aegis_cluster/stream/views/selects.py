@@ -61,16 +61,15 @@ class Select:
         self._check_expressions()
         modifiers = self._modifiers()
         later = [self._selected, query["having"], query["qualify"], modifiers]
-        if query["group_sets"] or query["having"] or syntax.has_aggregate(later):
-            return self._aggregated(modifiers)
-        if query["aggregate_handling"] == "FORCE_AGGREGATES":
+        is_grouped = query["group_sets"] or query["aggregate_handling"] == "FORCE_AGGREGATES"
+        if is_grouped or query["having"] or syntax.has_aggregate(later):
             return self._aggregated(modifiers)
         windows = [it for it in syntax.expressions_in(later) if it["class"] == "WINDOW"]
-        is_distinct = bool(modifiers) and modifiers[0].get("distinct_on_targets") == []
-        if windows or len(modifiers) > is_distinct:
+        is_only_distinct = all(it.get("distinct_on_targets") == [] for it in modifiers)
+        if windows or not is_only_distinct:
             return self._by_group(modifiers, windows)
         joined = self._joined(self._selected)
-        if not is_distinct:
+        if not modifiers:
             return joined
         return self._compiler.checked(Totals(self._tables, joined, range(joined.width)))
 

@@ -6,7 +6,7 @@ import asyncio
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from random import Random
 
@@ -69,9 +69,13 @@ def test_values_come_back_to_postgres_as_they_were(tmp_path):
 
 
 def rows_of(address, table):
-    with suppress(Exception):  # it does not exist yet
+    """Return none while the table does not exist."""
+    try:
         return sorted(ask(address, f"SELECT * FROM {table}"))
-    return []
+    except Exception as error:  # each driver has its own class
+        if "no such table" in str(error) or f'"{table}" does not exist' in str(error):
+            return []
+        raise
 
 
 BY_BRANCH = """

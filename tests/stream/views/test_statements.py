@@ -72,7 +72,7 @@ def test_a_file_is_split_outside_of_its_texts_and_comments():
     text = """-- Größe; first
         CREATE MATERIALIZED VIEW one AS SELECT ';é' AS "a;b" FROM t; ;
         create /* ; */ or replace materialized view if not exists "two-2" as
-        (SELECT $$;$$ FROM one) WITH DATA"""
+        (SELECT $$;$$ FROM one) WITH DATA; /* the end */ -- of it"""
     assert views_in(text) == {
         "one": """SELECT ';é' AS "a;b" FROM t""",
         "two-2": "(SELECT $$;$$ FROM one)",
@@ -84,6 +84,10 @@ def test_a_file_is_split_outside_of_its_texts_and_comments():
     [
         ("-- nothing", "has no CREATE"),
         ("\nCREATE VIEW v AS FROM t", "line 2 is no CREATE MATERIALIZED VIEW"),
+        (
+            "CREATE MATERIALIZED VIEW v AS FROM t; /* open\nCREATE MATERIALIZED VIEW w AS FROM t;",
+            "from line 1 on has no end",
+        ),
         ("CREATE MATERIALIZED VIEW v AS", "line 1 is no"),
         ("CREATE MATERIALIZED VIEW v AS FROM t;\n" * 2, "line 2 creates v again"),
     ],
