@@ -17,12 +17,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster._moved import serve_old_paths
 from aegis_cluster.basics.lazy_imports import lazy_imports
+from aegis_cluster.basics.old_paths import serve_old_paths
 from aegis_cluster.versions import PROGRAM as __version__
 
 if TYPE_CHECKING:
     from aegis_cluster.background import Background as Background
+    from aegis_cluster.background.scheduling.schedule import Schedule as Schedule
+    from aegis_cluster.background.scheduling.schedule import Scheduler as Scheduler
+    from aegis_cluster.background.worker import Worker as Worker
     from aegis_cluster.backup.summary import BackupInfo as BackupInfo
     from aegis_cluster.client.health import Health as Health
     from aegis_cluster.client.message import BatchReceipt as BatchReceipt
@@ -101,10 +104,7 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import Unavailable as Unavailable
     from aegis_cluster.errors import UnsupportedPayload as UnsupportedPayload
     from aegis_cluster.ids import TopicPartition as TopicPartition
-    from aegis_cluster.scheduling.schedule import Schedule as Schedule
-    from aegis_cluster.scheduling.schedule import Scheduler as Scheduler
     from aegis_cluster.security.keys import ClientKeys as ClientKeys
-    from aegis_cluster.worker import Worker as Worker
 
 _names, _find = lazy_imports(
     __name__,
@@ -140,9 +140,9 @@ _names, _find = lazy_imports(
         " TopicExists TopicNotFound TransactionAborted Unauthorized Unavailable"
         " UnsupportedPayload",
         "ids": "TopicPartition",
-        "scheduling.schedule": "Schedule Scheduler",
+        "background.scheduling.schedule": "Schedule Scheduler",
         "security.keys": "ClientKeys",
-        "worker": "Worker",
+        "background.worker": "Worker",
     },
 )
 __all__ = ["__version__", *_names]

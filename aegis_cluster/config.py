@@ -21,8 +21,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster import limits
-from aegis_cluster.basics import sizing
-from aegis_cluster.basics.control_group import ControlGroup
 from aegis_cluster.basics.options import (
     ANY_DURATION,
     BOOLEAN,
@@ -39,9 +37,11 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.basics.quantities import TwoReadings, shown
 from aegis_cluster.basics.quantities import parse_duration as parse_duration
 from aegis_cluster.basics.quantities import parse_size as parse_size
-from aegis_cluster.basics.this_machine import address_towards, is_this_machine
-from aegis_cluster.basics.web_addresses import NETWORKS, ORIGINS, PUBLIC_URL
+from aegis_cluster.basics.text.web_addresses import NETWORKS, ORIGINS, PUBLIC_URL
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import sizing
+from aegis_cluster.host.control_group import ControlGroup
+from aegis_cluster.host.this_machine import address_towards, is_this_machine
 from aegis_cluster.ids import NodeId, ShardId
 
 DEFAULT_FILE: Final = Path("aegis.toml")

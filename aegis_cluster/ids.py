@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple, NewType
 
-from aegis_cluster.topic_roles import *  # noqa: F403 - releases up to 0.3 have its names here
+from aegis_cluster.basics.topic_roles import *  # noqa: F403 - releases up to 0.3 have its names here
 
 NodeId = NewType("NodeId", int)
 """A member of the cluster, 1-based."""

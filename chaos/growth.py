@@ -20,10 +20,10 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, METADATA_LOG, SCHEMAS_TOPIC
 from aegis_cluster.testing.plan import Plan
 from aegis_cluster.testing.simulation import Report, Simulation
-from aegis_cluster.testing.simulator import growth
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.wire.messages.moves import ChangeNode
+from chaos import new_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -162,14 +162,14 @@ class GrowingSimulation(Simulation):
 
     def _add(self) -> None:
         join = self._choices.choice(self._staying).address
-        node = growth.next_node(self.nodes[-1], self.seed, join, on_turn=self.watch.look)
+        node = new_nodes.next_node(self.nodes[-1], self.seed, join, on_turn=self.watch.look)
         node.run_job = self.interruptions.run
 
         async def admit(engine: StreamingEngine) -> None:
-            await growth.admit(node, engine.cluster, engine.deadline(None))
+            await new_nodes.admit(node, engine.cluster, engine.deadline(None))
 
         self._command(f"{node.name} is not admitted", admit, may_die=True)
-        growth.start(self, node)
+        new_nodes.start(self, node)
 
     def _grow(self) -> None:
         while len(self.nodes) < 5:

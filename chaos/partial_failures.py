@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import Message, StreamingEngine
-from aegis_cluster.basics.tasks import meanwhile, together
+from aegis_cluster.basics.concurrency.tasks import meanwhile, together
 from aegis_cluster.bench.data_path import keys_of
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.testing import simulated

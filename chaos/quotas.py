@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from aegis_cluster import ProducerConfig, StreamingEngine
-from aegis_cluster.acl.model import ANONYMOUS, Caller
-from aegis_cluster.basics.tasks import meanwhile, together
+from aegis_cluster.basics.concurrency.tasks import meanwhile, together
 from aegis_cluster.client.admin.quotas import set_quotas
 from aegis_cluster.client.connection.cluster import ClusterClient
+from aegis_cluster.security.acl.model import ANONYMOUS, Caller
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.quotas import DEFAULT, AskUsages, Change, Direction, Entity
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from aegis_cluster import StreamingEngine, Worker
-from aegis_cluster.basics.system import kill_me_with_parent
+from aegis_cluster.host.system import kill_me_with_parent
 
 ROLES: Final = ("writer",) * 4 + ("worker",)
 WAIT_S: Final = 120

@@ -104,7 +104,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "moves": Row(10, lambda seed: moves.Moving(seed).run()),
     "quotas": Row(5, reporting(lambda seed: quotas.Run(seed).play())),
     "partial_failures": Row(15, reporting(lambda seed: partial_failures.Run(seed).play())),
-    "acls": Row(5, _of_tests("tests.rights.test_simulated:faults_of")),
+    "acls": Row(5, _of_tests("tests.security.acl.test_simulated:faults_of")),
     "fetch_sessions": Row(5, _of_tests("tests.chaos.test_fetch_sessions:problems_of")),
     "application": Row(10, reporting(application.problems_of), seconds_max=300),
     "old_age": Row(1, _old_age, seconds_max=1_200, obstacle=_compiled),

@@ -16,11 +16,20 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import psutil
 
-from aegis_cluster.basics import children
-from aegis_cluster.bench.capture import CHANGES_S, ask, database_of
+from aegis_cluster.bench.capture import (
+    CHANGES_S,
+    MAXIMUM,
+    MEMORY,
+    ONE_USER,
+    QUERY,
+    UPDATE,
+    ask,
+    database_of,
+)
 from aegis_cluster.bench.data_path import latencies
 from aegis_cluster.bench.figures import Sample, WrongCount
 from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.host import children
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.stream import Count, Max, StreamProcessor, Sum, changes
 
@@ -28,11 +37,6 @@ if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
     from aegis_cluster.client.read.subscriber import Subscriber
 
-UPDATE: Final = "times the CPU of an update beside 100,000 rows"
-MAXIMUM: Final = "times the CPU of deleting a maximum beside 100,000 rows"
-MEMORY: Final = "times the peak memory with 100,000 rows"
-ONE_USER: Final = "times the peak memory, once a user with 100,000 orders has moved"
-QUERY: Final = "times as long as the query in PostgreSQL"
 FEW, MANY, USERS, COUNTRIES = 100_000, 1_000_000, 10_000, 100
 UPDATES, ROUNDS = 20_000, 30
 

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import psutil
 
-from aegis_cluster.basics import children
-from aegis_cluster.basics.process_tree import ProcessTree
 from aegis_cluster.errors import ConfigError, Unavailable
+from aegis_cluster.host import children
+from aegis_cluster.host.process_tree import ProcessTree
 from chaos.rolling.programs import ROOT, NotThere, Program, released
 from peers.sides import COMPILED, RELEASED, SIDES
 

@@ -17,10 +17,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics import children
 from aegis_cluster.bench import stream
 from aegis_cluster.bench.figures import WrongCount
 from aegis_cluster.errors import Unavailable
+from aegis_cluster.host import children
 from aegis_cluster.stream import Count, StreamProcessor, Sum
 from peers import install, kafka
 from peers.system import LOOK_S, RATE, RECORDS, new_name, rate_since

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.testing import mariadb_server, mysql_server, postgres_server
+from aegis_cluster.testing import postgres_server
 from chaos import control_groups
+from chaos.servers import mariadb_server, mysql_server
 
 if TYPE_CHECKING:
     from collections.abc import Callable

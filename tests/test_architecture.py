@@ -23,8 +23,9 @@ PACKAGE = ROOT / "aegis_cluster"
 
 # The layers of the package, from the lowest to the highest. A module may import modules of lower
 # layers and of its own. It belongs to the longest name here that begins its own name.
-BOTH_SIDES = ("errors", "limits", "topic_roles", "ids", "basics", "versions", "config", "acl",
-    "wire", "security", "network",
+BOTH_SIDES = (
+    "errors", "limits", "basics.topic_roles", "ids", "basics", "host", "versions", "config",
+    "security.acl", "network.pacing", "wire", "security", "network",
 )  # fmt: skip
 NODES = (
     "raft", "cluster",
@@ -46,26 +47,26 @@ CLIENTS = (
     "client.connection", "client.admin", "client.home_loop", "client.reporter",
     "client.session", "client.message",
     "client.topics", "client.health", "client.read", "client.publish", "client.subscriptions",
-    "client", "kafka", "schemas", "query", "backup", "founding", "embedded", "shared_directory",
-    "engine_calls", "channel",
-    "engine", "databases", "worker", "event",
-    "background", "scheduling",
-    "explain", "cdc", "stream", "monitoring",
+    "client", "kafka", "schemas", "query", "backup", "node.founding",
+    "engine.embedded", "engine.shared_directory", "engine.calls", "engine.channel",
+    "engine", "databases", "background.worker", "event",
+    "background", "background.scheduling",
+    "monitoring.explain", "cdc", "stream", "monitoring",
     "sync", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",
 )  # fmt: skip
 LAYERS = (*BOTH_SIDES, *NODES, *CLIENTS)
 
 # These modules give users access to names from all layers.
-ENTRY_POINTS = {"", "__main__", "_moved"}
+ENTRY_POINTS = {"", "__main__"}
 
 # Packages above the client may not import the layers of the nodes, except these, for the reason
 # given.
 MAY_IMPORT_NODES = {
     "backup": "reads and writes logs and states as the nodes store them",
-    "founding": "is a client of its peers, and prepares a node's directory",
-    "embedded": "runs a node in the caller's process",
-    "shared_directory": "runs a node in one of its processes",
+    "node.founding": "is a client of its peers, and prepares a node's directory",
+    "engine.embedded": "runs a node in the caller's process",
+    "engine.shared_directory": "runs a node in one of its processes",
     "testing": "simulates whole clusters",
     "bench": "starts a cluster",
     "cli": "starts nodes, and looks into their files",
@@ -80,17 +81,17 @@ CORES = (
     "cluster/recovery*.py",
     "cluster/users.py",
     "cluster/quotas.py",
-    "basics/pacing.py",
+    "network/pacing.py",
     "wire/audit_trail.py",
     "cluster/acls.py",
-    "acl/*.py",
+    "security/acl/*.py",
     "cluster/address_book.py",
     "cluster/joining.py",
     "cluster/disk_marks.py",
     "client/admin/readiness.py",
     "http/keeping_up.py",
-    "founding/candidate.py",
-    "founding/answers.py",
+    "node/founding/candidate.py",
+    "node/founding/answers.py",
     "cluster/internal_logs.py",
     "broker/*/commands.py",
     "broker/*/decisions.py",
@@ -143,7 +144,7 @@ CORES = (
     "stream/runtime/time_sources.py",
     "stream/runtime/watermarks.py",
     "stream/topology.py",
-    "basics/json_text.py",
+    "basics/text/json_text.py",
     "http/metrics/cluster.py",
     "monitoring/append_times.py",
     "monitoring/model.py",
@@ -172,7 +173,7 @@ OUTSIDE_WORLD = {
 # code that comes from a disk or a peer.
 FORBIDDEN_MODULES = {"multiprocessing", "pickle", "marshal", "shelve", "yaml", "dill"}
 ALLOWED_MODULES = {
-    "aegis_cluster/basics/children.py": {"multiprocessing"},
+    "aegis_cluster/host/children.py": {"multiprocessing"},
     "aegis_cluster/stream/runtime/pool.py": {"pickle"},
 }
 """A pool only talks to processes that it has started, over pipes that no other process has."""
@@ -186,9 +187,9 @@ FORBIDDEN_CALLS = {
 }
 
 
-# Only `basics/system.py` uses what some system or some build of Python lacks. Of the modules that
+# Only `host/system.py` uses what some system or some build of Python lacks. Of the modules that
 # differ, the others may use these names. A name that exists everywhere may be added.
-SYSTEM = "aegis_cluster/basics/system.py"
+SYSTEM = "aegis_cluster/host/system.py"
 SYSTEM_MODULES = {"ctypes", "fcntl", "grp", "msvcrt", "pty", "pwd", "resource", "termios", "tty"}
 EVERYWHERE = {
     "os": "O_APPEND O_CREAT O_EXCL O_RDONLY O_RDWR O_TRUNC O_WRONLY DirEntry PathLike R_OK W_OK"
@@ -210,8 +211,8 @@ SYSTEM_METHODS = {"add_reader", "add_signal_handler", "recvmsg", "sendmsg"}
 SYSTEM_NAMES = ("sys.platform", "time.CLOCK_", "time.clock_", "time.tzset")
 SYSTEM_PATHS = ("/proc/", "/sys/", "/dev/")
 ALLOWED_SYSTEM_NAMES = {
-    "aegis_cluster/basics/child_log.py": {"os.set_blocking"},  # for the pipes of nodes
-    "aegis_cluster/basics/inbox.py": {"os.set_blocking"},
+    "aegis_cluster/host/child_log.py": {"os.set_blocking"},  # for the pipes of nodes
+    "aegis_cluster/host/inbox.py": {"os.set_blocking"},
     "aegis_cluster/testing/simulator/surroundings.py": {"time.CLOCK_REALTIME"},  # it replaces them
 }
 
@@ -219,24 +220,24 @@ ALLOWED_SYSTEM_NAMES = {
 # Only the owner of tasks makes them, and the simulator, which is an event loop.
 TASK_MAKERS = {"create_task", "ensure_future", "Task", "TaskGroup"}
 MAY_MAKE_TASKS = {
-    "aegis_cluster/basics/tasks.py",
+    "aegis_cluster/basics/concurrency/tasks.py",
     "aegis_cluster/testing/simulator/event_loop.py",
     "aegis_cluster/testing/simulator/program.py",
 }
 
-# Only `basics/children.py` starts processes that run beside their parent. `subprocess.run` may call
+# Only `host/children.py` starts processes that run beside their parent. `subprocess.run` may call
 # a short tool, such as `git` or `initdb`, for benchmarks and tests.
 PROCESS_STARTERS = re.compile(
     r"Popen|ProcessPoolExecutor|(create_)?subprocess_(exec|shell)"
     r"|subprocess\.(run|call|check_\w+|get\w*output)"
 )
-MAY_START_PROCESSES = {"aegis_cluster/basics/children.py", SYSTEM}  # the second one: daemons
+MAY_START_PROCESSES = {"aegis_cluster/host/children.py", SYSTEM}  # the second one: daemons
 MAY_RUN_TOOLS = ("bench.", "testing.")
 
 # Only `Backoff` lets a pause grow. These times grow too, and are no pauses.
 TIME_NAME = re.compile(r"(_s|_ms|_us|pause|delay|wait|sleep)$", re.IGNORECASE)
 MAY_GROW = {
-    "aegis_cluster/basics/backoff.py": {"self.first_s"},
+    "aegis_cluster/basics/concurrency/backoff.py": {"self.first_s"},
     "aegis_cluster/cdc/postgres/source.py": {"SLOT_MS"},  # the timeout for making a slot
     "aegis_cluster/stream/runtime/commits.py": {"self._transaction_s"},  # that of a transaction
 }
@@ -450,7 +451,9 @@ def growing_times(tree: ast.AST) -> set[str]:
 
 def test_tasks_are_made_by_their_owner_alone(modules: list[Module]) -> None:
     others = [module for module in modules if module.name not in MAY_MAKE_TASKS]
-    assert offenders(others, lambda module: task_makers(module.tree)) == {}, "use basics/tasks.py"
+    assert offenders(others, lambda module: task_makers(module.tree)) == {}, (
+        "use basics/concurrency/tasks.py"
+    )
 
 
 def test_child_processes_are_started_in_one_place(modules: list[Module]) -> None:
@@ -459,12 +462,12 @@ def test_child_processes_are_started_in_one_place(modules: list[Module]) -> None
         return process_starters(module.tree) - allowed
 
     others = [module for module in modules if module.name not in MAY_START_PROCESSES]
-    assert offenders(others, starters) == {}, "use basics/children.py"
+    assert offenders(others, starters) == {}, "use host/children.py"
 
 
 def test_no_module_has_a_growing_pause_of_its_own(modules: list[Module]) -> None:
     growing = offenders(modules, lambda module: growing_times(module.tree))
-    assert growing == MAY_GROW, "use basics/backoff.py"
+    assert growing == MAY_GROW, "use basics/concurrency/backoff.py"
 
 
 def test_only_one_module_depends_on_the_system(modules: list[Module]) -> None:
@@ -485,7 +488,7 @@ def test_client_packages_do_not_import_the_layers_of_the_nodes(modules: list[Mod
 
     packages = set(CLIENTS) - MAY_IMPORT_NODES.keys()
     inner = (one for one in modules if one.dotted not in ENTRY_POINTS)
-    clients = [one for one in inner if layer_of(one.dotted).partition(".")[0] in packages]
+    clients = [one for one in inner if layer_of(one.dotted) in packages]
     assert offenders(clients, of_nodes) == {}
 
 

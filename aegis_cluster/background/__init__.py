@@ -1,4 +1,8 @@
-"""Starts, watches and stops the background work of an application."""
+"""Starts, watches and stops the background work of an application.
+
+`block` has `Background`, which runs all kinds of such work. `worker` declares a queue's worker, and
+`scheduling` has periodic jobs.
+"""
 
 from aegis_cluster.background.block import Background
 

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster.background.group import ServiceGroup
 from aegis_cluster.background.parts import Parts, checked_parts
-from aegis_cluster.basics import arguments, process_end
+from aegis_cluster.basics import arguments
 from aegis_cluster.client.health import Health
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import process_end
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Self
 
 from aegis_cluster.background.parts import Function, OnePart
 from aegis_cluster.background.supervisor import Supervisor
-from aegis_cluster.basics.failure import end_block
-from aegis_cluster.basics.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.failure import end_block
+from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import Part, Service
 from aegis_cluster.client.session import leaving_s

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.backoff import Backoff, Restarts
-from aegis_cluster.basics.failure import Failure
-from aegis_cluster.basics.tasks import Tasks, meanwhile
-from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.basics.concurrency.backoff import Backoff, Restarts
+from aegis_cluster.basics.concurrency.failure import Failure
+from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.session import FUNCTION, Work

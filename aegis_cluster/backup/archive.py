@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from aegis_cluster.basics import owners, system
 from aegis_cluster.errors import StorageFailed
+from aegis_cluster.host import owners, system
 from aegis_cluster.storage.files.reserve import NO_ROOM
 
 if TYPE_CHECKING:

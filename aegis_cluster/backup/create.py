@@ -30,7 +30,7 @@ from aegis_cluster.backup.manifest import (
 )
 from aegis_cluster.backup.presence import CREATING, REMOVING, Presence
 from aegis_cluster.backup.reader import backup_names, read_manifest
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import (

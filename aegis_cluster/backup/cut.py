@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_answer
 from aegis_cluster.errors import (

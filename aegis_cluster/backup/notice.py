@@ -15,10 +15,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.implied import BACKUP_LEASES
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import AegisError
+from aegis_cluster.security.acl.implied import BACKUP_LEASES
 from aegis_cluster.wire.messages.backups import NoteBackup
 
 if TYPE_CHECKING:

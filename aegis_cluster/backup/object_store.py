@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.backup.archive import MAKE_ROOM, Entry, no_check
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.extras import install
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.text.extras import install
 from aegis_cluster.errors import ConfigError, StorageFailed
 
 T = TypeVar("T")

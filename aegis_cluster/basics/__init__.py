@@ -1,1 +1,4 @@
-"""Small helpers for all other packages: arguments, options, names, quantities, text and clocks."""
+"""Small helpers for all other packages: arguments, options, names and quantities.
+
+`text` has those for messages and logs, and `concurrency` those for asyncio's tasks.
+"""

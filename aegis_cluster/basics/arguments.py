@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from aegis_cluster.basics.quantities import TwoReadings, is_number, parse_duration
-from aegis_cluster.basics.suggestions import is_series, many_instead
+from aegis_cluster.basics.text.suggestions import is_series, many_instead
 from aegis_cluster.errors import Misuse
 
 T = TypeVar("T")

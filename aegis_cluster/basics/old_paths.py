@@ -12,35 +12,39 @@ from importlib.machinery import ModuleSpec
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from types import ModuleType
+    from types import CodeType, ModuleType
 
 # By present package, the modules that have moved there: `old`, or `old=new` for a new name.
 PACKAGES = {
-    "acl": "rights=__init__ rights.model rights.rules rights.guard=authorizer rights.sets"
-    " rights.table rights.feed_topics rights.doors=open_listeners broker.rights.implied",
-    "basics": "arguments names quantities steady_clock wall_clock node.orphans instead=suggestions"
-    " visible=printable http.json_text basics.later=lazy_imports basics.seldom=repeated_warnings"
-    " basics.blame=user_traceback basics.earlier_calls=legacy_methods",
+    "background": "worker",
+    "background.scheduling": "scheduling=__init__ scheduling.schedule scheduling.store"
+    " scheduling.ticks",
+    "basics": "arguments names quantities basics.later=lazy_imports"
+    " basics.earlier_calls=legacy_methods _moved=old_paths topic_roles",
+    "basics.concurrency": "basics.backoff basics.failure basics.tasks basics.waiting",
+    "basics.text": "wall_clock instead=suggestions visible=printable http.json_text"
+    " basics.seldom=repeated_warnings basics.blame=user_traceback basics.extras basics.json_text"
+    " basics.printable basics.repeated_warnings basics.suggestions basics.user_traceback"
+    " basics.wall_clock basics.web_addresses",
     "broker.acl": "broker.rights=__init__ broker.rights.acts=audit_text broker.rights.requests"
-    " broker.rights.owners=producer_owners"
-    " broker.rights.needs=permissions broker.rights.gate=authorization"
-    " broker.rights.screens=reply_filters broker.rights.doors=listener_warnings",
+    " broker.rights.owners=producer_owners broker.rights.needs=permissions"
+    " broker.rights.gate=authorization broker.rights.screens=reply_filters"
+    " broker.rights.doors=listener_warnings",
     "broker.delayed": "broker.later=__init__ broker.later.clock broker.later.requests"
     " broker.later.arrivals broker.later.commands broker.later.shelves broker.later.space"
     " broker.later.follower broker.later.scheduler broker.later.planning broker.later.timetable"
     " broker.later.checks",
-    "broker.maintenance": "broker.upkeep=__init__ broker.upkeep.settling broker.upkeep.leadership"
-    " broker.upkeep.backups broker.upkeep.compaction broker.upkeep.scavenging broker.upkeep.scrub"
-    " broker.upkeep.retention broker.upkeep.disks",
+    "broker.maintenance": "broker.upkeep=__init__ broker.upkeep.settling"
+    " broker.upkeep.leadership broker.upkeep.backups broker.upkeep.compaction"
+    " broker.upkeep.scavenging broker.upkeep.scrub broker.upkeep.retention broker.upkeep.disks",
     "broker.network": "broker.network.crowd=connection_limit",
-    "broker.replica": "broker.replica.patrol=check_rotation broker.replica.offers=snapshot_offers"
-    " broker.replica.pace=move_throttle",
+    "broker.replica": "broker.replica.patrol=check_rotation"
+    " broker.replica.offers=snapshot_offers broker.replica.pace=move_throttle",
     "cdc": "client.feeds=feed_log cdc.tracker=column_filter cdc.control=commands",
     "cdc.postgres": "cdc.pgoutput cdc.postgres_rows=rows cdc.postgres_snapshot=snapshot"
     " cdc.postgres_stream=stream cdc.postgres_types=types",
     "cdc.sqlite": "cdc.sqlite_schema=schema",
     "cli": "cli.start=positions",
-    "databases": "basics.postgres basics.database_errors=errors",
     "cli.acl": "cli.acl.trail=audit_log",
     "cli.backup": "cli.backup_commands=commands cli.backup_progress=progress"
     " cli.restore_command=restore",
@@ -54,32 +58,31 @@ PACKAGES = {
     " cli.feed=row_reader cli.tally=publish_progress cli.later_commands=delayed_commands"
     " cli.txn_commands",
     "client": "message topics home_loop portal",
-    "client.admin": "client.view=status client.connection.status"
-    " client.connection.moves client.connection.joining client.connection.lagging=survey"
-    " http.ui.survey"
-    " client.connection.rights=acls"
-    " client.connection.metadata_status=survey client.quotas client.tokens",
+    "client.admin": "client.view=status client.connection.status client.connection.moves"
+    " client.connection.joining client.connection.lagging=survey http.ui.survey"
+    " client.connection.rights=acls client.connection.metadata_status=survey client.quotas"
+    " client.tokens",
     "client.connection": "client.link client.socket client.cluster client.metadata"
     " client.background client.first_answer client.coordinator=coordinators",
     "client.publish": "producer transaction transactional_ids publishing=many"
     " client.partition_queue client.producer=batches client.stored=outcome"
     " client.transactions=transaction_calls client.publish.later=delayed",
-    "client.read": "explain.share_groups=lag"
-    " subscriber subscribe_config filters history membership message_batch"
-    " handled=progress group=consumer_group client.fetcher client.offsets"
+    "client.read": "explain.share_groups=lag subscriber subscribe_config filters history"
+    " membership message_batch handled=progress group=consumer_group client.fetcher client.offsets"
     " client.moments=time_lookup client.group_session=heartbeats client.read.moments=time_lookup",
     "client.subscriptions": "persistent client.subscription_calls=calls"
     " client.subscription_holdings=holdings client.subscription_scout=read_ahead"
     " client.subscription_session=session client.subscription_settling=settling"
     " client.burials=dead_letters client.lease_reader=record_reader",
     "cluster": "cluster.rights=acls cluster.own_logs=internal_logs",
+    "databases": "basics.postgres basics.database_errors=errors",
+    "engine": "channel embedded engine_calls=calls shared_directory",
     "event": "client.events=link client.event_transactions=transactions",
-    "explain": "cli.explain=__init__ cli.explain.findings cli.explain.gather cli.explain.groups"
-    " cli.explain.partitions cli.explain.subscriptions cli.explain.topics cli.explain.transactions",
+    "host": "steady_clock node.orphans basics.build basics.children basics.greenlets"
+    " basics.inbox basics.loop_thread basics.orphans basics.process_end basics.process_tree"
+    " basics.socket_watcher basics.steady_clock basics.system",
     "http": "http.logins=authentication http.answers=responses http.recent=cache",
     "http.metrics": "http.metrics.sight=visibility",
-    "monitoring": "http.metrics.moments=append_times http.metrics.append_times"
-    " http.ui.letter_counts",
     "http.schemas": "http.schemas.sight=visibility",
     "http.sql": "http.sql.talk=protocol",
     "http.ui": "http.ui.asking=parameters",
@@ -92,11 +95,18 @@ PACKAGES = {
     "kafka.security": "kafka.access kafka.acls kafka.login=sasl"
     " kafka.login_dialogues=sasl_mechanisms kafka.needs=permissions kafka.quotas"
     " kafka.pacing=throttling kafka.users",
-    "network": "tcp_info host_name zeromq read_ahead=flood_guard",
+    "monitoring": "http.metrics.moments=append_times http.metrics.append_times"
+    " http.ui.letter_counts",
+    "monitoring.explain": "cli.explain=__init__ cli.explain.findings cli.explain.gather"
+    " cli.explain.groups cli.explain.partitions cli.explain.subscriptions cli.explain.topics"
+    " cli.explain.transactions explain=__init__ explain.findings explain.gather explain.groups"
+    " explain.partitions explain.subscriptions explain.topics explain.transactions",
+    "network": "tcp_info host_name zeromq read_ahead=flood_guard basics.pacing",
     "node.directory": "node.adding node.address_file node.copies node.formatting node.identity"
     " node.removal node.run_file",
-    "node.local_cluster": "node.local=control node.local_keys node.here=discovery node.node_files"
-    " node.free_ports node.moving=port_changes node.toml_text node.kafka_probe node.catching_up",
+    "node.local_cluster": "node.local=control node.local_keys node.here=discovery"
+    " node.node_files node.free_ports node.moving=port_changes node.toml_text node.kafka_probe"
+    " node.catching_up",
     "raft": "raft.thrift=lazy_replication",
     "schemas": "http.schemas.decisions http.schemas.examiner http.schemas.formats"
     " http.schemas.jobs http.schemas.model http.schemas.payloads http.schemas.records"
@@ -105,6 +115,10 @@ PACKAGES = {
     "schemas.json": "http.schemas.json_schema=schema",
     "schemas.protobuf": "http.schemas.protobuf=schema",
     "security": "keys curve=handshakes doorkeeper=admission",
+    "security.acl": "rights=__init__ rights.model rights.rules rights.guard=authorizer"
+    " rights.sets rights.table rights.feed_topics rights.doors=open_listeners"
+    " broker.rights.implied acl=__init__ acl.advice acl.authorizer acl.feed_topics acl.grants"
+    " acl.implied acl.model acl.open_listeners acl.rules acl.sets acl.table",
     "stream": "stream.special=other_sources stream.launch=running",
     "stream.deployments": "stream.layout",
     "stream.operators": "stream.steps stream.join_steps stream.window_steps",
@@ -125,6 +139,15 @@ PACKAGES = {
     "wire.models": "wire.models.misfit=mismatch",
 }
 
+# Tools for developers, which only the source repository has.
+IN_THE_REPOSITORY = {
+    "aegis_cluster.bench.tables": "peers.live_tables",
+    "aegis_cluster.testing.mariadb_server": "chaos.servers.mariadb_server",
+    "aegis_cluster.testing.mysql_server": "chaos.servers.mysql_server",
+    "aegis_cluster.testing.simulator.archive": "chaos.backups.memory_archive",
+    "aegis_cluster.testing.simulator.growth": "chaos.new_nodes",
+}
+
 
 def _moved() -> dict[str, str]:
     moved = {}
@@ -136,7 +159,7 @@ def _moved() -> dict[str, str]:
     return moved
 
 
-MOVED = _moved()
+MOVED = _moved() | IN_THE_REPOSITORY
 
 
 class _OldPaths:
@@ -152,6 +175,14 @@ class _OldPaths:
         module = importlib.import_module(MOVED[spec.name])
         spec.loader_state = module.__spec__
         return module
+
+    def get_code(self, name: str) -> CodeType | None:
+        """Let `python -m` run an old path. A parent of an earlier release starts children so."""
+        from importlib.util import find_spec
+
+        spec: Any = find_spec(MOVED[name])
+        code: CodeType | None = spec.loader.get_code(spec.name)
+        return code
 
     def exec_module(self, module: ModuleType) -> None:
         """Give the module its own spec back, which the import system has replaced. The module

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from aegis_cluster.bench.figures import Sample, WrongCount
 from aegis_cluster.bench.stage import NODES, Clock, Stage
 from aegis_cluster.cdc import CDCConfig, CDCEngine, PostgresSource
 from aegis_cluster.client.topics import TopicConfig
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.testing.postgres_server import postgres
 
 if TYPE_CHECKING:
@@ -27,6 +29,12 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.postgres_server import PostgresServer
 
 CHANGES_S: Final = "changes/s"
+# The figures of live tables.
+UPDATE: Final = "times the CPU of an update beside 100,000 rows"
+MAXIMUM: Final = "times the CPU of deleting a maximum beside 100,000 rows"
+MEMORY: Final = "times the peak memory with 100,000 rows"
+ONE_USER: Final = "times the peak memory, once a user with 100,000 orders has moved"
+QUERY: Final = "times as long as the query in PostgreSQL"
 SNAPSHOT_S: Final = "snapshot rows/s"
 ROWS: Final = 200_000
 PER_TRANSACTION: Final = 4
@@ -142,3 +150,18 @@ async def _latencies(cdc: CDCEngine, server: PostgresServer) -> list[float]:
 def _execute(connection: Any, number: int) -> None:
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO wide (id, c) VALUES (%s, 'new')", (ROWS + number + 1,))
+
+
+async def live_tables(stage: Stage, seconds: float) -> Sample:
+    """Run a measurement of some minutes that only the source repository has."""
+    try:
+        module = importlib.import_module("peers.live_tables")
+    except ModuleNotFoundError as error:
+        if error.name != "peers":
+            raise
+        raise ConfigError(
+            "The scenario cdc_tables is not installed with the package. Run `./tools/bench --only"
+            " cdc_tables` in a checkout of the source repository."
+        ) from None
+    sample: Sample = await module.live_tables(stage, seconds)
+    return sample

@@ -11,10 +11,10 @@ import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
 from aegis_cluster.bench.figures import Sample, WrongCount
 from aegis_cluster.bench.stage import TOPIC_SECONDS, Clock, key_for
 from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.host import system
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.tasks import meanwhile, together
+from aegis_cluster.basics.concurrency.tasks import meanwhile, together
 from aegis_cluster.bench.figures import HEALTH_MS, PAGE_S, Sample, WrongCount
 from aegis_cluster.node.local_cluster.node_files import Wanted
 

@@ -14,11 +14,11 @@ from collections.abc import AsyncIterator
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.bench.data_path import keys_of
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError, NotReady, OutcomeUnknown, Refused
+from aegis_cluster.host import system
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.bench.data_path import SMALL, sample_of, values_of
 from aegis_cluster.bench.figures import (
     PAUSE_S,

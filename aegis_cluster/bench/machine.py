@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import zmq
 
-from aegis_cluster.basics import children
 from aegis_cluster.bench.probe import connect
 from aegis_cluster.errors import Unavailable
+from aegis_cluster.host import children
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.batch import BatchBuilder, decode_batch
 from aegis_cluster.wire.crc import crc32c

@@ -18,7 +18,7 @@ from typing import Final
 
 import zmq
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 
 def write(path: str, size: int, seconds: float) -> None:

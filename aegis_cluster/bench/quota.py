@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.bench.figures import Sample
 from aegis_cluster.bench.scale import WAIT_S
 from aegis_cluster.client.admin.quotas import set_quotas

@@ -9,11 +9,19 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Effect, Kind, Mode, Operation, Pattern, Rule, principal_of
 from aegis_cluster.bench.figures import Sample
 from aegis_cluster.bench.scale import WAIT_S
 from aegis_cluster.bench.stage import Clock
 from aegis_cluster.client.admin.acls import change_rules, set_mode
+from aegis_cluster.security.acl.model import (
+    Effect,
+    Kind,
+    Mode,
+    Operation,
+    Pattern,
+    Rule,
+    principal_of,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage

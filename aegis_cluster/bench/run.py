@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import psutil
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.build import is_compiled
 from aegis_cluster.bench.figures import FSYNC, MEMORY, Figure, Sample, Scenario, figures_of
 from aegis_cluster.bench.scenarios import SCENARIOS
 from aegis_cluster.bench.stage import running_stage
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import system
+from aegis_cluster.host.build import is_compiled
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.machine import Limit

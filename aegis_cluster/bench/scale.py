@@ -13,7 +13,6 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import children
 from aegis_cluster.bench.failover import writing
 from aegis_cluster.bench.figures import (
     CREATE_S,
@@ -28,6 +27,7 @@ from aegis_cluster.bench.stage import NODES, largest_shard_mb, node_cpu_s
 from aegis_cluster.client.admin.status import shard_status
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import AegisError
+from aegis_cluster.host import children
 from aegis_cluster.node.local_cluster.node_files import Wanted
 
 if TYPE_CHECKING:

@@ -22,9 +22,8 @@ from aegis_cluster.bench import (
     rules,
     scale,
     stream,
-    tables,
     topologies,
-)  # fmt: skip
+)
 from aegis_cluster.bench.figures import (
     BEHIND_S,
     CREATE_S,
@@ -167,11 +166,11 @@ SCENARIOS: Final = (
             Goal(STOP_LONGER_S, None, 1.0, 0.1),
         ),
     }, apart=True),
-    Scenario("cdc_tables", "live tables over PostgreSQL, 1,000,000 orders", tables.live_tables, {
+    Scenario("cdc_tables", "live tables over PostgreSQL, 1,000,000 orders", capture.live_tables, {
         FSYNC: (
-            Goal(tables.UPDATE, None, 2.0), Goal(tables.MAXIMUM, None, 2.0),
-            Goal(tables.MEMORY, None, 1.5), Goal(tables.ONE_USER, None, 1.5),
-            Goal(capture.CHANGES_S, None), Goal(P50_MS, None), Goal(tables.QUERY, None),
+            Goal(capture.UPDATE, None, 2.0), Goal(capture.MAXIMUM, None, 2.0),
+            Goal(capture.MEMORY, None, 1.5), Goal(capture.ONE_USER, None, 1.5),
+            Goal(capture.CHANGES_S, None), Goal(P50_MS, None), Goal(capture.QUERY, None),
         ),
     }, apart=True),
     Scenario("cdc_rebuild", "rebuilds of a live table of 100,000 rows", rebuilds.rebuild_tables, {

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from aegis_cluster.basics.loop_thread import in_thread_to_end
-from aegis_cluster.basics.process_tree import guarded_descendants
 from aegis_cluster.client.admin.status import shard_status
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.host.process_tree import guarded_descendants
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import LocalCluster, Probe
 from aegis_cluster.node.local_cluster.free_ports import free_base_port

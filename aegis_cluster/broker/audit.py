@@ -13,20 +13,20 @@ import logging
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Mode
 from aegis_cluster.cluster.audit_topic import create_audit_topic
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.ids import AUDIT_TOPIC
+from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.wire.audit_trail import AuditQueue, event_of
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.audit import RecordAudit
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.authorizer import AuditEvent
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.ids import LogId
+    from aegis_cluster.security.acl.authorizer import AuditEvent
     from aegis_cluster.wire.messages.audit import Entry
     from aegis_cluster.wire.protocol import Reply
 

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
-from aegis_cluster.acl.authorizer import Authorizer
 from aegis_cluster.broker.network.links import Call
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.config import NodeAddress, peers_endpoint
 from aegis_cluster.errors import AegisError, NotLeader, Unavailable
 from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId, ShardId
+from aegis_cluster.security.acl.authorizer import Authorizer
 from aegis_cluster.wire.messages.peers import RELAYED, Relay
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Final
 
-from aegis_cluster.basics import owners
+from aegis_cluster.host import owners
 from aegis_cluster.limits import MIB
 
 _TROUBLE: Final = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_READONLY")

@@ -15,12 +15,12 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aegis_cluster.basics import system
 from aegis_cluster.broker.machine_clock import this_machines_clock
 from aegis_cluster.broker.maintenance.compaction import compact_here
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.broker.sync_pace import SyncPace
+from aegis_cluster.host import system
 from aegis_cluster.limits import (
     ROUNDS_BEHIND_MAX,
     SHARD_DRAIN_BYTES,

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.steady_clock import steady_ns
+from aegis_cluster.host import system
+from aegis_cluster.host.steady_clock import steady_ns
 
 JUMP_MS: Final = 1_000
 """The clock follows smaller changes at once."""

@@ -24,10 +24,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.acl.feed_topics import control_topic_of
-from aegis_cluster.basics import system
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc.control_topic import (
     COMMAND,
     POLL_S,
@@ -43,8 +41,10 @@ from aegis_cluster.cdc.snapshot_notes import Wish
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.errors import AegisError, Forbidden, SourceError
+from aegis_cluster.host import system
 from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.limits import CONNECTOR_SILENT_S
+from aegis_cluster.security.acl.feed_topics import control_topic_of
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.connector import Connector

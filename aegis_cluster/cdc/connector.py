@@ -21,9 +21,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure
-from aegis_cluster.basics.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.failure import Failure
+from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
 from aegis_cluster.cdc.column_filter import Tracker

@@ -14,13 +14,13 @@ import shlex
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.acl.feed_topics import control_topic_of
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.message import Message, from_record
 from aegis_cluster.client.read.follower import TopicFollower
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import AegisError, Corruption, Forbidden, TopicNotFound
 from aegis_cluster.ids import CDC_TOPIC, is_control_topic
+from aegis_cluster.security.acl.feed_topics import control_topic_of
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient

@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.failure import Failure
+from aegis_cluster.basics.concurrency.tasks import meanwhile, watch
 from aegis_cluster.basics.options import given
-from aegis_cluster.basics.tasks import meanwhile, watch
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of

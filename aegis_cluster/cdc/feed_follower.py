@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Self
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.health import Health

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 GATHER_S_MAX: Final = 0.4
 CALM, BUSY = 50, 1_000

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.names import made
 from aegis_cluster.cdc.feed_follower import LOOK_S, FeedFollower
 from aegis_cluster.cdc.source_order import SourceOrder

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.cdc.feed_follower import LOOK_S
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.client.topics import TOPIC_KIND

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Self
 
-from aegis_cluster.basics.failure import end_block
+from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig

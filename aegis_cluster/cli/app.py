@@ -17,8 +17,7 @@ from typing import Any, Final
 import click
 
 from aegis_cluster import versions
-from aegis_cluster.basics.build import is_compiled
-from aegis_cluster.basics.printable import visible, visible_lines
+from aegis_cluster.basics.text.printable import visible, visible_lines
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import (
     Sentences,
@@ -30,6 +29,7 @@ from aegis_cluster.cli.output.terminal import (
     write,
 )
 from aegis_cluster.errors import AegisError, ConfigError, InvariantBroken, Misuse
+from aegis_cluster.host.build import is_compiled
 
 FAILED: Final = 1
 WRONG_USAGE: Final = 2

@@ -12,7 +12,6 @@ from typing import TypeVar
 
 import click
 
-from aegis_cluster.basics import system
 from aegis_cluster.bench.machine import measure
 from aegis_cluster.bench.report import plot, table
 from aegis_cluster.bench.run import DURABILITIES, Plan, run
@@ -21,6 +20,7 @@ from aegis_cluster.cli.connection import cluster_status, json_option
 from aegis_cluster.cli.output.terminal import note, write
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import system
 
 Result = TypeVar("Result")
 

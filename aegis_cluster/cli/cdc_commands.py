@@ -19,7 +19,7 @@ from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 from aegis_cluster.errors import RequestTimeout, SourceError
-from aegis_cluster.explain.findings import counted, seconds
+from aegis_cluster.monitoring.explain.findings import counted, seconds
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cli.output.terminal import note, say
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc import TableComparison, VerifyProgress, VerifyReport

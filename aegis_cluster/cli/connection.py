@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from aegis_cluster.basics import system
 from aegis_cluster.basics.quantities import duration_ms, number_from_text
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import control_endpoint, load_streaming_config, peers_in
 from aegis_cluster.errors import ConfigError, Misuse
-from aegis_cluster.explain.findings import listed
+from aegis_cluster.host import system
+from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.node.directory.identity import IDENTITY_NAME
 from aegis_cluster.node.local_cluster.discovery import Here, cluster_here, embedded_engines
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes

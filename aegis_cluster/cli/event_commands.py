@@ -22,7 +22,7 @@ from aegis_cluster.event import (
     StreamInfo,
 )
 from aegis_cluster.event.event_json import event_to_json, shown
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.wire.exact_json import keeping_digits, number, text_of
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.cli.connection import Output, duration, on_cluster, status_now
-from aegis_cluster.explain import gather
 from aegis_cluster.monitoring import lookup
+from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.monitoring.model import KINDS
 
 if TYPE_CHECKING:

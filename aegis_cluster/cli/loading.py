@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from aegis_cluster.basics.user_traceback import line_of
+from aegis_cluster.basics.text.user_traceback import line_of
 from aegis_cluster.cli.app import DEBUG_VARIABLE, CommandFailed
 from aegis_cluster.databases.errors import is_drivers
 from aegis_cluster.errors import AegisError

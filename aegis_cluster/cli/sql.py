@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.cli.connection import on_cluster
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.bars import Meter
 from aegis_cluster.cli.output.terminal import note, write_data
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.query.calls import answer
 from aegis_cluster.query.results import WRITERS, names_of, rows_of, text_of
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.cli.connection import Output, json_option, on_cluster
 from aegis_cluster.cli.loading import load_variable, users_code
 from aegis_cluster.cli.output.tables import show

@@ -10,9 +10,9 @@ from aegis_cluster.wire.audit_trail import AuditQueue, event_of
 from aegis_cluster.wire.messages.audit import RecordAudit
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.authorizer import Authorizer
-    from aegis_cluster.basics.tasks import Tasks
+    from aegis_cluster.basics.concurrency.tasks import Tasks
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.security.acl.authorizer import Authorizer
     from aegis_cluster.wire.messages.audit import Entry, Event
 
 EVERY_S: Final = 0.25

@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.config import SECRET_VARIABLE
+from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.network.gateway_arguments import read_arguments
 from aegis_cluster.security.certificates import RenewedContext, TlsFiles
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller
     from aegis_cluster.config import HostPort
     from aegis_cluster.ids import NodeId
     from aegis_cluster.network.gateway_arguments import GatewayArguments
+    from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.security.keys import LinkKeys
 
 

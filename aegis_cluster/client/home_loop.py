@@ -14,9 +14,9 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
 from typing import Final
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import system
 
 POLL_S: Final = 0.02
 

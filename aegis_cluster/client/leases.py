@@ -24,12 +24,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure, end_block
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.failure import Failure, end_block
+from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.names import made
-from aegis_cluster.basics.steady_clock import steady_s
-from aegis_cluster.basics.tasks import Tasks
-from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.cluster import NODE_REPLY_S
 from aegis_cluster.client.connection.failures import is_undecided
 from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
@@ -42,6 +41,7 @@ from aegis_cluster.errors import (
     PeerViolation,
     Unavailable,
 )
+from aegis_cluster.host.steady_clock import steady_s
 from aegis_cluster.limits import (
     LEASE_HOLDER_SHARE,
     LEASE_NAME_CHARS_MAX,

@@ -30,10 +30,10 @@ from typing import (
     TypeVar,
 )
 
-from aegis_cluster.basics import greenlets, system
 from aegis_cluster.client.portal_loop import PortalLoop, Repair
 from aegis_cluster.client.session import CALLER, IS_FAILING
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import greenlets, system
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

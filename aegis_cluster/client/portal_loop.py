@@ -15,10 +15,10 @@ from contextlib import closing, suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from aegis_cluster.basics import process_end, system
-from aegis_cluster.basics.loop_thread import LoopThread
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S
+from aegis_cluster.host import process_end, system
+from aegis_cluster.host.loop_thread import LoopThread
 
 if TYPE_CHECKING:
     Close = Callable[[], Awaitable[object]]

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster.basics.passwords import without_passwords
-from aegis_cluster.basics.tasks import Tasks, together
-from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.waiting import is_set_within
+from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.outputs import Outputs
@@ -32,7 +32,7 @@ from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, REPORT_NAMES_MAX, REPORT_
 from aegis_cluster.wire.messages.reports import Fault, Report, SendReport, Subject
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.failure import Failure
+    from aegis_cluster.basics.concurrency.failure import Failure
     from aegis_cluster.client.connection.cluster import ClusterClient
 
     Look = Callable[[], Report]

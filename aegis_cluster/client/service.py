@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Self
 
-from aegis_cluster.basics.failure import Failure, end_block
-from aegis_cluster.basics.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.failure import Failure, end_block
+from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.session import Work
 

@@ -17,7 +17,7 @@ from aegis_cluster.client.connection.background import Background
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.failure import Failure
+    from aegis_cluster.basics.concurrency.failure import Failure
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.home_loop import HomeLoop

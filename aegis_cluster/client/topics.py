@@ -17,9 +17,9 @@ from aegis_cluster.basics.options import (
     or_unlimited,
 )
 from aegis_cluster.basics.options import UNLIMITED as UNLIMITED  # other packages import it here
+from aegis_cluster.basics.topic_roles import USER, Role
 from aegis_cluster.errors import ConfigError, OutcomeUnknown, TopicExists
 from aegis_cluster.limits import TOMBSTONE_RETENTION_MS_DEFAULT
-from aegis_cluster.topic_roles import USER, Role
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Size

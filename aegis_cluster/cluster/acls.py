@@ -6,16 +6,16 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import ADMINISTER, Caller, Kind, Mode, check_rule
-from aegis_cluster.acl.rules import RuleSet, decide
 from aegis_cluster.cluster.metadata import ChangeGrants, ChangeRules, SetMode
 from aegis_cluster.errors import Refused
 from aegis_cluster.limits import RULES_MAX
+from aegis_cluster.security.acl.model import ADMINISTER, Caller, Kind, Mode, check_rule
+from aegis_cluster.security.acl.rules import RuleSet, decide
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.grants import Grant
-    from aegis_cluster.acl.model import Rule
     from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.security.acl.grants import Grant
+    from aegis_cluster.security.acl.model import Rule
 
 
 class KeyUsers(NamedTuple):

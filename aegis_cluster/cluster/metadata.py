@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import fields
 
 from aegis_cluster import versions
-from aegis_cluster.acl.grants import Grant
-from aegis_cluster.acl.model import Mode, Rule
 from aegis_cluster.ids import LogId, Member, NodeId, ProducerId, RecordOffset, Term
+from aegis_cluster.security.acl.grants import Grant
+from aegis_cluster.security.acl.model import Mode, Rule
 from aegis_cluster.wire import commands, descriptions
 from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
 from aegis_cluster.wire.messages.quotas import Quota

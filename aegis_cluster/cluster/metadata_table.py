@@ -17,9 +17,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from aegis_cluster import versions
-from aegis_cluster.acl.grants import Grant
-from aegis_cluster.acl.model import Mode, Rule
-from aegis_cluster.acl.table import Acls
 from aegis_cluster.basics.changes import Changes
 from aegis_cluster.cluster.metadata import (
     AlterTopic,
@@ -62,6 +59,9 @@ from aegis_cluster.cluster.stored_fields import (
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import METADATA_LOG, NO_INDEX, LogId, LogIndex, Member, NodeId, ProducerId
 from aegis_cluster.limits import RULES_AT_ONCE_MAX
+from aegis_cluster.security.acl.grants import Grant
+from aegis_cluster.security.acl.model import Mode, Rule
+from aegis_cluster.security.acl.table import Acls
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
     PartitionInfo,

@@ -13,7 +13,6 @@ from collections.abc import Collection, Container, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.table import Acls
 from aegis_cluster.cluster.controller import alter_topic
 from aegis_cluster.cluster.metadata import (
     Finalize,
@@ -36,6 +35,7 @@ from aegis_cluster.ids import (
     is_internal_topic,
     is_leap,
 )
+from aegis_cluster.security.acl.table import Acls
 from aegis_cluster.wire.messages.recovery import Choice
 
 if TYPE_CHECKING:

@@ -9,11 +9,11 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final
 
-from aegis_cluster.basics import owners, system
 from aegis_cluster.databases import postgres, watch
 from aegis_cluster.databases.address import Address, Place
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.databases.values import converted, for_psycopg2, for_sqlite
+from aegis_cluster.host import owners, system
 
 _POSTGRES_NAME: Final = "SELECT system_identifier, current_database() FROM pg_control_system()"
 _NAMES: Final = {

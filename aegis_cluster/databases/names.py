@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from functools import lru_cache
 
-from aegis_cluster.basics.passwords import without_passwords
+from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.postgres import library
 

@@ -9,7 +9,7 @@ from functools import cache
 from time import monotonic
 from typing import Any, Final
 
-from aegis_cluster.basics.extras import install
+from aegis_cluster.basics.text.extras import install
 from aegis_cluster.databases.address import Address, quoted
 from aegis_cluster.databases.errors import described, explained, is_unavailable
 from aegis_cluster.databases.values import converted, for_psycopg2

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from aegis_cluster.basics import owners
 from aegis_cluster.databases.errors import explained
 from aegis_cluster.errors import SourceUnavailable
+from aegis_cluster.host import owners
 
 
 class SQLite:

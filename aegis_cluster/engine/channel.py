@@ -17,7 +17,7 @@ from typing import (
 )
 
 from aegis_cluster.basics.payload_types import PayloadT
-from aegis_cluster.engine_calls import EngineCalls
+from aegis_cluster.engine.calls import EngineCalls
 
 if TYPE_CHECKING:
     from datetime import datetime

@@ -18,11 +18,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.loop_thread import in_thread, started_in_thread
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.errors import AegisError, Refused, StorageFailed
+from aegis_cluster.host import system
+from aegis_cluster.host.loop_thread import in_thread, started_in_thread
 from aegis_cluster.node.directory.identity import has_data
 from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.gateways import KAFKA_MODULE, Gateway
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 _DROPPED_S: Final = 60.0
 """Seconds to wait until an engine that nothing refers to has closed its directory."""
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("aegis_cluster.embedded")
 
 _OPEN: Final[dict[str, EmbeddedNode]] = {}
 """The nodes of this process, by their directories."""

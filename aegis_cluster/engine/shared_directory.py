@@ -21,13 +21,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from aegis_cluster.basics import owners, system
-from aegis_cluster.basics.loop_thread import in_thread
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
-from aegis_cluster.embedded import node_failure, tell_new_directory
+from aegis_cluster.engine.embedded import node_failure, tell_new_directory
 from aegis_cluster.errors import AegisError, CorruptLog, InvariantBroken, NotReady, StorageFailed
+from aegis_cluster.host import owners, system
+from aegis_cluster.host.loop_thread import in_thread
 from aegis_cluster.node.directory.identity import (
     SHARED_NAME,
     has_data,
@@ -52,7 +52,7 @@ PROBE_S: Final = 2.5
 """The pause between probes of the server, and the time that it has to answer one."""
 _SOCKETS: Final = ("control", "data")
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("aegis_cluster.shared_directory")
 
 _IN_USE: Final[set[str]] = set()
 """The paths by which this process reaches the sockets of shared directories."""

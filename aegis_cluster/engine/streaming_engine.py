@@ -1,4 +1,4 @@
-"""The engine, with which a program publishes, reads and manages topics.
+"""`StreamingEngine`: opens the connection to a cluster, or an embedded node, and closes it.
 
 Every call that sends requests takes `timeout=`: seconds, "5s" or a `timedelta`; default: the
 engine's `request_timeout`. It covers the whole call, with its retries. The call succeeds, or raises
@@ -31,13 +31,11 @@ from typing import (
 )
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.failure import end_block
-from aegis_cluster.basics.lazy_imports import lazy_imports
+from aegis_cluster.basics.concurrency.failure import end_block
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.payload_types import NO_TYPE
-from aegis_cluster.basics.tasks import Tasks
-from aegis_cluster.channel import Channel
 from aegis_cluster.client.home_loop import HomeLoop
 from aegis_cluster.client.session import (
     BY_ENVIRONMENT,
@@ -47,14 +45,13 @@ from aegis_cluster.client.session import (
     Session,
     leaving_s,
 )
-from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.engine_calls import (
+from aegis_cluster.engine.calls import (
     EngineCalls,
-    EngineStats,
     checked_progress,
     topic_names,
     typed_reader,
 )
+from aegis_cluster.engine.channel import Channel
 from aegis_cluster.errors import AegisError, ConfigError, Misuse
 
 if TYPE_CHECKING:
@@ -65,23 +62,18 @@ if TYPE_CHECKING:
     from aegis_cluster.client.health import Health
     from aegis_cluster.client.leases import PendingLease
     from aegis_cluster.client.location import Location
-    from aegis_cluster.client.topic_description import TopicDescription
     from aegis_cluster.config import HostPort, StreamingConfig
-    from aegis_cluster.embedded import EmbeddedNode
+    from aegis_cluster.engine.embedded import EmbeddedNode
+    from aegis_cluster.engine.shared_directory import SharedDirectory
     from aegis_cluster.security.keys import ClientKeys, LinkKeys
-    from aegis_cluster.shared_directory import SharedDirectory
 
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("aegis_cluster.engine")
 
 PATIENCE_S: Final = 3.0
 """Seconds without an answer after which the log says that the engine still tries to connect."""
 GLANCE_S: Final = 1.0
 """Seconds that a forked process waits for its first answer, before it goes on without."""
-
-__all__ = ["Channel", "EngineStats", "StreamingEngine", "TopicConfig", "TopicDescription"]
-if not TYPE_CHECKING:
-    _, __getattr__ = lazy_imports(__name__, {".client.topic_description": "TopicDescription"})
 
 
 class StreamingEngine(EngineCalls, LegacyMethods):
@@ -281,8 +273,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def _open_directory(
         self, directory: Path
     ) -> tuple[ClusterClient, Callable[[], ClusterClient]]:
-        from aegis_cluster.embedded import EmbeddedNode  # a client never loads a broker
-        from aegis_cluster.shared_directory import SharedDirectory
+        from aegis_cluster.engine.embedded import EmbeddedNode  # a client never loads a broker
+        from aegis_cluster.engine.shared_directory import SharedDirectory
 
         obstacle = None
         if self._is_shared:

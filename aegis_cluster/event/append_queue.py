@@ -18,8 +18,8 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.tasks import Alarm, Tasks
-from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks
+from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.errors import AegisError, OutcomeUnknown, RequestTimeout, StreamHeld
 from aegis_cluster.event.append_group import Call, Group
 from aegis_cluster.event.link import OBSTACLES

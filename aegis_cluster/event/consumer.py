@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.failure import end_block
+from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig

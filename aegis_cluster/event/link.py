@@ -16,8 +16,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
-from aegis_cluster.basics.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_answer
 from aegis_cluster.client.connection.leaders import ask_leader

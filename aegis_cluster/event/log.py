@@ -10,9 +10,8 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.topics import TopicConfig
@@ -23,6 +22,7 @@ from aegis_cluster.event.link import EventLink
 from aegis_cluster.event.model import Event, StreamInfo
 from aegis_cluster.event.names import check_stream, is_prefix
 from aegis_cluster.limits import KIB, MIB
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.descriptions import EVENT_STORE
 from aegis_cluster.wire.messages.events import NAMES_MAX
 from aegis_cluster.wire.partitioner import partition_for

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.tasks import Alarm
+from aegis_cluster.basics.concurrency.tasks import Alarm
 from aegis_cluster.client.read.checkpoint import Span
 from aegis_cluster.client.read.fetcher import is_hidden
 from aegis_cluster.errors import (

@@ -33,10 +33,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypeVar, 
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.failure import Failure
-from aegis_cluster.basics.loop_thread import in_thread_to_end
+from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.retries import RESTART, outlast
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.checkpoint import Checkpoint
@@ -71,6 +70,7 @@ from aegis_cluster.event.state import BYTES_AS_TEXT, addition_for, packed, packe
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subscription import Position, is_at_end
 from aegis_cluster.event.target import NOT_ITS_OWN, OwnTarget, SQLiteTarget, Target, note_name
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.wire.messages.reports import Report, Subject
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain, count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span
 from aegis_cluster.client.read.continuity import check

@@ -14,10 +14,10 @@ import sqlite3
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import owners
-from aegis_cluster.basics.extras import install
+from aegis_cluster.basics.text.extras import install
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.errors import SubjectErased as SubjectErased
+from aegis_cluster.host import owners
 
 if TYPE_CHECKING:
     from pathlib import Path

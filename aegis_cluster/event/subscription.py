@@ -18,7 +18,7 @@ from operator import length_hint
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span, point_in
 from aegis_cluster.client.read.continuity import check

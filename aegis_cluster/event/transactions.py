@@ -19,8 +19,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.backoff import Backoff
-from aegis_cluster.basics.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.backoff import Backoff
+from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.client.connection.retries import RETRY
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.publish.batches import InTransaction

@@ -16,8 +16,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from aegis_cluster import limits
-from aegis_cluster.basics import orphans
-from aegis_cluster.basics.child_log import LINE_BREAK
+from aegis_cluster.host import orphans
+from aegis_cluster.host.child_log import LINE_BREAK
 
 if TYPE_CHECKING:
     import asyncio

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 _NO_LIMIT: Final = 1 << 60
 """Version 1 writes a number close to 2**63 for no limit."""

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 _PROCESS: Final = "aegis_cluster.process"
 _ASIDE: Final[weakref.WeakKeyDictionary[Any, Any]] = weakref.WeakKeyDictionary()

@@ -10,7 +10,7 @@ from concurrent.futures import thread as pools
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from aegis_cluster.basics import greenlets, system
+from aegis_cluster.host import greenlets, system
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ import threading
 import time
 from typing import Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 _POLL_SECONDS: Final = 0.2
 

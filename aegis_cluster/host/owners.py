@@ -12,7 +12,7 @@ from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, TypeAlias
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 AnyPath: TypeAlias = "str | os.PathLike[str]"
 

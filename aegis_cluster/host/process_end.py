@@ -18,13 +18,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from aegis_cluster.basics import greenlets, system
+from aegis_cluster.host import greenlets, system
 
 _SIGNALS: Final = system.signals("SIGTERM", "SIGHUP")
 _AFTER_ALL_OTHERS: Final = -1_000
 """The priority of our finalizer among those of `multiprocessing`."""
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("aegis_cluster.basics.process_end")
 
 
 class _Ends:

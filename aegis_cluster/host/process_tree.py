@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 
-from aegis_cluster.basics import children, system
+from aegis_cluster.host import children, system
 
 _REAPER: Final = children.python_command(__name__, outlives_parent=True)
 _LOOK_S: Final = 0.01

@@ -6,7 +6,7 @@ machines measure, too, such as that of a lease.
 
 from __future__ import annotations
 
-from aegis_cluster.basics.system import steady_ns as steady_ns
+from aegis_cluster.host.system import steady_ns as steady_ns
 
 
 def steady_s() -> float:

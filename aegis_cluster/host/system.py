@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     import psutil
 
-    from aegis_cluster.basics.socket_watcher import Watcher
+    from aegis_cluster.host.socket_watcher import Watcher
 
     Buffer = bytes | bytearray | memoryview
 
@@ -669,7 +669,7 @@ def watch(
     try:
         loop.add_reader(descriptor, readable)
     except NotImplementedError:
-        from aegis_cluster.basics.socket_watcher import watcher_beside
+        from aegis_cluster.host.socket_watcher import watcher_beside
 
         watcher = watcher_beside(loop)
         watcher.add_reader(descriptor, readable)

@@ -15,23 +15,23 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from starlette.routing import Route
 
-from aegis_cluster.acl.model import ANONYMOUS, Caller, Kind, Need, Operation
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.client.audit import Auditor
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.authentication import Logins, unauthorized
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
 from aegis_cluster.http.responses import in_path
+from aegis_cluster.security.acl.model import ANONYMOUS, Caller, Kind, Need, Operation
 from aegis_cluster.wire.messages import audit
 
 if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from aegis_cluster.acl.authorizer import Authorizer
     from aegis_cluster.client.session import Session
+    from aegis_cluster.security.acl.authorizer import Authorizer
 
 DOOR: Final = "http"
 RULES_S: Final = 10.0

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.admin.tokens import tokens_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.responses import Refusal

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.stuck import stuck_reason
+from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.client.admin.readiness import sentences, shortfalls
 from aegis_cluster.client.admin.status import take_survey
 from aegis_cluster.errors import AegisError

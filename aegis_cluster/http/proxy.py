@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.middleware.cors import CORSMiddleware
 
-from aegis_cluster.acl.model import plain_host
-from aegis_cluster.basics.web_addresses import WebAddress, web_address
+from aegis_cluster.basics.text.web_addresses import WebAddress, web_address
+from aegis_cluster.security.acl.model import plain_host
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp

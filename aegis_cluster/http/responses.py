@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import msgspec
 from starlette.responses import Response
 
-from aegis_cluster.basics.json_text import read_json, write_json
+from aegis_cluster.basics.text.json_text import read_json, write_json
 
 if TYPE_CHECKING:
     from starlette.requests import Request

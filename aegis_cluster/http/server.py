@@ -14,11 +14,11 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
+from aegis_cluster.host import system
 from aegis_cluster.http.access import Entrance, Gate, Open
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import REQUESTS_MAX

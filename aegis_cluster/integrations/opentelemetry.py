@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.basics.extras import install
+from aegis_cluster.basics.text.extras import install
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.hooks import add_job_hook, remove_job_hook

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import os
 
-from aegis_cluster.basics import greenlets
 from aegis_cluster.client.portal import Portal
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.event import EventStore
+from aegis_cluster.host import greenlets
 
 _engines: dict[tuple[str, str], SharedEngine] = {}
 _lock = greenlets.ProcessLock()

@@ -11,9 +11,9 @@ import sys
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
 from aegis_cluster.client.gateway_start import gateway_start
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import system
 from aegis_cluster.kafka.assembly import assemble
 from aegis_cluster.kafka.server import GREETING_S
 from aegis_cluster.network.gateway_arguments import EXIT_CONFIG

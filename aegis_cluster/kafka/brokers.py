@@ -20,8 +20,8 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 from aegis_cluster.wire.messages.records import AskMetadata, AskNodeState, AskView, NodeState

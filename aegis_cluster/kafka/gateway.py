@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.kafka.messages.base import Request
 from aegis_cluster.limits import KAFKA_PARTITIONS_DEFAULT
 from aegis_cluster.wire.descriptions import FIRST_LISTENER

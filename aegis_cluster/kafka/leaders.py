@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, TopicNotFound, Unavailable

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
@@ -34,6 +33,7 @@ from aegis_cluster.kafka.messages.topics import CreateTopicsRequest
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, kafkas_name, own_names, visible
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.topic_rules import is_topic_name
 

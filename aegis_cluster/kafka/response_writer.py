@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 from aegis_cluster.network.plain_link import FRAMES_PER_CALL
 
 if TYPE_CHECKING:

@@ -7,12 +7,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.explain.findings import Finding, counted, explanation, seconds
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.monitoring.explain.findings import Finding, counted, explanation, seconds
 from aegis_cluster.monitoring.states import waiting_in_words
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
 
 if TYPE_CHECKING:
-    from aegis_cluster.explain.findings import Explanation
+    from aegis_cluster.monitoring.explain.findings import Explanation
     from aegis_cluster.monitoring.model import ConsumerSummary
 
 _ADVICE: Final = {

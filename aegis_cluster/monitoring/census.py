@@ -13,7 +13,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC, SCHEDULES_PREFIX
 from aegis_cluster.cdc.control_topic import STATUS, ControlTopics, newest_in
 from aegis_cluster.client.admin.status import take_survey
 from aegis_cluster.client.connection.coordinators import ask_coordinator
@@ -26,16 +27,15 @@ from aegis_cluster.monitoring.letter_counts import LetterCounts
 from aegis_cluster.monitoring.model import KINDS, Facts, name_of
 from aegis_cluster.monitoring.readers import Readers
 from aegis_cluster.monitoring.stillness import Stillness
-from aegis_cluster.topic_roles import HIDDEN_TOPIC, SCHEDULES_PREFIX
 from aegis_cluster.wire.messages.reports import IN_GROUP, ListReports, Subject
 from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
 
 if TYPE_CHECKING:
+    from aegis_cluster.background.scheduling.store import Stored
     from aegis_cluster.client.admin.survey import PartitionStatus, Survey
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.session import Session
     from aegis_cluster.monitoring.groups import Groups
-    from aegis_cluster.scheduling.store import Stored
     from aegis_cluster.wire.messages.reports import Reported
     from aegis_cluster.wire.report_rights import Permits
 
@@ -221,8 +221,8 @@ class Census:
 
     async def _stored(self, survey: Survey, topic: str) -> dict[str, Stored] | None:
         """A gateway loads the engine only if there are schedules."""
+        from aegis_cluster.background.scheduling.store import ScheduleStore
         from aegis_cluster.engine import StreamingEngine
-        from aegis_cluster.scheduling.store import ScheduleStore
 
         if SCHEDULES_PREFIX + topic in self._session.cluster.metadata.unreadable:
             return None

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.coordinators import list_groups
 from aegis_cluster.client.read.consumer_group import ConsumerGroup
 from aegis_cluster.client.read.lag import GroupLag, group_lag, share_progress

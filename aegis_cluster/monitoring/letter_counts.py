@@ -12,7 +12,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.limits import FIGURES_OLD_S_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.tasks import Tasks
+    from aegis_cluster.basics.concurrency.tasks import Tasks
     from aegis_cluster.client.session import Session
 
 FRESH_S: Final = 1.0

@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc import control_topic
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, Misuse, Unavailable, UnsupportedVersion
-from aegis_cluster.explain import gather
-from aegis_cluster.explain.findings import listed
 from aegis_cluster.monitoring import causes
 from aegis_cluster.monitoring.census import census_of
+from aegis_cluster.monitoring.explain import gather
+from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.monitoring.model import kind_of, name_of
 from aegis_cluster.monitoring.states import judged
 from aegis_cluster.wire.messages.reports import IN_GROUP, ForgetReports, Subject
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.explain.findings import Explanation
     from aegis_cluster.monitoring.census import Found
+    from aegis_cluster.monitoring.explain.findings import Explanation
     from aegis_cluster.monitoring.model import ConsumerSummary, Facts
 
 STUCK_S_MIN = 5.0

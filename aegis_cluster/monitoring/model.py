@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import Struct, structs
 
-from aegis_cluster.acl.model import Kind, Operation
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.report_rights import may, visible_part
 
 if TYPE_CHECKING:

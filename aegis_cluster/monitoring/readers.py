@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring.model import HIDDEN, Behind, Facts, Tasks
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.survey import Survey

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.explain.findings import counted, seconds
+from aegis_cluster.monitoring.explain.findings import counted, seconds
 from aegis_cluster.monitoring.model import ConsumerSummary, LastError, TopicLag, kind_of, name_of
 from aegis_cluster.wire.messages.reports import SILENT, Report
 

@@ -12,7 +12,7 @@ from aegis_cluster.monitoring.model import Behind, Facts
 from aegis_cluster.wire.messages.reports import Fault, Report, Reported, Subject
 
 if TYPE_CHECKING:
-    from aegis_cluster.scheduling.store import Stored
+    from aegis_cluster.background.scheduling.store import Stored
 
 LATE_MS: Final = 2_000
 """A tick that is less late is being published."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 from aegis_cluster.network.tcp_info import IS_KNOWN, Connection
 from aegis_cluster.network.zeromq import has_input
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.basics.extras import install
+from aegis_cluster.basics.text.extras import install
 from aegis_cluster.config import HostPort
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId  # noqa: TC001 - msgspec reads the annotations

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 import zmq
 
-from aegis_cluster.basics import system
 from aegis_cluster.config import host_of
+from aegis_cluster.host import system
 from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.network.dialer import CONNECTED, LOST, LinkSocket
 from aegis_cluster.network.zeromq import HANDSHAKE_MS, HEARTBEAT_MS, STALL_MS

@@ -14,7 +14,7 @@ import time
 from typing import Final, NamedTuple
 
 from aegis_cluster import limits
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 _PID: Final = 0
 """0 while the shard has no process."""

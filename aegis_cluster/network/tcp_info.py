@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 IS_KNOWN: Final = system.counts_tcp_bytes()
 """Whether this system has these statistics."""

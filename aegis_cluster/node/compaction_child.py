@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.basics import children, system
 from aegis_cluster.errors import AegisError
+from aegis_cluster.host import children, system
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
     CompactionResult,

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.basics import owners
-from aegis_cluster.basics.control_group import ControlGroup
+from aegis_cluster.host import owners
+from aegis_cluster.host.control_group import ControlGroup
 from aegis_cluster.node.supervision import exit_reason
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from aegis_cluster.basics import children
 from aegis_cluster.config import HostPort, control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import children
 from aegis_cluster.ids import ShardId
 from aegis_cluster.network.gateway_arguments import GatewayArguments, Listening
 from aegis_cluster.node.polling import tries_for

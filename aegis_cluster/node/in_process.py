@@ -24,13 +24,13 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import zmq
 
 from aegis_cluster import versions
-from aegis_cluster.basics import owners
 from aegis_cluster.broker.loop import READ, monotonic_ms
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.config import NodeAddress, NodeConfig, control_endpoint, load_node_config
 from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken, NotReady, StorageFailed
+from aegis_cluster.host import owners
 from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.node.directory.address_file import has_other_nodes

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aegis_cluster.basics import owners
-from aegis_cluster.basics.steady_clock import steady_s
 from aegis_cluster.errors import ConfigError, NotReady
+from aegis_cluster.host import owners
+from aegis_cluster.host.steady_clock import steady_s
 from aegis_cluster.node.view.leases import HELD, REFUSED, LeaseTable
 from aegis_cluster.node.view.table import check_lease
 from aegis_cluster.wire.messages.records import AskView

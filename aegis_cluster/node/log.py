@@ -22,9 +22,9 @@ from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from aegis_cluster import limits
-from aegis_cluster.basics import owners
-from aegis_cluster.basics.json_log import json_line, stamp
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.json_log import json_line, stamp
+from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.host import owners
 
 if TYPE_CHECKING:
     from pathlib import Path

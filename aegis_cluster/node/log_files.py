@@ -10,8 +10,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics import system
 from aegis_cluster.errors import ConfigError, Corruption, CorruptLog, NotReady
+from aegis_cluster.host import system
 from aegis_cluster.node.directory.identity import IDENTITY_NAME, LOCK_NAME, read_identity
 from aegis_cluster.node.directory.run_file import holder_of
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics import sizing, system
-from aegis_cluster.basics.control_group import ControlGroup
 from aegis_cluster.config import is_loopback
+from aegis_cluster.host import sizing, system
+from aegis_cluster.host.control_group import ControlGroup
 from aegis_cluster.limits import MIB
 from aegis_cluster.node.deaths import recent_deaths
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 import socket
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import owners
 from aegis_cluster.errors import ConfigError, NotReady
+from aegis_cluster.host import owners
 from aegis_cluster.security.keys import (
     KeyList,
     LinkKeys,

@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.process_tree import runs
 from aegis_cluster.errors import Misuse, Unauthorized
+from aegis_cluster.host import system
+from aegis_cluster.host.process_tree import runs
 from aegis_cluster.node.polling import tries_for
 
 CREATED_TOLERANCE_SECONDS: Final = 2.0

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from aegis_cluster.basics import children, sizing, system
 from aegis_cluster.config import SECRET_VARIABLE, own_node_config, variable_of
 from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.host import children, sizing, system
 from aegis_cluster.limits import MIB
 from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.deaths import Deaths

@@ -22,8 +22,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.broker.context import ShardContext, Timeouts
 from aegis_cluster.broker.loop import CHECKPOINT, COMPACT, READ, SYNC, ShardLoop, monotonic_ms
 from aegis_cluster.broker.metadata.removal import NodeRemoved
@@ -41,6 +39,8 @@ from aegis_cluster.config import (
     peers_endpoint,
 )
 from aegis_cluster.errors import AegisError, ConfigError, Refused, StorageFailed
+from aegis_cluster.host import system
+from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.ids import ShardId
 from aegis_cluster.limits import TAIL_CACHE_BYTES
 from aegis_cluster.network.plain_link import is_plain

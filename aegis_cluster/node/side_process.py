@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from aegis_cluster.basics import children
+from aegis_cluster.host import children
 from aegis_cluster.node.supervision import EXIT_CONFIG, exit_reason, new_restarts
 
 STOP_S: Final = 1.0

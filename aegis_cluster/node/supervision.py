@@ -21,8 +21,8 @@ from functools import partial
 from typing import Final, Protocol
 
 from aegis_cluster import limits
-from aegis_cluster.basics.backoff import Backoff, Restarts
-from aegis_cluster.basics.stuck import stuck_reason
+from aegis_cluster.basics.concurrency.backoff import Backoff, Restarts
+from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import ShardId
 

@@ -19,9 +19,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits
-from aegis_cluster.basics import children, system
-from aegis_cluster.basics.inbox import Inbox
 from aegis_cluster.errors import AegisError
+from aegis_cluster.host import children, system
+from aegis_cluster.host.inbox import Inbox
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node.side_process import end_all
 from aegis_cluster.node.supervision import EXIT_LEFT, EXIT_REMOVED, Phase, Supervision

@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import psutil
 import zmq
 
-from aegis_cluster.basics.child_log import log_to_parent
 from aegis_cluster.cluster.address_book import at_start
 from aegis_cluster.config import NodeAddress, own_node_config, view_endpoint
 from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViolation
+from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.ids import METADATA_VOTERS
 from aegis_cluster.network.packet_line import PacketLine
 from aegis_cluster.network.shard_board import ShardBoard, Started

@@ -18,9 +18,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from aegis_cluster.basics import children, system
-from aegis_cluster.basics.inbox import Inbox
 from aegis_cluster.errors import NotReady, PeerViolation
+from aegis_cluster.host import children, system
+from aegis_cluster.host.inbox import Inbox
 from aegis_cluster.network.packet_line import PacketLine
 from aegis_cluster.node.side_process import SideProcess
 from aegis_cluster.node.view_lines import answer_to, numbered, split

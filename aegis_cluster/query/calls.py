@@ -9,8 +9,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.extras import install
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.search import start_of
 from aegis_cluster.errors import ConfigError, Misuse

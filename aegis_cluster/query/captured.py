@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from copy import copy
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.hints import listed
+from aegis_cluster.basics.text.hints import listed
 from aegis_cluster.errors import Misuse
 from aegis_cluster.query.bounds import Bounds
 from aegis_cluster.schemas.declared import of_column

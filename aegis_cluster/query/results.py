@@ -16,7 +16,7 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import Any, BinaryIO, Final
 
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.client.message_json import jsonable
 
 _FORMULA: Final = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")

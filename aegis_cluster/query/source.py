@@ -9,7 +9,6 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from aegis_cluster.acl.model import Operation
 from aegis_cluster.client.read.offsets import settled_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import Misuse
@@ -17,6 +16,7 @@ from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import MIB
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.schemas.payloads import Payloads
+from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout

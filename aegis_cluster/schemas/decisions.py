@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from aegis_cluster.basics.json_text import read_json
+from aegis_cluster.basics.text.json_text import read_json
 from aegis_cluster.schemas.comparison import REASONS_MAX
 from aegis_cluster.schemas.jobs import Job, source_of
 from aegis_cluster.schemas.model import (

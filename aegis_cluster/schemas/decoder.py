@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from aegis_cluster.basics.extras import install
+from aegis_cluster.basics.text.extras import install
 from aegis_cluster.errors import Misuse
 from aegis_cluster.schemas.avro.codec import AvroCodec
 from aegis_cluster.schemas.json.codec import JsonCodec

@@ -10,13 +10,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.acl.feed_topics import control_topic_of
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.message import from_record
 from aegis_cluster.client.read.follower import TopicFollower
 from aegis_cluster.errors import Corruption, Forbidden, TopicNotFound
 from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.schemas.catalog import Catalog
+from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note
 from aegis_cluster.wire.messages.records import ReadFeed

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.schemas.avro.codec import AvroCodec
 from aegis_cluster.schemas.declared import BRANCH, Declared, inside

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from aegis_cluster.basics.json_text import read_json, write_json
+from aegis_cluster.basics.text.json_text import read_json, write_json
 from aegis_cluster.schemas.model import AVRO, ID_MAX, Reference, Schema, Version
 
 

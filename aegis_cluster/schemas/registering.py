@@ -16,8 +16,8 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
-from aegis_cluster.basics.extras import install
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.errors import (
     AegisError,

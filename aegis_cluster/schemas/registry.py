@@ -16,7 +16,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any, Final
 
-from aegis_cluster.basics.json_text import read_json
+from aegis_cluster.basics.text.json_text import read_json
 from aegis_cluster.schemas.model import LEVELS, MODES, Reference, Schema, Version, context_of
 from aegis_cluster.schemas.records import counted, version_in
 

@@ -19,8 +19,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster.acl.sets import REGISTRY_ID
-from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.client.publish.producer import ProducerConfig
 from aegis_cluster.client.publish.transaction import TransactionalProducer, TransactionOutcome
 from aegis_cluster.client.read.follower import TopicFollower
@@ -34,6 +33,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import SCHEMAS_TOPIC
 from aegis_cluster.schemas.registry import Registry
+from aegis_cluster.security.acl.sets import REGISTRY_ID
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session

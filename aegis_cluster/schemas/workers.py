@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
-from aegis_cluster.basics import children
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.host import children
 from aegis_cluster.schemas.jobs import Answer, Job
 from aegis_cluster.schemas.model import RegistryError
 

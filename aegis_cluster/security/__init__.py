@@ -1,1 +1,1 @@
-"""Keys, handshakes, and the decision which keys may connect."""
+"""Keys, handshakes, and the decision who may connect. `acl` decides what they may do then."""

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NewType
 import zmq
 from zmq.utils import z85
 
-from aegis_cluster.basics import system
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import system
 from aegis_cluster.limits import KEY_FILE_BYTES_MAX, KEYS_PER_LIST_MAX
 from aegis_cluster.security.key_owner import KeyFile
 

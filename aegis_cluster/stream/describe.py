@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.basics.quantities import duration_ms, duration_text
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.tables.specs import TableSpec
 from aegis_cluster.stream.topology import (

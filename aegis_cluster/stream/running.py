@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from aegis_cluster.basics import system
 from aegis_cluster.basics.names import made
 from aegis_cluster.client.service import Service
+from aegis_cluster.host import system
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
 from aegis_cluster.stream.deployments.deploy import deployed
 from aegis_cluster.stream.runtime.pool import check_program

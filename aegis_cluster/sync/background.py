@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster import background, worker
+from aegis_cluster import background
+from aegis_cluster.background import worker
 from aegis_cluster.background.parts import flattened
-from aegis_cluster.basics import process_end
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.portal import Blocking, Job, Portal, closing, probing
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import process_end
 from aegis_cluster.sync.engine import StreamingEngine
 from aegis_cluster.sync.engine import parts as parts_of
 from aegis_cluster.sync.queues import PersistentSubscription

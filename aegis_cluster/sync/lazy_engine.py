@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakSet
 
 from aegis_cluster import engine
-from aegis_cluster.basics.failure import end_block
+from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.client.portal import NO_PORTAL, Blocking, Portal
 from aegis_cluster.client.session import leaving_s
 from aegis_cluster.sync.engine import StreamingEngine

@@ -6,7 +6,6 @@ import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Generic, Self
 
-from aegis_cluster.basics import process_end
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.portal import (
     Entered,
@@ -18,6 +17,7 @@ from aegis_cluster.client.portal import (
 )
 from aegis_cluster.client.subscriptions import persistent
 from aegis_cluster.client.subscriptions.runner import RunConfig
+from aegis_cluster.host import process_end
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from aegis_cluster.background.scheduling import schedule
 from aegis_cluster.client.portal import Job, closing, probing
-from aegis_cluster.scheduling import schedule
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 

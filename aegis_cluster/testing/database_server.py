@@ -18,9 +18,9 @@ from typing import Any, ClassVar, Final, TypeVar
 
 import psutil
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.process_tree import ProcessTree
 from aegis_cluster.errors import SourceUnavailable
+from aegis_cluster.host import system
+from aegis_cluster.host.process_tree import ProcessTree
 
 USER: Final = "nobody"
 """The user who runs the server if we are root."""

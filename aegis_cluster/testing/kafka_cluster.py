@@ -15,8 +15,8 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import errors
-from aegis_cluster.basics import children
 from aegis_cluster.config import StreamingConfig
+from aegis_cluster.host import children
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from aegis_cluster.sync import StreamingEngine
 from aegis_cluster.testing.kafka_broker import KafkaBroker

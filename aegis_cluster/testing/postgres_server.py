@@ -23,8 +23,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from aegis_cluster.basics import children, system
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import children, system
 from aegis_cluster.testing.database_server import USER, DatabaseServer, runner, running
 
 BIN: Final = "AEGIS_POSTGRES_BIN"

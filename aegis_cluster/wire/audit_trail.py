@@ -13,7 +13,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
-from aegis_cluster.acl.authorizer import AccessResult, AuditEvent
+from aegis_cluster.security.acl.authorizer import AccessResult, AuditEvent
 from aegis_cluster.wire.messages.audit import (
     DETAIL_CHARS_MAX,
     ENTRIES_MAX,

@@ -11,10 +11,10 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 from msgspec import Meta
 
+from aegis_cluster.basics.topic_roles import Role, role_of
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import LogId, Member, NodeId, ShardId
 from aegis_cluster.limits import MESSAGE_BYTES_DEFAULT, TOMBSTONE_RETENTION_MS_DEFAULT
-from aegis_cluster.topic_roles import Role, role_of
 from aegis_cluster.wire.protocol import NUMBER_MAX, Number, convert
 
 T = TypeVar("T")

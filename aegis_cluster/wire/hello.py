@@ -8,9 +8,9 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Caller, plain_host
 from aegis_cluster.errors import PeerViolation, UnsupportedVersion
 from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT, LINK_TIMEOUT_MS_MAX, LINK_TIMEOUT_MS_MIN
+from aegis_cluster.security.acl.model import Caller, plain_host
 from aegis_cluster.wire.protocol import Identifier, Number, convert
 
 

@@ -26,7 +26,7 @@ import msgspec
 
 from aegis_cluster import limits
 from aegis_cluster.basics.arguments import is_unicode
-from aegis_cluster.basics.suggestions import json_instead
+from aegis_cluster.basics.text.suggestions import json_instead
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.wire.exact_json import READ_STORED, Declared, Number, keeps_digits, with_types
 from aegis_cluster.wire.json_batches import read_all

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster.acl.model import Kind, Operation
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.messages.reports import IN_GROUP
 
 if TYPE_CHECKING:

@@ -18,13 +18,13 @@ from aegis_cluster.cluster import controller
 from aegis_cluster.errors import GroupNotEmpty, SubscriptionInUse
 from aegis_cluster.testing.load.clients import Topic
 from aegis_cluster.testing.simulation import replaced
-from aegis_cluster.testing.simulator import growth
-from aegis_cluster.testing.simulator.archive import MemoryArchive
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.operations import Operations
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.world import World
+from chaos import new_nodes
+from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.run import restore, start_from
 from chaos.users import Users
 
@@ -133,10 +133,10 @@ class Cluster(Users):
         return [record.payload for record in self.records(topic)]
 
     def add_node(self) -> None:
-        node = growth.next_node(self.world.nodes[-1], self.world.seed, self.nodes[0].address)
+        node = new_nodes.next_node(self.world.nodes[-1], self.world.seed, self.nodes[0].address)
 
         async def admit() -> None:
-            await growth.admit(node, self.engine.cluster, self.engine.deadline(None))
+            await new_nodes.admit(node, self.engine.cluster, self.engine.deadline(None))
 
         self.run(admit())
         self.world.nodes.append(node)

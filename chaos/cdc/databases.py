@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import urlsplit
 
-from aegis_cluster.basics.orphans import die_with_parent
+from aegis_cluster.host.orphans import die_with_parent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -10,10 +10,10 @@ import os
 import sys
 from pathlib import Path
 
-from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.cdc import CDCEngine, PostgresTarget, SQLiteTarget
 from aegis_cluster.cdc.configuration import SQLITE, load_connector
 from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.host.orphans import die_with_parent
 
 
 async def mirror(cdc: CDCEngine, address: str) -> None:

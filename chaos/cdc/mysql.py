@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Sequence
 
-    from aegis_cluster.testing.mysql_server import MySQLServer
     from chaos.cdc.programs import Programs
+    from chaos.servers.mysql_server import MySQLServer
 
 SETTINGS: Final = {"binlog_cache_size": "4096"}
 """A small cache, so that large transactions are written to files."""

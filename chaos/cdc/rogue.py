@@ -11,11 +11,11 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.cdc import CDCEngine, connector
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.host.orphans import die_with_parent
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient

@@ -254,8 +254,9 @@ def opened(plan: Plan, directory: Path, stack: contextlib.ExitStack) -> Database
         return Postgres(stack.enter_context(postgres(**SETTINGS)), directory, plan.seed)
     if plan.source == "sqlite":
         return SQLite(directory, plan.seed)
-    from aegis_cluster.testing import mariadb_server, mysql_server, postgres_server
+    from aegis_cluster.testing import postgres_server
     from chaos.cdc.mysql import SETTINGS, MySQL
+    from chaos.servers import mariadb_server, mysql_server
 
     server = mariadb_server.mariadb if plan.source == "mariadb" else mysql_server.mysql
     copies = [f"sqlite:{directory / 'copy.db'}"]

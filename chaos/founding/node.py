@@ -10,12 +10,12 @@ from aegis_cluster import versions
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.cluster.address_book import AddressBook
 from aegis_cluster.config import control_endpoint
-from aegis_cluster.founding.answers import answer
-from aegis_cluster.founding.candidate import Candidate
-from aegis_cluster.founding.seeking import Seeker
 from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, write_book
 from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
 from aegis_cluster.node.directory.identity import read_identity, renew_incarnation
+from aegis_cluster.node.founding.answers import answer
+from aegis_cluster.node.founding.candidate import Candidate
+from aegis_cluster.node.founding.seeking import Seeker
 from aegis_cluster.storage.files.checked_file import read_typed
 from aegis_cluster.testing.simulator.node import SimulatedNode
 from aegis_cluster.testing.simulator.process import SimulatedProcess
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.broker.context import ShardContext
-    from aegis_cluster.founding.candidate import Entry
     from aegis_cluster.node.directory.identity import Identity
+    from aegis_cluster.node.founding.candidate import Entry
     from aegis_cluster.testing.simulator.program import Program
     from aegis_cluster.testing.simulator.programs import Programs
     from aegis_cluster.wire.protocol import Part

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final, cast
 from aegis_cluster.client.admin.status import client_for, cluster_status
 from aegis_cluster.client.connection.cluster import addresses_of
 from aegis_cluster.errors import AegisError
-from aegis_cluster.founding.initializing import initialize
 from aegis_cluster.ids import METADATA_VOTERS
+from aegis_cluster.node.founding.initializing import initialize
 from aegis_cluster.testing.plan import Plan
 from aegis_cluster.testing.simulation import Report, Simulation
 from aegis_cluster.testing.simulator.node import bootstrap_of
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
-    from aegis_cluster.founding.candidate import Entry
+    from aegis_cluster.node.founding.candidate import Entry
     from aegis_cluster.testing.simulator.node import DiskCopy, SimulatedNode
     from aegis_cluster.testing.simulator.program import Program
 

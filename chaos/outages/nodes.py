@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from aegis_cluster.basics.process_tree import runs
+from aegis_cluster.host.process_tree import runs
 from aegis_cluster.node.local_cluster.local_keys import CLIENT, KEYS_DIRECTORY
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
 from aegis_cluster.node.log import LOG_NAME

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import AegisError, StreamingEngine
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

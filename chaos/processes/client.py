@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from aegis_cluster.basics.orphans import die_with_parent
+from aegis_cluster.host.orphans import die_with_parent
 from chaos.processes.banking import audit, handle_orders, tell
 from chaos.processes.injection import install
 from chaos.processes.recording import Recorder

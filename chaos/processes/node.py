@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.cli.connection import step_down
+from aegis_cluster.host.orphans import die_with_parent
 from aegis_cluster.node import run
 from aegis_cluster.node.run import shard_command as product_command
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from unittest import mock
 
 from aegis_cluster import AegisError, StreamingEngine
+from aegis_cluster.basics.topic_roles import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.broker.recovery.survey import is_intact
 from aegis_cluster.broker.replica.replicas import LEFT
 from aegis_cluster.cli.recover.steps import Recovering
@@ -31,7 +32,6 @@ from aegis_cluster.testing.simulator.disk import SimulatedCrash
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.operations import Operations
 from aegis_cluster.testing.simulator.watch import check_folds
-from aegis_cluster.topic_roles import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.wire.messages.moves import ChangeNode, LimitMoves
 from chaos.recovery.clients import KEYS, ORDERS, PARTITIONS, SHRINKING, TRANSFERS, Clients
 

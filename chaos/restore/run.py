@@ -32,10 +32,10 @@ from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
 from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.plan import SMALL_STORE
-from aegis_cluster.testing.simulator.archive import MemoryArchive
 from aegis_cluster.testing.simulator.disk import SimulatedCrash, SimulatedDisk
 from aegis_cluster.testing.simulator.machine import NODE_DIR, Machine, new_disk
 from aegis_cluster.testing.simulator.scheduler import SECOND
+from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.shop import CALL_S, COPIES, Broken, Known, Shop, records, require
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from typing import Final
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.testing.database_server import running
-from aegis_cluster.testing.mysql_server import MySQLServer
+from chaos.servers.mysql_server import MySQLServer
 
 NEEDED: Final = "This needs a MariaDB to start: apt-get install mariadb-server."
 _PROGRAMS: Final = ("mariadbd", "mariadb-install-db", "my_print_defaults")

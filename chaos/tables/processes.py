@@ -9,9 +9,9 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from aegis_cluster.basics import children
 from aegis_cluster.bench.stage import running_stage
 from aegis_cluster.cli.connection import cluster_status
+from aegis_cluster.host import children
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from chaos.cdc.programs import Programs
 from chaos.keys import using_keys

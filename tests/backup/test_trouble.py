@@ -22,7 +22,7 @@ from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.remove import plan_delete, plan_prune, remove
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.verify import verify_backups
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ConfigError, StorageFailed
 from aegis_cluster.testing.simulator.disk import SimulatedCrash

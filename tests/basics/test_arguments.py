@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster import TopicConfig
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.suggestions import many_instead
+from aegis_cluster.basics.text.suggestions import many_instead
 from aegis_cluster.errors import ConfigError, Misuse
 
 

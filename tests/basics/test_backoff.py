@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from aegis_cluster.basics.backoff import ASKED_S_MAX, Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import ASKED_S_MAX, Backoff, Pauses
 from aegis_cluster.errors import Throttled
 from tests.places import run_simulated
 

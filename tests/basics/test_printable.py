@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aegis_cluster.basics.printable import visible, visible_lines
+from aegis_cluster.basics.text.printable import visible, visible_lines
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pytest
 
 from aegis_cluster import Message
-from aegis_cluster.basics.suggestions import is_series, json_instead, many_instead
+from aegis_cluster.basics.text.suggestions import is_series, json_instead, many_instead
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator

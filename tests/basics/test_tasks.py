@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.basics.tasks import Alarm, Tasks, meanwhile
+from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks, meanwhile
 from tests.places import run_simulated
 
 

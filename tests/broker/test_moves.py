@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from aegis_cluster import Message, StreamingEngine, versions
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cli.topics.topic_report import is_behind
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import client_for, cluster_status, finalize

@@ -16,7 +16,7 @@ from tests.cdc.mysql_servers import captured
 if TYPE_CHECKING:
     from aegis_cluster.cdc import ChangeEvent
     from aegis_cluster.cdc.source import PartitionPoint
-    from aegis_cluster.testing.mysql_server import MySQLServer
+    from chaos.servers.mysql_server import MySQLServer
 
 
 @pytest.fixture(autouse=True)

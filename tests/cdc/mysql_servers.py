@@ -8,13 +8,13 @@ from urllib.parse import quote
 
 import pytest
 
-from aegis_cluster.testing import mariadb_server, mysql_server
-from aegis_cluster.testing.mariadb_server import MariaDBServer
-from aegis_cluster.testing.mysql_server import DATABASE
+from chaos.servers import mariadb_server, mysql_server
+from chaos.servers.mariadb_server import MariaDBServer
+from chaos.servers.mysql_server import DATABASE
 from tests.needs import needs_mariadb, needs_mysql
 
 if TYPE_CHECKING:
-    from aegis_cluster.testing.mysql_server import MySQLServer
+    from chaos.servers.mysql_server import MySQLServer
 
 SERVERS = [
     pytest.param(mariadb_server.mariadb, id="mariadb", marks=needs_mariadb),

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Background, Offset, StreamingEngine, SubscribeConfig, TopicConfig, sync
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import (
     CDCEngine,
     DebeziumConfig,
@@ -23,8 +23,8 @@ from aegis_cluster.cdc import (
 )
 from aegis_cluster.cli.programs.connector import Follower
 from aegis_cluster.errors import ConfigError, OutcomeUnknown, TransactionAborted
-from aegis_cluster.testing import mariadb_server
 from aegis_cluster.testing.postgres_server import postgres
+from chaos.servers import mariadb_server
 from tests.cdc.test_debezium_types import fits
 from tests.needs import needs_mariadb, needs_postgres
 from tests.waiting import PATIENCE_S, wait_until

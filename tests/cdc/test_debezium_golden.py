@@ -13,8 +13,8 @@ import pytest
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, DebeziumConfig, MySQLSource, PostgresSource
-from aegis_cluster.testing import mysql_server
 from aegis_cluster.testing.postgres_server import postgres
+from chaos.servers import mysql_server
 from tests.needs import needs_mysql, needs_postgres
 from tests.waiting import PATIENCE_S
 

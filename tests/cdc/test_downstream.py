@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig, cdc, sync
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import (
     CDCConfig,
     CDCEngine,

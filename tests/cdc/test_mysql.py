@@ -19,7 +19,7 @@ import pytest
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig
 from aegis_cluster.cdc import CDCConfig, CDCEngine, Insert, MySQLSource, SQLiteTarget
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
-from aegis_cluster.testing.mariadb_server import MariaDBServer
+from chaos.servers.mariadb_server import MariaDBServer
 from tests.cdc.model import exactly, folded, sent
 from tests.cdc.mysql_feed import Feed, rows_of, told, without_waste  # noqa: F401 - a fixture
 from tests.cdc.mysql_servers import SERVERS, catch_up, forget, replicate, with_gtids
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.cdc import ChangeEvent
-    from aegis_cluster.testing.mysql_server import MySQLServer
+    from chaos.servers.mysql_server import MySQLServer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -17,7 +17,7 @@ from tests.cdc.mysql_servers import SERVERS, captured
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from aegis_cluster.testing.mysql_server import MySQLServer
+    from chaos.servers.mysql_server import MySQLServer
 
 DAY = 86_400
 

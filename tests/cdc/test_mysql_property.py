@@ -15,19 +15,19 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import MySQLSource
 from aegis_cluster.errors import SourceError, SourceUnavailable
-from aegis_cluster.testing.mariadb_server import MariaDBServer
 from chaos.cdc.fold import Fold, difference, row_text
+from chaos.servers.mariadb_server import MariaDBServer
 from tests.cdc.model import Runner
 from tests.cdc.mysql_servers import SERVERS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.testing.mysql_server import MySQLServer
     from chaos.cdc.fold import Rows
+    from chaos.servers.mysql_server import MySQLServer
 
 TABLES = {
     "plain": "(id INT PRIMARY KEY, x TEXT, n DECIMAL(9, 1))",

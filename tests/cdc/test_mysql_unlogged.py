@@ -16,7 +16,7 @@ from aegis_cluster.cdc.mysql import binlog, catalogue
 from aegis_cluster.cdc.mysql.connection import Address, connect
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.errors import SourceError, SourceUnavailable
-from aegis_cluster.testing.mariadb_server import MariaDBServer, mariadb
+from chaos.servers.mariadb_server import MariaDBServer, mariadb
 from tests.cdc.mysql_feed import Feed, told, without_waste  # noqa: F401 - a fixture
 from tests.cdc.mysql_servers import SAMPLED_SERVERS, forget
 from tests.needs import needs_mariadb
@@ -26,7 +26,7 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.testing.mysql_server import MySQLServer
+    from chaos.servers.mysql_server import MySQLServer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 

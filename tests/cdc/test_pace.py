@@ -15,7 +15,7 @@ def test_changes_are_gathered_for_longer_at_higher_rates(
     each: int, per_s: int, least: float, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 1000.0
-    monkeypatch.setattr("aegis_cluster.basics.system.monotonic", lambda: now)
+    monkeypatch.setattr("aegis_cluster.host.system.monotonic", lambda: now)
     pace = Pace()
     for _ in range(5 * per_s):
         now += 1 / per_s

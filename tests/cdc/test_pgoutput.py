@@ -324,7 +324,7 @@ def test_a_server_that_is_late_all_the_time_does_not_hold_back_what_is_read(
     parts[0][1].insert(0, relation())
     slot = BusySlot(*parts)
     monkeypatch.setattr("time.sleep", slot.sleep)
-    monkeypatch.setattr("aegis_cluster.basics.system.monotonic", lambda: sum(slot.pauses))
+    monkeypatch.setattr("aegis_cluster.host.system.monotonic", lambda: sum(slot.pauses))
     reader = SimpleNamespace(
         _stream=ChangeStream(described), _output=SimpleNamespace(batches=[]),
         _rows_max=10_000, is_busy=False, _is_mark_due=lambda _: False,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import psycopg2
 import pytest
 
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import Insert, PostgresSource, Truncate
 from aegis_cluster.cdc.postgres.basis import Basis, CapturedTable
 from aegis_cluster.errors import SourceError, SourceUnavailable

@@ -12,8 +12,8 @@ import pytest
 from aegis_cluster import StreamingEngine, TopicConfig
 from aegis_cluster.cdc import CDCEngine, MySQLSource, PostgresSource, PostgresTarget, SQLiteTarget
 from aegis_cluster.cdc.verify import probe
-from aegis_cluster.testing.mariadb_server import mariadb
 from aegis_cluster.testing.postgres_server import postgres
+from chaos.servers.mariadb_server import mariadb
 from tests.cdc.mysql_servers import SERVERS, captured
 from tests.cdc.test_verify import named
 from tests.needs import needs_mariadb, needs_postgres

@@ -9,8 +9,8 @@ from aegis_cluster.client.admin import readiness
 from aegis_cluster.cluster.disk_marks import Marks
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
-from aegis_cluster.founding import initializing
-from aegis_cluster.founding.candidate import Candidate
+from aegis_cluster.node.founding import initializing
+from aegis_cluster.node.founding.candidate import Candidate
 from chaos.founding.node import FormingNode
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.basics.pacing import Pacer
 from aegis_cluster.client.connection.delays import Delays
+from aegis_cluster.network.pacing import Pacer
 from chaos.quotas import Run
 from tests.planted import find
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from aegis_cluster.basics import system
 from aegis_cluster.cli import app
 from aegis_cluster.cli.doctor.checks import FILES_ADVISED, judge, skew
 from aegis_cluster.cli.nodes import node_commands
 from aegis_cluster.cli.nodes.status_report import problems
+from aegis_cluster.host import system
 from aegis_cluster.http.metrics.cluster import (
     ClusterFigures,
     cluster_metrics,

@@ -9,9 +9,9 @@ import pytest
 from aegis_cluster import GroupDescription, Offset
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import OffsetOutOfRange, RequestTimeout
-from aegis_cluster.explain import gather
-from aegis_cluster.explain.findings import Explanation, Finding
 from aegis_cluster.monitoring import lookup
+from aegis_cluster.monitoring.explain import gather
+from aegis_cluster.monitoring.explain.findings import Explanation, Finding
 
 if TYPE_CHECKING:
     from tests.cli.fake_engine import FakeEngine

@@ -2,8 +2,8 @@
 
 from aegis_cluster.cli.nodes.status_report import print_status
 from aegis_cluster.client.admin.status import partition_json
-from aegis_cluster.explain.gather import partitions_of
-from aegis_cluster.explain.partitions import explain_partition
+from aegis_cluster.monitoring.explain.gather import partitions_of
+from aegis_cluster.monitoring.explain.partitions import explain_partition
 from tests.client.reports import replica, shard, survey_of
 
 VOTERS = [1, 2, 3, 4, 5]

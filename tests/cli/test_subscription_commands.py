@@ -12,7 +12,7 @@ import pytest
 
 from aegis_cluster import ParkedMessage
 from aegis_cluster.cli.consumers.subscription_commands import _as_json, _show, print_parked
-from tests.explain.test_subscriptions import FOUND
+from tests.monitoring.explain.test_subscriptions import FOUND
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

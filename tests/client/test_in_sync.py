@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.admin.status import cluster_status, topics_status
 from aegis_cluster.http.metrics.collector import Collector
 from aegis_cluster.testing import simulated

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.basics.steady_clock import steady_s
 from aegis_cluster.client import leases
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.leases import Leases
@@ -19,6 +18,7 @@ from aegis_cluster.errors import (
     NotReady,
     OutcomeUnknown,
 )
+from aegis_cluster.host.steady_clock import steady_s
 from aegis_cluster.limits import LEASE_HOLDER_SHARE, LEASE_NAME_CHARS_MAX
 from aegis_cluster.node.view.replica import ELECTION_S_MAX
 from aegis_cluster.testing import simulated

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Message, ProducerConfig, StreamingEngine
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.client.connection import cluster as cluster_module
 from aegis_cluster.client.publish import sender
 from aegis_cluster.client.publish.accumulator import Accumulator

@@ -11,7 +11,7 @@ from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.admin.survey import Bounds, keeping_up
 from aegis_cluster.client.read.lag import group_lag
 from aegis_cluster.event import Event, EventStore
-from aegis_cluster.explain import gather
+from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.testing import simulated
 from tests.client.reports import LOG, replica, shard, survey_of
 

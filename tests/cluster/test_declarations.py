@@ -7,10 +7,10 @@ import msgpack
 import pytest
 
 from aegis_cluster import StreamingEngine
+from aegis_cluster.basics.topic_roles import PROCESSOR, USER
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.cluster.stored_fields import declarations
 from aegis_cluster.stream import StreamProcessor
-from aegis_cluster.topic_roles import PROCESSOR, USER
 
 
 def test_every_field_of_the_metadata_says_how_it_is_saved_and_restored():

@@ -7,8 +7,6 @@ from dataclasses import replace
 import msgpack
 import pytest
 
-from aegis_cluster.acl.grants import Grant
-from aegis_cluster.acl.model import Effect, Kind, Mode, Operation, Rule
 from aegis_cluster.cluster.metadata import (
     CODEC,
     AlterTopic,
@@ -41,6 +39,8 @@ from aegis_cluster.cluster.metadata import (
     SetUser,
 )
 from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
+from aegis_cluster.security.acl.grants import Grant
+from aegis_cluster.security.acl.model import Effect, Kind, Mode, Operation, Rule
 from aegis_cluster.wire.descriptions import (
     Listener,
     NodeInfo,

@@ -9,7 +9,7 @@ from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.ids import TERM_LEAP
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.messages.recovery import Choice
-from tests.recovery.test_decisions import ME, apply, register
+from tests.broker.recovery.test_decisions import ME, apply, register
 
 
 def stored(table, command):

@@ -21,9 +21,9 @@ from pathlib import Path
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.stream import DatabaseSink
-from aegis_cluster.testing.mariadb_server import mariadb
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.outages.network import is_private, run_privately
+from chaos.servers.mariadb_server import mariadb
 from tests.databases.servers import pooler_for, sql, url_of
 from tests.databases.writers import WRITERS, ByOwnConnection, Sink
 

@@ -15,7 +15,7 @@ from uuid import UUID
 import pytest
 
 from aegis_cluster import AegisError, StreamingEngine, cdc, event
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.databases import positions, postgres, watch
 from aegis_cluster.event import postgres_target
 from aegis_cluster.stream import reset_application

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster import StreamingEngine, engine
+from aegis_cluster import StreamingEngine
+from aegis_cluster.engine import streaming_engine
 from aegis_cluster.errors import ConfigError, Unavailable
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
@@ -37,7 +38,7 @@ def test_a_cluster_refuses_the_directory_of_an_engine(tmp_path: Path) -> None:
 def test_an_engine_that_waits_for_its_cluster_logs_that(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(engine, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(streaming_engine, "PATIENCE_S", 0.0)
     address = f"tcp://127.0.0.1:{free_base_port()}"
     with pytest.raises(Unavailable):
         asyncio.run(enter(StreamingEngine.connect(address, request_timeout=0.5)))

@@ -128,7 +128,7 @@ def test_a_processor_works_without_a_reference_until_its_directory_is_wanted(tmp
 
 
 def test_the_handlers_of_signals_are_as_before_after_the_end(tmp_path, monkeypatch):
-    monkeypatch.setattr("aegis_cluster.basics.process_end._ENDS.watchers", set())
+    monkeypatch.setattr("aegis_cluster.host.process_end._ENDS.watchers", set())
     before = signal.getsignal(signal.SIGTERM)
     try:
         for handler in (signal.SIG_DFL, print):

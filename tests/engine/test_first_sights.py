@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 from aegis_cluster import StreamingEngine, sync
-from aegis_cluster.basics.user_traceback import line_of
+from aegis_cluster.basics.text.user_traceback import line_of
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.event import EventStore
 from aegis_cluster.stream import StreamProcessor

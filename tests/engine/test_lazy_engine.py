@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 from aegis_cluster import sync
-from aegis_cluster.basics import system
 from aegis_cluster.errors import AegisError, LeaseHeld, LeaseLost, StorageFailed
+from aegis_cluster.host import system
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

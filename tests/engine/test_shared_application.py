@@ -10,9 +10,9 @@ from aegis_cluster.event import Event
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.sync import EventStore, StreamingEngine
+from tests.background.worker.processes import program
 from tests.cluster_directory import Directory
 from tests.waiting import wait_until
-from tests.worker.processes import program
 
 pytestmark = [pytest.mark.processes, pytest.mark.release, pytest.mark.timeout(900)]
 

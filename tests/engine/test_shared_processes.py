@@ -65,7 +65,7 @@ def test_a_loss_a_repeat_and_a_swap_are_found(numbers):
 
 
 def test_errors_name_a_frozen_server(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("aegis_cluster.shared_directory.PROBE_S", 0.1)
+    monkeypatch.setattr("aegis_cluster.engine.shared_directory.PROBE_S", 0.1)
     with server_of(tmp_path) as server, StreamingEngine.connect(tmp_path) as engine:
         engine.publish("t", 0)
         server.send_signal(signal.SIGSTOP)

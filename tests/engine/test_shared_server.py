@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster import sync
-from aegis_cluster.basics import owners
 from aegis_cluster.cli.app import run
 from aegis_cluster.event import Event
+from aegis_cluster.host import owners
 from aegis_cluster.stream import Count
 from tests.cluster_directory import ENVIRONMENT
 from tests.needs import needs_root

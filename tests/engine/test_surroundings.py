@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from aegis_cluster.basics.extras import install
+from aegis_cluster.basics.text.extras import install
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.sync import StreamingEngine

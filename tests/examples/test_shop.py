@@ -15,10 +15,10 @@ import pytest
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.sync import EventStore, StreamingEngine
+from tests.background.worker.processes import WORKER, program
 from tests.cluster_directory import ROOT, Directory
 from tests.examples.test_recipes import ask, run
 from tests.waiting import wait_until
-from tests.worker.processes import WORKER, program
 
 SHOP = ROOT / "examples" / "shop.py"
 CART = '{"email": "ann@example.org", "total": "9.90"}'

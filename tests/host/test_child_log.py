@@ -4,7 +4,7 @@ import logging
 import os
 import re
 
-from aegis_cluster.basics.child_log import PipeHandler
+from aegis_cluster.host.child_log import PipeHandler
 
 
 def test_lines_that_nobody_reads_are_dropped_whole_and_counted():

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
+from tests.host import imitations
 from tests.needs import CONDA_PYTHON, needs_conda_python
 from tests.pages.blocks import ROOT, environment
-from tests.systems import imitations
 from tests.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -118,7 +118,7 @@ def test_a_node_with_keys_runs_on_macos_and_flushes_the_drive(tmp_path):
         mac.aegis("cluster up")
         assert len(mac.aegis("consume counts --from earliest --to-end").splitlines()) >= 1
     assert set((tmp_path / "syncs").read_text().split()) == {"full"}
-    boot = "from aegis_cluster.basics import system; print(system.boot_id())"
+    boot = "from aegis_cluster.host import system; print(system.boot_id())"
     assert mac.run("-c", boot).strip() == imitations.BOOT
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.basics.inbox import Inbox
+from aegis_cluster.host.inbox import Inbox
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 
 TWO_SIGNALS = """
 import os, signal, threading
-from aegis_cluster.basics.inbox import Inbox
+from aegis_cluster.host.inbox import Inbox
 inbox = Inbox()
 for number in (signal.SIGTERM, signal.SIGINT):
     signal.signal(number, lambda number, _frame: inbox.put(number))

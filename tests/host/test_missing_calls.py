@@ -16,11 +16,11 @@ import psutil  # noqa: F401 - it needs the calls that the tests take away
 import pytest
 
 from aegis_cluster import sync
-from aegis_cluster.basics import system
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import system
 from aegis_cluster.network import tcp_info
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
-from tests.systems import imitations
+from tests.host import imitations
 from tests.test_architecture import system_names
 from tests.waiting import PATIENCE_S, wait_until
 

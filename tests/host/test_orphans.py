@@ -5,11 +5,11 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from aegis_cluster.basics.process_tree import runs
+from aegis_cluster.host.process_tree import runs
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.sync import StreamingEngine
+from tests.background.worker.processes import program
 from tests.waiting import PATIENCE_S, wait_until
-from tests.worker.processes import program
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -35,7 +35,7 @@ def processor(engine):
 
 if __name__ == "__main__":
     import asyncio
-    from aegis_cluster.basics import children
+    from aegis_cluster.host import children
 
     async def main():
         command = children.python_command("timeit", "print(flush=True); time.sleep(600)")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from aegis_cluster.acl.model import Kind, Operation
-from aegis_cluster.acl.rules import IMPLIED_BY
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.http.access import Open, Right
 from aegis_cluster.http.app import routes
 from aegis_cluster.http.data.routes import DataRoutes
+from aegis_cluster.security.acl.model import Kind, Operation
+from aegis_cluster.security.acl.rules import IMPLIED_BY
 from tests.http.visitors import EVERYTHING
 
 SCHEMA = {"schema": '"string"', "metadata": {"properties": {"a": "b"}}}

@@ -21,8 +21,8 @@ from aegis_cluster.node.supervision import EXIT_CONFIG
 from aegis_cluster.security.passwords import new_user
 from tests.gateway_nodes import TLS, GatewayNodes, certify, gateway_nodes
 from tests.http.route_table import check_every_route
-from tests.http.test_schema_registry import FLIGHT
 from tests.http.visitors import EVERYTHING, Site
+from tests.schemas.test_schema_registry import FLIGHT
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.processes

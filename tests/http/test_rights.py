@@ -8,11 +8,11 @@ import json
 import pytest
 from starlette.routing import Route
 
-from aegis_cluster.acl.model import Mode
 from aegis_cluster.errors import InvariantBroken
 from aegis_cluster.http.access import Entrance, Open, Right
 from aegis_cluster.http.app import application
 from aegis_cluster.ids import AUDIT_TOPIC
+from aegis_cluster.security.acl.model import Mode
 from tests.http.route_table import ROWS, check_every_route
 from tests.http.visitors import basic, visit
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import topics as messages
 from aegis_cluster.kafka.messages.groups import DeleteGroupsRequest, DescribeGroupsRequest

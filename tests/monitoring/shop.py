@@ -7,10 +7,10 @@ import sqlite3
 from contextlib import closing, suppress
 
 from aegis_cluster import Background, Schedule, Worker
+from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
-from aegis_cluster.scheduling.store import ScheduleStore
 from aegis_cluster.stream import StreamProcessor
 
 NAMES = {

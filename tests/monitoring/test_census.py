@@ -23,7 +23,7 @@ from aegis_cluster.monitoring.census import census_of
 from aegis_cluster.monitoring.states import STUCK_S, judged
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.wire.report_rights import UNTOLD
-from tests.rights.world import allow, keyed
+from tests.security.acl.world import allow, keyed
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

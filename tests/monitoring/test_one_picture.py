@@ -15,18 +15,18 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.errors import KafkaError
 from msgspec.structs import replace
 
-from aegis_cluster.acl.model import ANONYMOUS
 from aegis_cluster.cli import app, connection
 from aegis_cluster.kafka.messages.cluster import FindCoordinatorRequest, MetadataRequest
 from aegis_cluster.kafka.messages.share import AskedShareGroup, DescribeShareGroupOffsetsRequest
 from aegis_cluster.kafka.share.acknowledging import ACCEPT
 from aegis_cluster.node.local_cluster.catching_up import CatchingUp
+from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT, KAFKA_PORT
 from tests.http.test_dashboard import begin_group
 from tests.http.visitors import Site
 from tests.kafka.share.members import Member, set_configs
 from tests.kafka.simulated_broker import SimulatedBroker
-from tests.rights.world import everything, keyed
+from tests.security.acl.world import everything, keyed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 

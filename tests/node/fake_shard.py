@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 
-from aegis_cluster.basics.orphans import die_with_parent
+from aegis_cluster.host.orphans import die_with_parent
 
 
 def main() -> None:

@@ -9,7 +9,7 @@ from urllib.error import URLError
 
 import pytest
 
-from aegis_cluster.basics.process_tree import runs
+from aegis_cluster.host.process_tree import runs
 from aegis_cluster.node.log import LOG_NAME
 from aegis_cluster.node.run import CUT_SHORT
 from tests.gateway_nodes import gateway_nodes

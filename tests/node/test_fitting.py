@@ -8,11 +8,11 @@ import time
 import pytest
 
 from aegis_cluster import config
-from aegis_cluster.basics import sizing
-from aegis_cluster.basics.control_group import ControlGroup
 from aegis_cluster.broker.network.clients import IN_FLIGHT
 from aegis_cluster.cli.doctor.checks import judge
 from aegis_cluster.cli.nodes import status_report
+from aegis_cluster.host import sizing
+from aegis_cluster.host.control_group import ControlGroup
 from aegis_cluster.limits import MIB
 from aegis_cluster.node import deaths
 from aegis_cluster.node.log import NodeLog, last_lines, stuck_line

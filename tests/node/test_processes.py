@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 import psutil
 import pytest
 
-from aegis_cluster.basics import children
 from aegis_cluster.errors import Misuse, Unauthorized
+from aegis_cluster.host import children
 from aegis_cluster.node.directory.run_file import read_run_file, running_mark, write_run_file
 from aegis_cluster.node.processes import (
     ProcessMark,

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from aegis_cluster.basics import task_process
+from aegis_cluster.host import task_process
 from aegis_cluster.node.directory import succession
 from aegis_cluster.node.directory.succession import SETTLED_BEATS, SILENT_S, Succession, rank_here
 

@@ -63,7 +63,7 @@ PLACES |= dict.fromkeys(("aegis_cluster", "chaos", "docs", "examples", "tests", 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_project_files_named_on_a_page_exist(page: Path) -> None:
     """Paths may begin at a folder of the package or of the project, as `broker/replica` and
-    `tests/raft/test_thrift.py` do."""
+    `tests/raft/test_lazy_replication.py` do."""
     named = re.findall(r"`(?:\./)?(\w+)(/[\w./-]+)`", prose(page))
     gone = [name + rest for name, rest in named if name in PLACES
             and not (PLACES[name] / (name + rest)).exists()]  # fmt: skip

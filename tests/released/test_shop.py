@@ -12,9 +12,9 @@ from unittest.mock import Mock, patch
 import pytest
 
 from aegis_cluster import StreamingEngine, versions
-from aegis_cluster.basics import system
 from aegis_cluster.client.admin.acls import read_acls
 from aegis_cluster.client.admin.quotas import list_quotas
+from aegis_cluster.host import system
 from aegis_cluster.http.access import Entrance, Gate
 from aegis_cluster.http.app import application
 from aegis_cluster.http.data.engines import Engines

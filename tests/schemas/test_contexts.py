@@ -12,8 +12,8 @@ from aegis_cluster.schemas.records import version_record
 from aegis_cluster.testing import simulated
 from chaos.gateways.schemas.door import ask
 from chaos.gateways.schemas.model import Refused
-from tests.http.test_decisions import Door, refused
-from tests.http.test_ids import address, customer, erase
+from tests.schemas.test_decisions import Door, refused
+from tests.schemas.test_ids import address, customer, erase
 from tests.schemas.written import avro, record
 
 

@@ -13,7 +13,7 @@ from aegis_cluster.schemas.jobs import source_of
 from aegis_cluster.schemas.model import Reference, RegistryError, Schema, Version
 from aegis_cluster.schemas.records import Record, removal, version_record
 from aegis_cluster.schemas.registry import GLOBAL
-from tests.http.test_decisions import Door, record, refused
+from tests.schemas.test_decisions import Door, record, refused
 
 LAST_ID = '{"keytype":"LAST_ID","magic":0}'
 

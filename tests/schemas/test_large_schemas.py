@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from aegis_cluster import schemas
-from tests.http import test_avro as avro
-from tests.http import test_json_schema as json
-from tests.http.test_protobuf import proto3
+from tests.schemas import test_avro as avro
+from tests.schemas import test_json_schema as json
+from tests.schemas.test_protobuf import proto3
 
 SMALL, GROWTH = 100, 4
 

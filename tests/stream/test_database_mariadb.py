@@ -3,7 +3,7 @@
 import pytest
 
 from aegis_cluster.stream import DatabaseSink
-from aegis_cluster.testing.mariadb_server import mariadb
+from chaos.servers.mariadb_server import mariadb
 from tests.needs import needs_mariadb
 
 pytestmark = [pytest.mark.timeout(300), needs_mariadb]

@@ -12,10 +12,19 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from cronsim import CronSimError
 
 from aegis_cluster.background.block import Background
+from aegis_cluster.background.scheduling.store import ScheduleStore
+from aegis_cluster.background.scheduling.ticks import (
+    NICKNAMES,
+    Policy,
+    ScheduleState,
+    Timing,
+    advance,
+)
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.basics.options import Options, duration, one_of, option, refusal, text
+from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.health import Health
@@ -25,9 +34,6 @@ from aegis_cluster.client.session import Work
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedVersion
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
-from aegis_cluster.scheduling.store import ScheduleStore
-from aegis_cluster.scheduling.ticks import NICKNAMES, Policy, ScheduleState, Timing, advance
-from aegis_cluster.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.wire.messages.reports import Report, Subject
 
 if TYPE_CHECKING:
@@ -49,7 +55,7 @@ STANDBY: Final = Backoff(0.5, 0.5, jitter=0.7)
 """The head start of the process that has published the last tick, so that few attempts collide."""
 RETRY: Final = Backoff(0.2, 5.0)
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("aegis_cluster.scheduling.schedule")
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from aegis_cluster.background.scheduling.ticks import ScheduleState
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.basics.quantities import duration_text
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.topic_roles import SCHEDULES, SCHEDULES_PREFIX
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.client.topics import TopicConfig, create_topic
 from aegis_cluster.event.model import Event, ExpectedVersion
 from aegis_cluster.event.store import EventStore
-from aegis_cluster.scheduling.ticks import ScheduleState
-from aegis_cluster.topic_roles import SCHEDULES, SCHEDULES_PREFIX
 from aegis_cluster.wire.descriptions import EVENT_STORE
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 NAMES: Final = "names"
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("aegis_cluster.scheduling.store")
 
 
 class Stored(NamedTuple):

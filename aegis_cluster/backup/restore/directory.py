@@ -21,9 +21,9 @@ from aegis_cluster.backup.restore.logs import NewCluster, SavedCluster
 from aegis_cluster.backup.restore.replicas import NewNode
 from aegis_cluster.backup.restore.security import SavedSecurity, security_of
 from aegis_cluster.backup.restore.staging import DOWNLOADS, require_empty, staged
-from aegis_cluster.basics import owners, system
 from aegis_cluster.config import NodeConfig
 from aegis_cluster.errors import DiskFull, NotEnoughReplicas, StorageFailed
+from aegis_cluster.host import owners, system
 from aegis_cluster.ids import origin_of
 from aegis_cluster.node.directory.identity import (
     FormatPlan,

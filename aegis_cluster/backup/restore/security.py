@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.acl.model import ADMINISTER, ANY, Caller, Mode, user_of
-from aegis_cluster.acl.rules import decide
 from aegis_cluster.cluster.acls import KeyUsers, has_administrator
 from aegis_cluster.node.local_cluster.local_keys import CLIENT, can_name_client
+from aegis_cluster.security.acl.model import ADMINISTER, ANY, Caller, Mode, user_of
+from aegis_cluster.security.acl.rules import decide
 
 if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable

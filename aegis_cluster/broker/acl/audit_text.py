@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import asdict
 
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.broker.acl.permissions import DECLARED
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.event_frames import SETTINGS_PREFIX
 from aegis_cluster.wire.messages.acls import ChangeRules
 from aegis_cluster.wire.messages.audit import DETAIL_CHARS_MAX

@@ -16,10 +16,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.acl.authorizer import AccessResult, AuditEvent
-from aegis_cluster.acl.implied import decide_implied
-from aegis_cluster.acl.model import ADMINISTER, Caller, Kind, Mode, Need, Operation, plain_host
-from aegis_cluster.acl.rules import decide
 from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.broker.acl.audit_text import changes_of
 from aegis_cluster.broker.acl.permissions import DECLARED, OPERATING, Declared, On
@@ -32,6 +28,18 @@ from aegis_cluster.broker.network.clients import UNKNOWN
 from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.errors import Forbidden, InvalidBatch, NotReady, PeerViolation, TopicExists
 from aegis_cluster.ids import LATER_TOPIC, LogId
+from aegis_cluster.security.acl.authorizer import AccessResult, AuditEvent
+from aegis_cluster.security.acl.implied import decide_implied
+from aegis_cluster.security.acl.model import (
+    ADMINISTER,
+    Caller,
+    Kind,
+    Mode,
+    Need,
+    Operation,
+    plain_host,
+)
+from aegis_cluster.security.acl.rules import decide
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.wire.descriptions import settings_with
 from aegis_cluster.wire.messages.groups import Beat

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from aegis_cluster.acl.model import Mode
-from aegis_cluster.acl.open_listeners import open_listeners
+from aegis_cluster.security.acl.model import Mode
+from aegis_cluster.security.acl.open_listeners import open_listeners
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.acl.model import ANY, CLUSTER_NAME, Kind, Need, Operation
 from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.broker.acl import reply_filters
 from aegis_cluster.broker.groups.readers import without_reader
 from aegis_cluster.ids import TRANSACTIONAL_TOPICS
+from aegis_cluster.security.acl.model import ANY, CLUSTER_NAME, Kind, Need, Operation
 from aegis_cluster.wire.messages import (
     acls,
     audit,

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from aegis_cluster.acl.model import ADMINISTER, CLUSTER_NAME, Kind, Need, Operation
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.security.acl.model import ADMINISTER, CLUSTER_NAME, Kind, Need, Operation
 from aegis_cluster.wire.messages.users import User
 from aegis_cluster.wire.report_rights import visible_part
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.authorizer import Authorizer
-    from aegis_cluster.acl.model import Caller
     from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.security.acl.authorizer import Authorizer
+    from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.wire.messages import delayed, records, subscriptions, transactions
     from aegis_cluster.wire.messages import groups as of_groups
     from aegis_cluster.wire.messages import moves as of_moves

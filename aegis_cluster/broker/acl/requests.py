@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.acl.model import Mode
 from aegis_cluster.broker.acl.client_keys import KeyRequests, keys_of
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.cluster import acls as decisions
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import METADATA_LOG
+from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.wire.messages.acls import (
     AskAcls,
     AskGrants,

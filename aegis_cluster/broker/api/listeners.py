@@ -26,13 +26,13 @@ from aegis_cluster.wire.hello import Hello, agree, marks_in, named_in
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller
     from aegis_cluster.broker.environment import Done, Environment
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Handler
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.broker.quotas.delays import Delays
     from aegis_cluster.broker.witness import Witness
+    from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.wire.protocol import Part
 
 _HELLO: Final = Api.HELLO

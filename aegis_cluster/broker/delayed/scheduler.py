@@ -19,8 +19,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster.acl.model import Kind, Mode, Need, Operation
-from aegis_cluster.acl.rules import Decision, decide
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.delayed import planning
 from aegis_cluster.broker.delayed.clock import DelayFold, LivedClock
@@ -29,6 +27,8 @@ from aegis_cluster.broker.delayed.planning import NEVER, Facts, Route
 from aegis_cluster.broker.delayed.space import Space
 from aegis_cluster.errors import AegisError, Refused, Throttled
 from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.security.acl.model import Kind, Mode, Need, Operation
+from aegis_cluster.security.acl.rules import Decision, decide
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.delayed import Ship
 

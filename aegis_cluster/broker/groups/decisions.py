@@ -23,10 +23,10 @@ from aegis_cluster.errors import MemberFenced, MemberInUse, NotReady, Throttled
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller
     from aegis_cluster.broker.groups.commands import Partitions
     from aegis_cluster.broker.groups.table import Group
     from aegis_cluster.ids import LogId, TopicPartition
+    from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.wire.messages.groups import Beat, CommitOffsets
 
     MembershipCommand = PutMember | DropMember | SetTarget

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from aegis_cluster.acl.model import Caller
+from aegis_cluster.security.acl.model import Caller
 
 _SIGN: Final = "\0"
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from msgspec import DecodeError
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.groups.commands import NO_NOTE, Configure
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
@@ -23,19 +23,19 @@ from aegis_cluster.broker.groups.report_requests import ReportRequests
 from aegis_cluster.errors import ConfigError, GroupNotFound, NotReady
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
 from aegis_cluster.limits import GROUP_CONFIGS_MAX
-from aegis_cluster.topic_roles import is_internal_topic
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import hosted
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
 from aegis_cluster.wire.protocol import take_part
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.groups.positions import Committed
     from aegis_cluster.broker.groups.table import Group, GroupFold
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.security.acl.model import Caller
 
 
 class GroupRequests(Coordinators[GroupCoordinator]):

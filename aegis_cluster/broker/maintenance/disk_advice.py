@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.limits import MIB
-from aegis_cluster.topic_roles import (
+from aegis_cluster.basics.topic_roles import (
     AUDIT_TOPIC,
     GROUPS_TOPIC,
     LATER_TOPIC,
@@ -14,6 +13,7 @@ from aegis_cluster.topic_roles import (
     SUBSCRIPTIONS_TOPIC,
     USER,
 )
+from aegis_cluster.limits import MIB
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment

@@ -10,7 +10,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import BACK_UP, Kind, Need, Operation
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.network.exchange import OwnExchange, Results, refusal
 from aegis_cluster.cluster import controller
@@ -25,6 +24,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import LATER_TOPIC, is_internal_topic
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
+from aegis_cluster.security.acl.model import BACK_UP, Kind, Need, Operation
 from aegis_cluster.wire.descriptions import (
     TopicSettings,
     node_to_fields,
@@ -37,7 +37,6 @@ from aegis_cluster.wire.messages import records as messages
 from aegis_cluster.wire.protocol import Api
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Answer, Controller
     from aegis_cluster.broker.metadata.finalizing import Finalizing
@@ -47,6 +46,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata import Command, CreateTopic
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import LogId, LogIndex
+    from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.protocol import Reply
 

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits
-from aegis_cluster.acl.model import ANONYMOUS, Caller
 from aegis_cluster.errors import Throttled
+from aegis_cluster.security.acl.model import ANONYMOUS, Caller
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import Listener, Transport

@@ -23,10 +23,10 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import system
 from aegis_cluster.broker.network.sockets import ACCEPTS_NOTHING_MS_MAX, PART_BYTES_MAX, Sockets
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import system
 from aegis_cluster.limits import READ_AHEAD_BYTES_TOTAL_MAX
 from aegis_cluster.network.dialer import CONNECTED
 from aegis_cluster.network.plain_link import PlainConnection, PlainLink, tcp_address

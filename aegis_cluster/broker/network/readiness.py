@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 import zmq
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 from aegis_cluster.network.zeromq import has_input
 
 Source: TypeAlias = zmq.Socket[bytes] | int

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics.inbox import Inbox
+from aegis_cluster.host.inbox import Inbox
 
 if TYPE_CHECKING:
     Job = Callable[[], Any]

@@ -16,9 +16,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits, versions
-from aegis_cluster.basics.pacing import Pacer, Turn
 from aegis_cluster.broker.quotas.bookings import Bookings
 from aegis_cluster.errors import Throttled
+from aegis_cluster.network.pacing import Pacer, Turn
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, TRANSACTIONAL_BIT, batch_header
 from aegis_cluster.wire.messages.quotas import (
     NOTICE,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.pacing import Ledger
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.cluster.quotas import change_quotas
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.limits import QUOTAS_MAX
+from aegis_cluster.network.pacing import Ledger
 from aegis_cluster.wire.messages.quotas import (
     AskQuotas,
     AskUsages,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics.topic_roles import role_by_name
 from aegis_cluster.errors import InvalidTopic, OffsetOutOfRange
 from aegis_cluster.ids import RecordOffset
-from aegis_cluster.topic_roles import role_by_name
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages.records import DeleteRecords, DescribeProducers, KnownProducer
 

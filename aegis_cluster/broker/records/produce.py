@@ -15,6 +15,7 @@ from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.topic_roles import NAMED
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.broker.records.lines import KEPT_MS, Lines, Place
 from aegis_cluster.broker.records.repeats import confirm_repeat
@@ -27,7 +28,6 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import LATER_TOPIC, is_internal_topic
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
-from aegis_cluster.topic_roles import NAMED
 from aegis_cluster.wire.batch import (
     BATCH_HEADER_BYTES,
     BatchHeader,

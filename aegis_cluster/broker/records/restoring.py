@@ -9,8 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster import versions
+from aegis_cluster.basics.topic_roles import role_by_name
 from aegis_cluster.errors import InvalidBatch, InvalidTopic
-from aegis_cluster.topic_roles import role_by_name
 from aegis_cluster.wire.batch import check_client_batch
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages.records import RestoreBatches

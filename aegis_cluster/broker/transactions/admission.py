@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
-from aegis_cluster.acl.model import Mode
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, InvalidBatch, NotReady
 from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId, ProducerId
+from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.transactions import Verified, VerifyTransaction
 from aegis_cluster.wire.partitioner import partition_for

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.acl.model import Kind
+from aegis_cluster.basics.topic_roles import role_by_name
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.transactions import markers, recovered
 from aegis_cluster.broker.transactions.commands import Participant
@@ -27,7 +27,7 @@ from aegis_cluster.ids import (
     TRANSACTIONS_TOPIC,
     ProducerId,
 )
-from aegis_cluster.topic_roles import role_by_name
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages import transactions as messages
 
 if TYPE_CHECKING:

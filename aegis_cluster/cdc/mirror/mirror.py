@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from aegis_cluster.basics.extras import install
+from aegis_cluster.basics.text.extras import install
 from aegis_cluster.cdc.mysql.binlog import (
     FORMAT,
     HEARTBEAT,

@@ -13,10 +13,10 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics import system
 from aegis_cluster.cdc.envelope import RowChange
 from aegis_cluster.cdc.mysql.progress import LogPosition, Tail
 from aegis_cluster.cdc.source import SourceBatch
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource

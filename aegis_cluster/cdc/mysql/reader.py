@@ -15,8 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.cdc import consistency
 from aegis_cluster.cdc.mysql import binlog
 from aegis_cluster.cdc.mysql.connection import (
@@ -66,6 +65,7 @@ from aegis_cluster.cdc.source import (
 )
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import RowChange

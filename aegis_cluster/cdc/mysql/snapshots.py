@@ -13,12 +13,12 @@ from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import IO, TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import system
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange, encode_row_key
 from aegis_cluster.cdc.mysql.progress import ALL_TABLES, Chunk
 from aegis_cluster.cdc.mysql.sent_rows import SentRows, packed, unpacked
 from aegis_cluster.cdc.progress import SnapshotProgress
 from aegis_cluster.cdc.source import CHUNK_BYTES, CHUNK_ROWS_MAX
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.catalogue import CatalogueTable

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics import arguments, system
+from aegis_cluster.basics import arguments
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, explained, library
 from aegis_cluster.cdc.mysql.probe import MySQLProbe
 from aegis_cluster.cdc.mysql.reader import Reader
@@ -20,6 +20,7 @@ from aegis_cluster.cdc.mysql.retention import MySQLLag, concern
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from contextlib import ExitStack

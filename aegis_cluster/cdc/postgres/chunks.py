@@ -11,8 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP
 from aegis_cluster.cdc.names import table_hint
 from aegis_cluster.cdc.postgres.rows import copied
@@ -31,6 +30,7 @@ from aegis_cluster.cdc.postgres.stream import PREFIX
 from aegis_cluster.cdc.postgres.table_reader import Altered, TableReader, key_of
 from aegis_cluster.cdc.progress import SnapshotProgress
 from aegis_cluster.cdc.source import SourceBatch, not_captured
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import EncodedChange

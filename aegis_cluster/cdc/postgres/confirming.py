@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
 from aegis_cluster.cdc.postgres import slot
+from aegis_cluster.host import system
 from aegis_cluster.limits import MIB
 
 if TYPE_CHECKING:

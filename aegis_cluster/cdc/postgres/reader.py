@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics import system
 from aegis_cluster.cdc.consistency import ALL_TABLES, Consistency
 from aegis_cluster.cdc.pace import Pace
 from aegis_cluster.cdc.postgres.catalogue import Catalogue
@@ -51,6 +50,7 @@ from aegis_cluster.cdc.source import (
     SourceBatch,
 )
 from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import EncodedChange

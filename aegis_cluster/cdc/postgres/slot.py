@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 HEARTBEAT_S: Final = 1.0
 """The interval between confirmations, in seconds."""

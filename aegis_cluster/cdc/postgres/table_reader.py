@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.catalogue import HIDDEN
 from aegis_cluster.cdc.postgres.connection import library, rows_encoding

@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
 from aegis_cluster.cdc.postgres.basis import OUTDATED
 from aegis_cluster.cdc.postgres.snapshot import ASKED_MAX, DONE, EMPTY, FORGET, READ, Asked
 from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.names import Tables

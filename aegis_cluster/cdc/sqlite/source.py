@@ -25,7 +25,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import system
 from aegis_cluster.cdc.consistency import Consistency
 from aegis_cluster.cdc.envelope import RowChange, changes_of_row
 from aegis_cluster.cdc.names import Tables, hint, without_case
@@ -53,6 +52,7 @@ from aegis_cluster.cdc.sqlite.table_rows import (
 from aegis_cluster.cdc.sqlite.triggers import Triggers
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.progress import SnapshotProgress

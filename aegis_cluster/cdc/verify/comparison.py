@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics import system
 from aegis_cluster.cdc.feed_follower import LOOK_S
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.cdc.verify import spill
@@ -27,6 +26,7 @@ from aegis_cluster.cdc.verify.requests import SILENT_S, Unanswered
 from aegis_cluster.cdc.verify.verdicts import judge, unexplained
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.column_filter import Tracker

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.cdc.source import CHUNK_ROWS_MAX
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import Change

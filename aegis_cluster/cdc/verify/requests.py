@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cdc.control_topic import POLL_S, known_topic_of, make_topic
 from aegis_cluster.cdc.verify.checkpoints import Checkpoint
 from aegis_cluster.cdc.verify.resend import BEHIND, resend
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     import asyncio

@@ -9,10 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.acl.advice import grant_for
-from aegis_cluster.acl.implied import WRITE_ANY, decide_implied, may_produce
-from aegis_cluster.acl.model import ADMINISTER, ANY, OPERATE, Caller, Kind, Need, Operation
-from aegis_cluster.acl.rules import IMPLIED_BY, Decision, RuleSet, decide
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.cli.acl.options import user_name
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, duration, on_cluster
@@ -22,13 +19,16 @@ from aegis_cluster.client.admin.acls import read_acls
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.errors import RequestTimeout, TopicNotFound
 from aegis_cluster.ids import AUDIT_TOPIC, CDC_TOPIC
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.security.acl.advice import grant_for
+from aegis_cluster.security.acl.implied import WRITE_ANY, decide_implied, may_produce
+from aegis_cluster.security.acl.model import ADMINISTER, ANY, OPERATE, Caller, Kind, Need, Operation
+from aegis_cluster.security.acl.rules import IMPLIED_BY, Decision, RuleSet, decide
 from aegis_cluster.wire.messages import audit
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.acl.grants import Grant
-    from aegis_cluster.acl.model import Rule
+    from aegis_cluster.security.acl.grants import Grant
+    from aegis_cluster.security.acl.model import Rule
 
 _REFUSALS: Final = (audit.Kind.REFUSED, audit.Kind.WOULD_REFUSE)
 

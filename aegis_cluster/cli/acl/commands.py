@@ -9,24 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster import versions
-from aegis_cluster.acl.grants import Grant, Removal, by_rule, in_force, removal, to_record
-from aegis_cluster.acl.implied import decide_implied
-from aegis_cluster.acl.model import (
-    ADMINISTER,
-    ANY,
-    EVERYBODY,
-    Caller,
-    Effect,
-    Kind,
-    Mode,
-    Operation,
-    Pattern,
-    Rule,
-    name_and_pattern,
-    principal_of,
-    user_of,
-)
-from aegis_cluster.acl.open_listeners import open_listeners
 from aegis_cluster.cli.acl import audit_log, options, remarks
 from aegis_cluster.cli.app import FAILED, CommandFailed
 from aegis_cluster.cli.connection import Output, json_option, on_cluster
@@ -42,12 +24,30 @@ from aegis_cluster.client.admin.acls import (
 from aegis_cluster.client.admin.status import take_survey
 from aegis_cluster.client.admin.users import credentials_of
 from aegis_cluster.errors import Forbidden
+from aegis_cluster.security.acl.grants import Grant, Removal, by_rule, in_force, removal, to_record
+from aegis_cluster.security.acl.implied import decide_implied
+from aegis_cluster.security.acl.model import (
+    ADMINISTER,
+    ANY,
+    EVERYBODY,
+    Caller,
+    Effect,
+    Kind,
+    Mode,
+    Operation,
+    Pattern,
+    Rule,
+    name_and_pattern,
+    principal_of,
+    user_of,
+)
+from aegis_cluster.security.acl.open_listeners import open_listeners
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.acl.table import Acls
     from aegis_cluster.cli.acl.options import Resources
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.security.acl.table import Acls
 
 MODES = {
     Mode.OFF: "ACLs are off, so every client has full access; see `aegis acl enable --help`.",

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.acl import sets
-from aegis_cluster.acl.grants import Grant, by_rule, flag_of
-from aegis_cluster.acl.model import (
+from aegis_cluster.security.acl import sets
+from aegis_cluster.security.acl.grants import Grant, by_rule, flag_of
+from aegis_cluster.security.acl.model import (
     ANY,
     CLUSTER_NAME,
     Kind,

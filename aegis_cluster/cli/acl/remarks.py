@@ -6,15 +6,24 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.grants import Grant, by_rule
-from aegis_cluster.acl.model import ANONYMOUS, ANY, Caller, Effect, Kind, Need, Pattern, user_of
-from aegis_cluster.acl.rules import decide
-from aegis_cluster.acl.sets import WORKER_IDS
+from aegis_cluster.security.acl.grants import Grant, by_rule
+from aegis_cluster.security.acl.model import (
+    ANONYMOUS,
+    ANY,
+    Caller,
+    Effect,
+    Kind,
+    Need,
+    Pattern,
+    user_of,
+)
+from aegis_cluster.security.acl.rules import decide
+from aegis_cluster.security.acl.sets import WORKER_IDS
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.grants import Removal
-    from aegis_cluster.acl.model import Rule
-    from aegis_cluster.acl.rules import RuleSet
+    from aegis_cluster.security.acl.grants import Removal
+    from aegis_cluster.security.acl.model import Rule
+    from aegis_cluster.security.acl.rules import RuleSet
 
 NAMES_SHOWN: Final = 10
 

@@ -23,7 +23,7 @@ from aegis_cluster.cli.connection import Output, json_option, on_cluster, prints
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.errors import CorruptLog, UnsupportedVersion
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

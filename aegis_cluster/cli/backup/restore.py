@@ -20,13 +20,13 @@ from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.manifest import digest_of, number_of
 from aegis_cluster.backup.object_store import ObjectStore
 from aegis_cluster.backup.reader import Backup, newest
-from aegis_cluster.basics import owners
 from aegis_cluster.cli.backup.progress import progress
 from aegis_cluster.cli.connection import Output, bootstrap_option, connect, prints, timeout_option
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.host import owners
+from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.directory.identity import RESTORE_NAME
 from aegis_cluster.node.local_cluster.node_files import Wanted
 from aegis_cluster.storage.files.disk import RealDisk

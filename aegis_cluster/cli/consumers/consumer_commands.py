@@ -17,10 +17,10 @@ from aegis_cluster.client.admin.status import client_for, cluster_status
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import AegisError
-from aegis_cluster.explain.findings import counted, listed, seconds
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import causes, lookup
 from aegis_cluster.monitoring.census import INCOMPLETE, Found, census_of
+from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
 from aegis_cluster.monitoring.model import KINDS, ConsumerSummary
 from aegis_cluster.monitoring.states import judged
 

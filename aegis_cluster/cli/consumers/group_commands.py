@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.cli.connection import Output, none_seen, on_cluster
 from aegis_cluster.cli.consumers.lags import group_lags, note_unknown
 from aegis_cluster.cli.output.tables import Red, amount, show

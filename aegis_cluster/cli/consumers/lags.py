@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.status import SHARD_S, take_survey
 from aegis_cluster.client.read.lag import ask_lag, group_lag

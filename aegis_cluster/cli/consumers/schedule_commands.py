@@ -10,13 +10,17 @@ from zoneinfo import ZoneInfo
 
 import click
 
+from aegis_cluster.background.scheduling.store import (
+    ScheduleDescription,
+    ScheduleStore,
+    scheduled_topics,
+)
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, on_cluster
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.monitoring.lookup import forget_schedule
-from aegis_cluster.scheduling.store import ScheduleDescription, ScheduleStore, scheduled_topics
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

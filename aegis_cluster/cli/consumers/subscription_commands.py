@@ -22,7 +22,7 @@ from aegis_cluster.cli.positions import both_readings, positions_output, start_o
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.notices import limit_in_words
 from aegis_cluster.errors import AegisError
-from aegis_cluster.explain.findings import are, counted
+from aegis_cluster.monitoring.explain.findings import are, counted
 from aegis_cluster.wire.exact_json import keeping_digits
 
 if TYPE_CHECKING:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
-from aegis_cluster.acl.open_listeners import open_listeners
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.config import HostPort
-from aegis_cluster.explain import deaths
-from aegis_cluster.explain.findings import counted, seconds
 from aegis_cluster.limits import MIB
+from aegis_cluster.monitoring.explain import deaths
+from aegis_cluster.monitoring.explain.findings import counted, seconds
+from aegis_cluster.security.acl.open_listeners import open_listeners
 
 if TYPE_CHECKING:
     Facts = Mapping[str, Any]

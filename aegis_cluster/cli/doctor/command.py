@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final, Unpack
 
 import click
 
-from aegis_cluster.basics import system
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.connection import ask_now, bootstrap_option, json_option, timeout_option
 from aegis_cluster.cli.doctor.checks import Check, judge
@@ -19,8 +18,9 @@ from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import own_node_config, variable_of
 from aegis_cluster.errors import AegisError
-from aegis_cluster.explain.findings import counted, listed
+from aegis_cluster.host import system
 from aegis_cluster.ids import NodeId
+from aegis_cluster.monitoring.explain.findings import counted, listed
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status import Access

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from aegis_cluster.basics import system
 from aegis_cluster.cli.doctor.checks import Check
 from aegis_cluster.config import control_endpoint, data_endpoint, peers_endpoint, view_endpoint
 from aegis_cluster.errors import AegisError
+from aegis_cluster.host import system
 from aegis_cluster.node.gateways import warnings_of
 from aegis_cluster.node.machine_facts import nearest_folder
 from aegis_cluster.node.node_security import listening_host, node_keys

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.cli.doctor.checks import Check, judge, skew
 from aegis_cluster.client.admin.status import ask_shard
 from aegis_cluster.errors import AegisError
-from aegis_cluster.explain.findings import listed
+from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.wire.messages.users import AskKeys
 
 if TYPE_CHECKING:

@@ -33,7 +33,7 @@ from aegis_cluster.cli.nodes import from_directory, move_commands
 from aegis_cluster.cli.output.terminal import note, write_json
 from aegis_cluster.cli.recover.commands import recover_cluster
 from aegis_cluster.errors import ConfigError, Unavailable
-from aegis_cluster.explain.findings import counted, listed
+from aegis_cluster.monitoring.explain.findings import counted, listed
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.node_files import (
@@ -213,7 +213,7 @@ def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
     """
     from aegis_cluster.client.admin.status import client_for
     from aegis_cluster.client.connection.cluster import addresses_of
-    from aegis_cluster.founding.initializing import Initialized, initialize
+    from aegis_cluster.node.founding.initializing import Initialized, initialize
 
     async def work(addresses: str, timeout: float, **access: Any) -> Initialized:
         async with client_for(addresses, timeout, **access) as (client, deadline):

@@ -18,8 +18,8 @@ from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.joining import add_node
 from aegis_cluster.client.admin.status import client_for, cluster_status
 from aegis_cluster.errors import ConfigError, RequestTimeout, Unavailable, WrongCluster
-from aegis_cluster.explain.findings import listed
 from aegis_cluster.ids import METADATA_TOPIC, NodeId
+from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.node.directory import adding
 from aegis_cluster.node.directory.identity import Identity
 from aegis_cluster.node.local_cluster.catching_up import CatchingUp

@@ -20,7 +20,7 @@ from aegis_cluster.cli.nodes.cluster_commands import (
 )
 from aegis_cluster.cli.nodes.from_directory import from_option
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.kafka_probe import serves
 from aegis_cluster.node.local_cluster.node_files import (

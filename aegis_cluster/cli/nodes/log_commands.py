@@ -23,7 +23,7 @@ from aegis_cluster.cli.nodes.log_report import print_report
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.errors import Corruption
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node import log_files
 from aegis_cluster.node.log_files import Loss, Target
 from aegis_cluster.wire.exact_json import keeping_digits

@@ -7,7 +7,7 @@ from typing import Any
 
 from aegis_cluster.cli.output.tables import number
 from aegis_cluster.cli.output.terminal import say
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 
 _BAD = {"damaged": "red", "torn tail": "yellow", "mendable": "yellow"}
 

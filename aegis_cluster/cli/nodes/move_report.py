@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cli.output.tables import Red, amount, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.errors import AegisError
-from aegis_cluster.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import NodeId

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster import limits
-from aegis_cluster.basics import system
 from aegis_cluster.cli.connection import (
     Output,
     bootstrap_option,
@@ -24,7 +23,8 @@ from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import NodeConfig, control_endpoint, is_loopback, own_node_config
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.host import system
+from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.local_cluster.discovery import runs_here
 from aegis_cluster.node.local_cluster.node_files import added_node, load_nodes
 

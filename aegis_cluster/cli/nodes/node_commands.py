@@ -18,8 +18,8 @@ from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import SECRET_VARIABLE, NodeConfig, own_node_config, variable_of
 from aegis_cluster.errors import AegisError
-from aegis_cluster.explain.findings import counted
 from aegis_cluster.ids import ShardId
+from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.directory.formatting import format_files
 from aegis_cluster.node.log import LOG_NAME, stuck_line
 
@@ -85,7 +85,7 @@ def run(config_file: Path | None, **settings: str | None) -> None:
 
 
 def _find_cluster(config: NodeConfig, tell: Callable[[str], None]) -> bool:
-    from aegis_cluster.founding.waiting import wait_for_cluster  # only an empty disk needs it
+    from aegis_cluster.node.founding.waiting import wait_for_cluster  # only an empty disk needs it
 
     return wait_for_cluster(config, tell)
 

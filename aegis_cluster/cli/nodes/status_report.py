@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from aegis_cluster.basics.stuck import stuck_reason
-from aegis_cluster.basics.wall_clock import clock_problem
+from aegis_cluster.basics.text.stuck import stuck_reason
+from aegis_cluster.basics.text.wall_clock import clock_problem
 from aegis_cluster.cli.consumers.consumer_commands import show_consumers, troubled_consumers
 from aegis_cluster.cli.output.tables import Red, show, size
 from aegis_cluster.cli.output.terminal import note, say
@@ -21,10 +21,10 @@ from aegis_cluster.cli.topics.topic_report import (
     trouble_of,
     why_behind,
 )
-from aegis_cluster.explain import deaths
-from aegis_cluster.explain.findings import counted, listed, seconds
-from aegis_cluster.explain.gather import metadata_topic
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_TOPIC
+from aegis_cluster.monitoring.explain import deaths
+from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.explain.gather import metadata_topic
 
 
 def print_status(

@@ -6,7 +6,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Self
 
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.cli.output.terminal import note, overwrite, terminal_width
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.client.message_json import jsonable, message_to_json, readable
 from aegis_cluster.wire import exact_json
 

@@ -19,8 +19,8 @@ from typing import Any, Final
 
 import click
 
-from aegis_cluster.basics.json_log import json_line
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.json_log import json_line
+from aegis_cluster.basics.text.printable import visible
 
 _COLUMNS: Final = 80
 """The width of a terminal that does not tell its own."""

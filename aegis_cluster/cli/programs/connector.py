@@ -9,8 +9,8 @@ from functools import partial
 from signal import SIGINT
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.failure import unlogged
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.failure import unlogged
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.engine import CDCEngine, log
 from aegis_cluster.cli.output.bars import Bars

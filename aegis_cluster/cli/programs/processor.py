@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.failure import unlogged
-from aegis_cluster.basics.process_tree import guarded_descendants
+from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.runner.program import Program
+from aegis_cluster.host.process_tree import guarded_descendants
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.stream.running import ProcessorService
 from aegis_cluster.stream.runtime.membership import LOG

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from aegis_cluster.basics.failure import unlogged
+from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.cli.connection import print_output
 from aegis_cluster.cli.loading import load_variable, users_code
 from aegis_cluster.cli.output.bars import Bars
@@ -18,7 +18,7 @@ from aegis_cluster.cli.runner.program import SIGNALLED, Program
 from aegis_cluster.errors import Misuse
 from aegis_cluster.event import EventStore, PostgresTarget, Projection, ProjectionRunner
 from aegis_cluster.event.projection import ProjectionService, log
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.failure import unlogged
+from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.cdc import engine as capturing
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
 from aegis_cluster.cli.programs.connector import ShownCapture

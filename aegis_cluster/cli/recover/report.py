@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import NodeState
-from aegis_cluster.explain.findings import counted, listed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
     LATER_TOPIC,
@@ -16,6 +15,7 @@ from aegis_cluster.ids import (
     TRANSACTIONS_TOPIC,
     is_internal_topic,
 )
+from aegis_cluster.monitoring.explain.findings import counted, listed
 
 if TYPE_CHECKING:
     from aegis_cluster.cluster.recovery_plan import Plan, Step

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.client.connection.failures import is_undecided
 from aegis_cluster.cluster.metadata_table import TableLoader
 from aegis_cluster.cluster.recovery_plan import Plan, RecoveryOptions, Survivors, make_plan
@@ -29,8 +29,8 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
     WrongCluster,
 )
-from aegis_cluster.explain.findings import listed
 from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC
+from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.messages.recovery import (

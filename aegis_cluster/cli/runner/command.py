@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics import children, system
 from aegis_cluster.cli.connection import (
     BOOTSTRAP_VARIABLE,
     bootstrap_option,
@@ -29,6 +28,7 @@ from aegis_cluster.cli.connection import (
 )
 from aegis_cluster.cli.output.terminal import Sentences
 from aegis_cluster.cli.runner.probe import probe_address, serving_probes
+from aegis_cluster.host import children, system
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.background import supervisor
 from aegis_cluster.background.group import ServiceGroup
-from aegis_cluster.basics import process_end, system, task_process
-from aegis_cluster.basics.failure import unlogged
-from aegis_cluster.basics.process_tree import kill_with_descendants
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.failure import unlogged
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.connection import BOOTSTRAP_VARIABLE, cluster_meant
 from aegis_cluster.cli.runner.log import prepared_logging
@@ -22,6 +20,8 @@ from aegis_cluster.cli.runner.scoreboard import Scoreboard, until
 from aegis_cluster.client.service import Part
 from aegis_cluster.client.subscriptions.runner import WATCHER
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import process_end, system, task_process
+from aegis_cluster.host.process_tree import kill_with_descendants
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

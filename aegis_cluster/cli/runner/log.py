@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from aegis_cluster.basics.json_log import json_line
-from aegis_cluster.basics.printable import visible, visible_lines
+from aegis_cluster.basics.text.json_log import json_line
+from aegis_cluster.basics.text.printable import visible, visible_lines
 from aegis_cluster.client.subscriptions.hooks import add_job_hook
 from aegis_cluster.client.subscriptions.job import JOB
 

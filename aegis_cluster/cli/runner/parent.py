@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from msgspec.structs import replace
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.backoff import Backoff, Restarts
-from aegis_cluster.basics.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, Restarts
+from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.cli.app import FAILED, WRONG_USAGE, CommandFailed
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.runner.processes import Child, OwnProcess, Process
 from aegis_cluster.cli.runner.program import SIGNALLED
 from aegis_cluster.cli.runner.scoreboard import Settings, until
 from aegis_cluster.cli.runner.signals import Signals
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.runner.program import Program

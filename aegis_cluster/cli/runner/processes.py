@@ -19,13 +19,13 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.process_tree import ProcessTree, kill_with_descendants
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.runner.program import with_engine
 from aegis_cluster.cli.runner.scoreboard import BEAT_S, Orders, Scoreboard, Status
 from aegis_cluster.cli.runner.watchdog import Watchdog
+from aegis_cluster.host import system
+from aegis_cluster.host.process_tree import ProcessTree, kill_with_descendants
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

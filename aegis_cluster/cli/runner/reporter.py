@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.basics.quantities import size_text
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.cli.runner.log import finish_logging
 from aegis_cluster.cli.runner.scoreboard import BEAT_S, Queue
 from aegis_cluster.client.session import FUNCTION

@@ -18,10 +18,10 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.backoff import Backoff  # noqa: TC001 - msgspec reads it
-from aegis_cluster.basics.process_tree import ProcessTree  # noqa: TC001 - msgspec reads it
+from aegis_cluster.basics.concurrency.backoff import Backoff  # noqa: TC001 - msgspec reads it
 from aegis_cluster.client.subscriptions.holdings import MessageLock
+from aegis_cluster.host import system
+from aegis_cluster.host.process_tree import ProcessTree  # noqa: TC001 - msgspec reads it
 from aegis_cluster.limits import MIB
 
 BEAT_S: Final = 0.1

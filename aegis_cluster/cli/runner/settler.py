@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.delays import check_delay
 from aegis_cluster.client.subscriptions.failures import in_one_line

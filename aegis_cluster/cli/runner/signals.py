@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 
 TERMINAL_S: Final = 3.0
 """The interval at which a command looks whether it still has its terminal."""

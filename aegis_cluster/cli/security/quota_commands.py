@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.acl.model import ANONYMOUS
 from aegis_cluster.basics.quantities import parse_size
 from aegis_cluster.cli.acl.remarks import on_user
 from aegis_cluster.cli.app import CommandFailed
@@ -18,6 +17,7 @@ from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.quotas import list_quotas, read_usages, set_quotas
 from aegis_cluster.client.admin.users import credentials_of
 from aegis_cluster.limits import QUOTA_NAME_CHARS_MAX
+from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.wire.messages.quotas import DEFAULT, Change, Direction, Entity, Quota
 
 if TYPE_CHECKING:

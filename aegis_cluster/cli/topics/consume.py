@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.failure import unlogged
+from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.cli.connection import on_cluster
 from aegis_cluster.cli.output.message_lines import as_fields, as_json, format_options
 from aegis_cluster.cli.output.terminal import note, write

@@ -18,7 +18,7 @@ from aegis_cluster.cli.positions import SINCE_HELP, parse_position, parse_since,
 from aegis_cluster.client.read import comparisons
 from aegis_cluster.client.read.search import Conditions, Searcher, search_of
 from aegis_cluster.errors import Misuse
-from aegis_cluster.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.schemas.payloads import Payloads
 from aegis_cluster.wire.exact_json import keeping_digits
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.basics.quantities import is_number, number_from_text
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.cli.connection import Output, none_seen, on_cluster, status_now
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
@@ -19,7 +19,7 @@ from aegis_cluster.cli.topics.topic_report import (
     show_topics,
 )
 from aegis_cluster.errors import NotReady
-from aegis_cluster.explain.topics import settings_in_words
+from aegis_cluster.monitoring.explain.topics import settings_in_words
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from aegis_cluster.cli.output.tables import Red, amount, offsets, show, size
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.survey import REASONS
-from aegis_cluster.explain.findings import counted, listed
+from aegis_cluster.monitoring.explain.findings import counted, listed
 
 Topic: TypeAlias = dict[str, Any]
 Partition: TypeAlias = dict[str, Any]

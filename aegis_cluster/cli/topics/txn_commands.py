@@ -11,7 +11,7 @@ import click
 from aegis_cluster.cli.connection import Output, none_seen, on_cluster
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say
-from aegis_cluster.explain.findings import seconds
+from aegis_cluster.monitoring.explain.findings import seconds
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

@@ -9,10 +9,10 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.authorizer import Authorizer
-from aegis_cluster.acl.model import Caller, Effect, Mode, check_rule, plain_host
-from aegis_cluster.acl.table import Acls
 from aegis_cluster.errors import AegisError, UnsupportedVersion
+from aegis_cluster.security.acl.authorizer import Authorizer
+from aegis_cluster.security.acl.model import Caller, Effect, Mode, check_rule, plain_host
+from aegis_cluster.security.acl.table import Acls
 from aegis_cluster.wire.messages.acls import (
     AskAcls,
     AskGrants,
@@ -23,9 +23,9 @@ from aegis_cluster.wire.messages.acls import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.grants import Grant
-    from aegis_cluster.acl.model import Rule
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.security.acl.grants import Grant
+    from aegis_cluster.security.acl.model import Rule
 
 FOLLOW_S: Final = 0.5
 """Seconds between a gateway's requests for changes."""

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics.topic_roles import METADATA_TOPIC, is_internal_topic
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import SHARD_S, take_survey
 from aegis_cluster.client.admin.survey import REASONS
 from aegis_cluster.errors import Forbidden, RequestTimeout, TopicNotFound, UnsupportedVersion
-from aegis_cluster.topic_roles import METADATA_TOPIC, is_internal_topic
 from aegis_cluster.wire.messages.moves import Rebalance
 
 if TYPE_CHECKING:

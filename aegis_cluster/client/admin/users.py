@@ -7,18 +7,18 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import user_of
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.admin.acls import change_rules, read_acls, read_grants, record_grants
 from aegis_cluster.client.admin.quotas import list_quotas, set_quotas
 from aegis_cluster.client.admin.tokens import tokens_of
 from aegis_cluster.errors import AegisError, Forbidden
+from aegis_cluster.security.acl.model import user_of
 from aegis_cluster.wire.messages.quotas import Change, Direction
 from aegis_cluster.wire.messages.users import AskKeys
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Mode, Rule
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.security.acl.model import Mode, Rule
     from aegis_cluster.wire.descriptions import NodeInfo
     from aegis_cluster.wire.messages.quotas import Quota
     from aegis_cluster.wire.messages.tokens import Token

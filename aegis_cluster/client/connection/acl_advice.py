@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.advice import GIVES, gives
-from aegis_cluster.acl.grants import Grant
-from aegis_cluster.acl.model import ANY, Caller, Kind, Need, Operation
-from aegis_cluster.acl.rules import RuleSet, decide
 from aegis_cluster.errors import AegisError, Forbidden
+from aegis_cluster.security.acl.advice import GIVES, gives
+from aegis_cluster.security.acl.grants import Grant
+from aegis_cluster.security.acl.model import ANY, Caller, Kind, Need, Operation
+from aegis_cluster.security.acl.rules import RuleSet, decide
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from aegis_cluster.basics.loop_thread import LoopThread, end_tasks
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host.loop_thread import LoopThread, end_tasks
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import UNSET
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.backoff import Pauses
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.backoff import Pauses
+from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.basics.topic_roles import USER, Role
 from aegis_cluster.client.connection.bundles import Bundles
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.failures import better, is_answer, is_undecided
@@ -54,7 +54,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import LogIndex, NodeId
 from aegis_cluster.network.zeromq import new_context
-from aegis_cluster.topic_roles import USER, Role
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.messages.acls import CheckAcls, in_pieces
 from aegis_cluster.wire.messages.records import (
     AlterTopic,
@@ -69,7 +69,7 @@ from aegis_cluster.wire.messages.users import AskUsers, RemoveUser, SetUser, Use
 if TYPE_CHECKING:
     import zmq
 
-    from aegis_cluster.acl.model import Caller
+    from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message, Request

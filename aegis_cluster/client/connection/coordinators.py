@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from msgspec import UNSET
 
 from aegis_cluster import versions
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, GroupNotFound, OutcomeUnknown
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition

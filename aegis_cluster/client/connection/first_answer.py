@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import AegisError
 
 T = TypeVar("T")

@@ -15,9 +15,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aegis_cluster.basics.loop_thread import started_in_thread
-from aegis_cluster.basics.tasks import Alarm
-from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.basics.concurrency.tasks import Alarm
+from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.plain_socket import PlainSocket
 from aegis_cluster.client.connection.socket import SILENT_MS, ClientSocket
@@ -31,6 +30,7 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
     WrongCluster,
 )
+from aegis_cluster.host.loop_thread import started_in_thread
 from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.network.dialer import CONNECTED, LOST, Dialer
 from aegis_cluster.network.other_protocols import other_protocol
@@ -52,7 +52,7 @@ from aegis_cluster.wire.protocol import (
 if TYPE_CHECKING:
     import zmq
 
-    from aegis_cluster.acl.model import Caller
+    from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.messages.base import Message, Request

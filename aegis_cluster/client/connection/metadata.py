@@ -14,12 +14,12 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 from aegis_cluster import versions
-from aegis_cluster.acl.advice import forbidden
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.basics.changes import Changes
 from aegis_cluster.config import control_endpoint, data_endpoint
 from aegis_cluster.errors import Forbidden, TopicNotFound
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, NodeId, TopicPartition
+from aegis_cluster.security.acl.advice import forbidden
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
     TopicInfo,

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.client.connection.failures import better, is_passing
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT
 from aegis_cluster.errors import AegisError, OutcomeUnknown, StreamHeld

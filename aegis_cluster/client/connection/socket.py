@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from aegis_cluster.basics import system
+from aegis_cluster.host import system
 from aegis_cluster.network.dialer import CONNECTED, LOST, LinkSocket
 from aegis_cluster.network.zeromq import COPY_BYTES, MORE, NOW, has_input
 

@@ -13,8 +13,8 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import process_end, system
 from aegis_cluster.errors import OutcomeUnknown
+from aegis_cluster.host import process_end, system
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

@@ -13,7 +13,7 @@ from itertools import chain, pairwise, repeat
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
-from aegis_cluster.basics import arguments, system
+from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.columns import (
     Columns,
@@ -21,6 +21,7 @@ from aegis_cluster.client.publish.columns import (
     check_size,
 )
 from aegis_cluster.errors import AegisError, BufferFull, RequestTimeout
+from aegis_cluster.host import system
 from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, MESSAGE_BYTES_MAX, MIB
 
 if TYPE_CHECKING:

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypedDict
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import (
     BOOLEAN,
@@ -27,7 +28,6 @@ from aegis_cluster.basics.options import (
     size,
     text,
 )
-from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed

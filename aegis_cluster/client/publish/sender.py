@@ -19,10 +19,9 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.acl.model import Kind, Need, Operation
-from aegis_cluster.basics.backoff import Backoff, asked_s
-from aegis_cluster.basics.tasks import Alarm, Tasks
-from aegis_cluster.basics.waiting import held
+from aegis_cluster.basics.concurrency.backoff import Backoff, asked_s
+from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks
+from aegis_cluster.basics.concurrency.waiting import held
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.publish.batches import PartitionBuffer
 from aegis_cluster.client.publish.buffer import Buffer
@@ -38,6 +37,7 @@ from aegis_cluster.errors import (
     Unavailable,
 )
 from aegis_cluster.limits import KIB, MIB, REQUEST_PARTS_MAX
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
 from aegis_cluster.wire.protocol import Acks, Reply

@@ -19,11 +19,11 @@ from enum import StrEnum
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
-from aegis_cluster.acl.model import Operation
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.basics.concurrency.waiting import held
 from aegis_cluster.basics.legacy_methods import LegacyMethods
-from aegis_cluster.basics.tasks import Tasks
-from aegis_cluster.basics.waiting import held
+from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.outputs import note_output
@@ -42,7 +42,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
 )
 from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
-from aegis_cluster.topic_roles import is_internal_topic
+from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from datetime import datetime

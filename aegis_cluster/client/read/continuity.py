@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster import limits
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.leaders import ask_leader, same_topic
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.offsets import TRY_S

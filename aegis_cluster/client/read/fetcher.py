@@ -24,10 +24,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.backoff import Backoff
-from aegis_cluster.basics.failure import caused_by
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.backoff import Backoff
+from aegis_cluster.basics.concurrency.failure import caused_by
+from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.link import reply_to

@@ -19,10 +19,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.failure import caused_by
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
-from aegis_cluster.basics.tasks import meanwhile, watch
-from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.basics.concurrency.failure import caused_by
+from aegis_cluster.basics.concurrency.tasks import meanwhile, watch
+from aegis_cluster.basics.concurrency.waiting import is_set_within
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import better, is_answer, is_passing
 from aegis_cluster.client.connection.in_flight import stop_counting

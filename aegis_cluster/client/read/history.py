@@ -13,7 +13,6 @@ from contextlib import aclosing
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from aegis_cluster.acl.model import Operation
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.message import ReceivedMessage, from_record
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -22,6 +21,7 @@ from aegis_cluster.client.read.offsets import settled_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient

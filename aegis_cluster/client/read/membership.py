@@ -16,10 +16,10 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from aegis_cluster.basics.backoff import Backoff
-from aegis_cluster.basics.failure import caused_by
-from aegis_cluster.basics.tasks import Tasks, together
-from aegis_cluster.basics.waiting import held, is_set_within
+from aegis_cluster.basics.concurrency.backoff import Backoff
+from aegis_cluster.basics.concurrency.failure import caused_by
+from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.waiting import held, is_set_within
 from aegis_cluster.client.connection.coordinators import commit_positions, positions_of
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.heartbeats import Assigned, GroupSession

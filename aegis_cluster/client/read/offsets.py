@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
-from aegis_cluster.basics.backoff import Pauses, asked_s
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.backoff import Pauses, asked_s
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.admin.survey import Bounds
 from aegis_cluster.client.connection.failures import better, is_passing
 from aegis_cluster.client.connection.leaders import why_no_leader

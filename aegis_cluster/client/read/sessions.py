@@ -23,7 +23,7 @@ from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import Fetch, FetchResult, InSession
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.tasks import Tasks
+    from aegis_cluster.basics.concurrency.tasks import Tasks
     from aegis_cluster.client.connection.link import Link
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.hello import Hello

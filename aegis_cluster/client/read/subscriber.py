@@ -26,12 +26,11 @@ from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, ClassVar, Final, Generic, Self, TypeVar
 
-from aegis_cluster.acl.model import Operation
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.failure import Failure, end_block
+from aegis_cluster.basics.concurrency.failure import Failure, end_block
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.payload_types import ModelT
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.retries import RESTART
@@ -55,6 +54,7 @@ from aegis_cluster.client.read.transactional import TransactionalPositions
 from aegis_cluster.client.session import IS_FAILING, caller
 from aegis_cluster.errors import AegisError, MemberFenced, Misuse
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.security.acl.model import Operation
 from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:

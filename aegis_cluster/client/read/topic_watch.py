@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.changes import Follower
-from aegis_cluster.basics.tasks import Tasks, together, watch
+from aegis_cluster.basics.concurrency.tasks import Tasks, together, watch
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets

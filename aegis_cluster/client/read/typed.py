@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from aegis_cluster.basics.suggestions import is_series
+from aegis_cluster.basics.text.suggestions import is_series
 from aegis_cluster.client.message import Message, ReceivedMessage, from_record
 from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
 

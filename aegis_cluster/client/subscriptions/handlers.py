@@ -19,8 +19,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar
 
-from aegis_cluster.basics import greenlets, system
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import greenlets, system
 
 T = TypeVar("T")
 

@@ -17,8 +17,8 @@ from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics import system
 from aegis_cluster.client.subscriptions.job import JOB
+from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -110,7 +110,7 @@ def kill_awaited_programs(frames: Iterable[tuple[FrameType, int]]) -> None:
             program = frame.f_locals.get("self")
             is_program = isinstance(program, subprocess.Popen | asyncio.subprocess.Process)
             if is_program and getattr(program, "returncode", 0) is None:
-                from aegis_cluster.basics.process_tree import kill_with_descendants
+                from aegis_cluster.host.process_tree import kill_with_descendants
 
                 kill_with_descendants(filter(None, [getattr(program, "pid", None)]))
                 return
@@ -137,7 +137,7 @@ class Leftovers:
     async def wait_for_all(self, job: Job, error: BaseException | None, deadline: float) -> None:
         """Kill the programs for which an interrupted job has waited, and wait for all its other
         work. deadline: for work that may as well belong to others."""
-        from aegis_cluster.basics.process_tree import runs
+        from aegis_cluster.host.process_tree import runs
 
         kill_awaited_programs(traceback.walk_tb(error.__traceback__ if error else None))
         now: dict[object, Activity] = self._look(activities)

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.errors import AegisError, OffsetOutOfRange, Throttled
 from aegis_cluster.limits import (

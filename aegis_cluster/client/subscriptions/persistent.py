@@ -15,9 +15,8 @@ from contextlib import aclosing, closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 
-from aegis_cluster.acl.model import Operation
-from aegis_cluster.basics import arguments, process_end
-from aegis_cluster.basics.failure import Failure, end_block
+from aegis_cluster.basics import arguments
+from aegis_cluster.basics.concurrency.failure import Failure, end_block
 from aegis_cluster.basics.options import check_names, given, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import advising
@@ -59,8 +58,10 @@ from aegis_cluster.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
+from aegis_cluster.host import process_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, NACK_DELAY_MS_MAX
+from aegis_cluster.security.acl.model import Operation
 from aegis_cluster.wire.messages.reports import Subject
 from aegis_cluster.wire.messages.subscriptions import DeleteSubscription, ResetSubscription, Start
 from aegis_cluster.wire.payload import true_headers

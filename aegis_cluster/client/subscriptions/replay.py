@@ -14,6 +14,7 @@ from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms, from_record
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
@@ -23,7 +24,6 @@ from aegis_cluster.client.subscriptions.settling_transaction import transact
 from aegis_cluster.errors import Forbidden, RequestTimeout
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB, SUBSCRIPTION_DEAD_LETTERS_MAX
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.wire.messages.subscriptions import (
     DescribeSubscription,
     ReplayLetters,

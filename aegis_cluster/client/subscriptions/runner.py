@@ -23,11 +23,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
+from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks, meanwhile, watch
 from aegis_cluster.basics.options import Options, duration, integer, option
 from aegis_cluster.basics.quantities import duration_text
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
-from aegis_cluster.basics.tasks import Alarm, Tasks, meanwhile, watch
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.handlers import ThreadCall, Threads, is_async

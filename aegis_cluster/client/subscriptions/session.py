@@ -20,9 +20,8 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics import task_process
-from aegis_cluster.basics.failure import caused_by
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.failure import caused_by
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, Portion
@@ -43,6 +42,7 @@ from aegis_cluster.client.subscriptions.settling import (
     settle_as_nobody,
 )
 from aegis_cluster.errors import AegisError, CorruptRecord, LockLost, OutcomeUnknown
+from aegis_cluster.host import task_process
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.messages.subscriptions import (
     LeaveSubscription,

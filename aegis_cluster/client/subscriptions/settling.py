@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.tasks import Alarm
+from aegis_cluster.basics.concurrency.tasks import Alarm
 from aegis_cluster.errors import (
     AegisError,
     Forbidden,

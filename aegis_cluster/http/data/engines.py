@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Throttled
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.security.acl.model import Caller
 
 CLUSTER_S: Final = 10.0
 IDLE_S: Final = 60.0

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 from starlette.responses import Response
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.errors import AegisError, Misuse, OffsetOutOfRange, Throttled

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.leaders import ask_leader, same_topic
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.message_json import read_message, row_of

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import Response
 
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http import parameters
 from aegis_cluster.http.access import Declared, Open, Right, visit_of
@@ -21,6 +20,7 @@ from aegis_cluster.http.data.publishing import Publishing
 from aegis_cluster.http.guards import refused_data
 from aegis_cluster.http.responses import Refusal, is_of_dashboard
 from aegis_cluster.http.sql.route import FILE_TYPES, Queries
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:

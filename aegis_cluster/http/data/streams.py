@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.errors import (
     AegisError,
     InvalidTopic,
@@ -31,6 +30,7 @@ from aegis_cluster.http.data.calls import answer, converted, problem_of
 from aegis_cluster.http.data.publishing import WRITE_S
 from aegis_cluster.http.responses import Refusal, in_path
 from aegis_cluster.limits import MIB
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -16,6 +15,7 @@ from aegis_cluster.http.data import following
 from aegis_cluster.http.data.calls import answer, whole
 from aegis_cluster.http.data.shapes import Partition, Topic
 from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
     from starlette.responses import Response

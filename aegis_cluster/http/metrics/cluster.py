@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.admin.status import disk_of, last_backup
 from aegis_cluster.http.metrics.text import Metric
-from aegis_cluster.topic_roles import is_internal_topic
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.survey import Survey

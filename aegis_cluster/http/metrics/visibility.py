@@ -11,10 +11,10 @@ from functools import cache
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import ADMINISTER, Kind, Mode, Need, Operation
-from aegis_cluster.acl.rules import decide
 from aegis_cluster.http.access import SEE_NODES
 from aegis_cluster.http.metrics.text import head_of, line_of
+from aegis_cluster.security.acl.model import ADMINISTER, Kind, Mode, Need, Operation
+from aegis_cluster.security.acl.rules import decide
 
 if TYPE_CHECKING:
     from aegis_cluster.http.access import Visit

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from starlette.responses import Response
 
-from aegis_cluster.acl.model import Kind, Operation
-from aegis_cluster.basics.json_text import read_json, write_json
+from aegis_cluster.basics.text.json_text import read_json, write_json
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http import parameters
 from aegis_cluster.http.access import Declared, Open, Right, visit_of
@@ -34,6 +33,7 @@ from aegis_cluster.schemas.model import (
 from aegis_cluster.schemas.records import attached, references_from_json, references_to_json
 from aegis_cluster.schemas.registry import GLOBAL
 from aegis_cluster.schemas.store import SchemaStore
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.versions import SCHEMA_CONTEXTS, may_write
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
-from aegis_cluster.acl.model import Kind, Mode, Need, Operation
 from aegis_cluster.schemas import decisions
 from aegis_cluster.schemas.model import RegistryError
+from aegis_cluster.security.acl.model import Kind, Mode, Need, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.http.access import Visit

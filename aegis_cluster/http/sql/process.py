@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 import psutil
 from msgspec import msgpack
 
-from aegis_cluster.basics import children
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.errors import ConfigError, Misuse, QueryFailed, Throttled, TopicNotFound
+from aegis_cluster.host import children
 from aegis_cluster.http.sql import protocol
 from aegis_cluster.limits import MIB
 

@@ -9,7 +9,6 @@ from collections.abc import AsyncGenerator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import InvalidTopic, TopicNotFound
@@ -19,6 +18,7 @@ from aegis_cluster.http.sql import protocol
 from aegis_cluster.query.source import next_stored
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.schemas.model import InvalidSchema
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.fetcher import Stored

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.errors import Throttled
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.following import until_gone

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from msgspec import UNSET, Raw, json, msgpack
 
-from aegis_cluster.basics import system
 from aegis_cluster.client.read.fetcher import Stored
 from aegis_cluster.client.read.scan import Piece
 from aegis_cluster.errors import AegisError, QueryFailed, TopicNotFound
+from aegis_cluster.host import system
 from aegis_cluster.http.data.shapes import Column, Query, QueryResult
 from aegis_cluster.http.sql import protocol
 from aegis_cluster.limits import MIB

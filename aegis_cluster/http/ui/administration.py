@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
+from aegis_cluster.basics.topic_roles import PROCESSOR
 from aegis_cluster.client.admin.survey import Bounds
 from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.client.message import Offset
@@ -24,7 +25,6 @@ from aegis_cluster.http.responses import Refusal, in_path
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.searching import position
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.topic_roles import PROCESSOR
 
 if TYPE_CHECKING:
     from starlette.responses import Response

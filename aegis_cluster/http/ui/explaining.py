@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.admin.status import status_json, take_survey
 from aegis_cluster.errors import Misuse
-from aegis_cluster.explain import gather
 from aegis_cluster.http.responses import in_path
 from aegis_cluster.http.ui.consumers import visible
 from aegis_cluster.monitoring import lookup, model
+from aegis_cluster.monitoring.explain import gather
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.client.read.lag import ask_lag
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.responses import in_path
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import page, visibility, wanted
+from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call

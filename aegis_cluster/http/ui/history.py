@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.topic_roles import is_internal_topic
+from aegis_cluster.basics.topic_roles import is_internal_topic
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.survey import Survey

@@ -17,8 +17,6 @@ from urllib.parse import parse_qs
 
 from uvicorn.server import ServerState
 
-from aegis_cluster.acl.model import ANONYMOUS
-from aegis_cluster.acl.table import Acls
 from aegis_cluster.http.access import Entrance, Gate, Open
 from aegis_cluster.http.app import application
 from aegis_cluster.http.authentication import Logins
@@ -33,6 +31,8 @@ from aegis_cluster.http.ui.routes import dashboard_routes
 from aegis_cluster.http.ui.watch import Watch
 from aegis_cluster.schemas.examiner import Examiner
 from aegis_cluster.schemas.workers import Workers
+from aegis_cluster.security.acl.model import ANONYMOUS
+from aegis_cluster.security.acl.table import Acls
 
 if TYPE_CHECKING:
     import socket

@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Operation
-from aegis_cluster.acl.rules import decide_for_any
 from aegis_cluster.backup.notice import backups_in
+from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import disk_of, last_backup, node_json
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
@@ -22,7 +21,8 @@ from aegis_cluster.http.access import SEE_NODES, visit_of
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import visibility
 from aegis_cluster.http.ui.watch import ANSWER_S, SURVEY_S
-from aegis_cluster.topic_roles import is_internal_topic
+from aegis_cluster.security.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Operation
+from aegis_cluster.security.acl.rules import decide_for_any
 from aegis_cluster.wire.messages.moves import AskMoves, Moves
 from aegis_cluster.wire.messages.records import AskView
 

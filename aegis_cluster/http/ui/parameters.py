@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.shapes import ITEMS_MAX
 from aegis_cluster.http.responses import Refusal
+from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from aegis_cluster.acl.model import Kind, Need, Operation
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms
 from aegis_cluster.client.read.search import Conditions
 from aegis_cluster.client.subscriptions.persistent import parked_content
@@ -27,7 +27,7 @@ from aegis_cluster.http.ui.contents import Codec, content_of, shown
 from aegis_cluster.http.ui.parameters import count, page, visibility, wanted
 from aegis_cluster.http.ui.watch import SURVEY_S
 from aegis_cluster.limits import MIB
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
 
 if TYPE_CHECKING:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import visibility
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import Response
 
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.http.access import Open, Right
 from aegis_cluster.http.data.calls import REPEATS, answer
 from aegis_cluster.http.data.openapi import PARAMETERS, Described
@@ -28,6 +27,7 @@ from aegis_cluster.http.ui import (
     shapes,
     topics,
 )
+from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.http.access import Needs

@@ -7,13 +7,17 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.background.scheduling.store import (
+    ScheduleDescription,
+    ScheduleStore,
+    scheduled_topics,
+)
+from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import page, visibility, wanted
 from aegis_cluster.http.ui.watch import SURVEY_S
-from aegis_cluster.scheduling.store import ScheduleDescription, ScheduleStore, scheduled_topics
-from aegis_cluster.topic_roles import SCHEDULES_PREFIX
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import comparisons
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET
 
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.client.message_json import (
     Binary,
     NewMessage,
@@ -33,6 +32,7 @@ from aegis_cluster.http.data.shapes import Problem, Receipt
 from aegis_cluster.http.ui import searching, shapes
 from aegis_cluster.http.ui.contents import Codec
 from aegis_cluster.http.ui.topic_schema import TopicSchema
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:

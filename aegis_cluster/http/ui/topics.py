@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import asdict
 
-from aegis_cluster.acl.model import Kind, Operation
+from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.cdc.commands import status_in, why_no_status
 from aegis_cluster.cdc.control_topic import feed_in, known_topic_of
 from aegis_cluster.client.admin.status import partition_json
 from aegis_cluster.errors import AegisError, NotReady
-from aegis_cluster.explain.topics import settings_in_words
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import page, visibility, wanted
 from aegis_cluster.http.ui.watch import ANSWER_S
 from aegis_cluster.limits import CONNECTOR_SILENT_S
-from aegis_cluster.topic_roles import is_internal_topic
+from aegis_cluster.monitoring.explain.topics import settings_in_words
+from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.survey import PartitionStatus, Survey

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aegis_cluster.basics.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.client.admin.status import take_survey
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.message import now_ms

@@ -20,16 +20,16 @@ from django.tasks.signals import task_enqueued
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
+from aegis_cluster.background.scheduling.schedule import Schedule
+from aegis_cluster.background.worker import Worker
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import check_names, duration, refusal
 from aegis_cluster.client.session import OBSERVERS
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.integrations.django.store import TaskRecord, TaskStore, new_id
-from aegis_cluster.scheduling.schedule import Schedule
 from aegis_cluster.sync.engine import parts
 from aegis_cluster.sync.lazy_engine import LazyEngine
 from aegis_cluster.wire.topic_rules import is_topic_name
-from aegis_cluster.worker import Worker
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

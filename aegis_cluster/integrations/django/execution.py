@@ -26,6 +26,7 @@ from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_finished, task_started
 from msgspec.structs import replace
 
+from aegis_cluster.background.worker import Worker
 from aegis_cluster.basics import arguments
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions import letter_headers
@@ -37,11 +38,10 @@ from aegis_cluster.errors import ConfigError, MessageTooLarge, UnsupportedPayloa
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
 from aegis_cluster.integrations.django.store import TaskRecord, TaskStore, id_for
 from aegis_cluster.limits import SUBSCRIPTION_TRACE_CHARS_MAX
-from aegis_cluster.worker import Worker
 
 if TYPE_CHECKING:
+    from aegis_cluster.background.scheduling.schedule import Schedule
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage
-    from aegis_cluster.scheduling.schedule import Schedule
 
 QUEUE: Final = "django"
 ERRORS_KEPT: Final = 100

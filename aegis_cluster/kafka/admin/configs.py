@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import limits
-from aegis_cluster.acl.model import CLUSTER_NAME, Kind, Need, Operation
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.config import HostPort
 from aegis_cluster.errors import AegisError, ConfigError, Forbidden
 from aegis_cluster.kafka.admin.config_values import (
@@ -49,6 +48,7 @@ from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share import configs as group_configs
 from aegis_cluster.kafka.share import settings as group_settings
+from aegis_cluster.security.acl.model import CLUSTER_NAME, Kind, Need, Operation
 from aegis_cluster.wire.descriptions import settings_with
 
 if TYPE_CHECKING:

@@ -11,8 +11,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, refusal_of
 from aegis_cluster.kafka.leaders import Leaders
@@ -24,6 +23,7 @@ from aegis_cluster.kafka.messages.moves import (
 )
 from aegis_cluster.kafka.offsets_topic import own_names, visible
 from aegis_cluster.kafka.security.access import access_of
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.moves import ROWS_MAX, Election, ElectPreferred
 
 if TYPE_CHECKING:

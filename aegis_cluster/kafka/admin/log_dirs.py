@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.leaders import METADATA_S, Leaders
@@ -17,6 +16,7 @@ from aegis_cluster.kafka.messages.topics import (
     DescribeLogDirsTopic,
 )
 from aegis_cluster.kafka.security.access import access_of
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.records import AskStatus
 from aegis_cluster.wire.topic_rules import is_topic_name
 

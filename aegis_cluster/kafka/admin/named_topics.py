@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import limits
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.read.offsets import offsets_of_topics
 from aegis_cluster.errors import AegisError, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal

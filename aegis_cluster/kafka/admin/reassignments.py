@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind
 from aegis_cluster.client.admin import moves
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
@@ -26,6 +25,7 @@ from aegis_cluster.kafka.messages.moves import (
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, kafkas_name, own_names
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.limits import REPLICATION_FACTOR_MAX
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages import moves as wire
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from aegis_cluster.wire.topic_rules import is_topic_name

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits, versions
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError, NotEnoughReplicas, TopicExists
 from aegis_cluster.ids import GROUPS_TOPIC, SCHEMAS_TOPIC
@@ -31,6 +30,7 @@ from aegis_cluster.kafka.messages.topics import (
 )
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.descriptions import settings_with
 from aegis_cluster.wire.topic_rules import check_schemas_topic, check_topic_name, check_underscores
 

@@ -6,7 +6,6 @@ import uuid
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
@@ -36,6 +35,7 @@ from aegis_cluster.limits import (
     SESSION_TIMEOUT_MS_MAX,
     SESSION_TIMEOUT_MS_MIN,
 )
+from aegis_cluster.security.acl.model import Kind
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers

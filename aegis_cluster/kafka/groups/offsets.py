@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, GroupNotEmpty, MemberFenced, OutcomeUnknown
 from aegis_cluster.ids import TopicPartition
@@ -49,6 +48,7 @@ from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, is_offsets_partitio
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.transactions import steps
 from aegis_cluster.limits import KAFKA_OFFSET_NOTE_BYTES_MAX, TOPIC_NAME_CHARS_MAX
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.base import OfPartition
 from aegis_cluster.wire.messages.groups import NO_POSITION, AskOffsets, GroupPosition
 from aegis_cluster.wire.messages.hosted import AskMembers, CommitHosted, NotedPosition, Summary

@@ -9,8 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
@@ -47,6 +46,7 @@ from aegis_cluster.kafka.messages.groups import (
 )
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share.queues import delete_queues_of
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages import groups as native
 from aegis_cluster.wire.messages.hosted import AskMembers, Summary
 

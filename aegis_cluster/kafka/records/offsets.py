@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import UNSET
 
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
@@ -27,6 +26,7 @@ from aegis_cluster.kafka.offsets_topic import is_offsets_partition
 from aegis_cluster.kafka.records.reading import READ_COMMITTED, SHARD_ANSWER_S, batches_in
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.shards import SubRequest, results_of, sub_requests_of
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.batch import decode_columns
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.records import (

@@ -22,7 +22,6 @@ import msgspec
 from msgspec.structs import astuple
 
 from aegis_cluster import limits
-from aegis_cluster.acl.model import Kind
 from aegis_cluster.errors import (
     AegisError,
     NoOpenTransaction,
@@ -46,6 +45,7 @@ from aegis_cluster.kafka.records.write_rules import TopicRules
 from aegis_cluster.kafka.security.access import Rules
 from aegis_cluster.kafka.shards import results_of, sub_requests_of
 from aegis_cluster.kafka.transactions.first_batches import FirstBatches, follows
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, batch_header
 from aegis_cluster.wire.messages.records import Batch, Line, Produce, Produced
 from aegis_cluster.wire.protocol import Acks

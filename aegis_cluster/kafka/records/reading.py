@@ -30,8 +30,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from msgspec.structs import replace
 
 from aegis_cluster import limits
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.read.sessions import FetchSessions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import RecordOffset
@@ -48,6 +47,7 @@ from aegis_cluster.kafka.records.empty_batches import (
 )
 from aegis_cluster.kafka.security.access import Rules
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.records import FetchItem, FetchResult

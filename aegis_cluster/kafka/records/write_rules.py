@@ -12,8 +12,8 @@ import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.admin.topic_settings import write_rules
 from aegis_cluster.kafka.leaders import Leaders

@@ -17,8 +17,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
-from aegis_cluster.acl import model
-from aegis_cluster.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Need, Operation
 from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.client.audit import Auditor
 from aegis_cluster.errors import AegisError
@@ -26,14 +24,16 @@ from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.gateway import HangUp
 from aegis_cluster.kafka.security.permissions import NEEDS
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX, USER_NAME_CHARS_MAX
+from aegis_cluster.security.acl import model
+from aegis_cluster.security.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Need, Operation
 from aegis_cluster.wire.messages import audit
 
 if TYPE_CHECKING:
     import asyncio
 
-    from aegis_cluster.acl.authorizer import Authorizer
     from aegis_cluster.kafka.gateway import Caller, Gateway, Peer
     from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.security.acl.authorizer import Authorizer
 
 LISTENER: Final = "kafka"
 FIRST_S: Final = 5.0

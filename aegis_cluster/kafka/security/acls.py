@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from msgspec.structs import astuple
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import ANY, Effect, Kind, Pattern, Rule, check_rule
 from aegis_cluster.client.admin.acls import change_rules
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.messages import security as messages
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import OPERATIONS, access_of
+from aegis_cluster.security.acl.model import ANY, Effect, Kind, Pattern, Rule, check_rule
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.kafka.messages import (
     cluster,
     groups,
@@ -20,6 +19,7 @@ from aegis_cluster.kafka.messages import (
     topics,
     transactions,
 )
+from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.base import Request

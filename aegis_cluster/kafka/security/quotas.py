@@ -7,14 +7,14 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.admin.quotas import list_quotas, set_quotas
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.messages import security as messages
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.limits import QUOTA_NAME_CHARS_MAX
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.quotas import DEFAULT, Change, Direction, Entity
 from aegis_cluster.wire.protocol import NUMBER_MAX
 

@@ -15,13 +15,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import ANONYMOUS
-from aegis_cluster.basics.pacing import BURST_MS, Pacer, Turn
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.gateway import HangUp
 from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.messages.records import FetchRequest, FetchResponse, ProduceRequest
 from aegis_cluster.kafka.messages.share import ShareFetchRequest, ShareFetchResponse
+from aegis_cluster.network.pacing import BURST_MS, Pacer, Turn
+from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.wire.messages.quotas import (
     BOOK_MS,
     AskQuotas,

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.messages import security as messages
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.security import passwords
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.users import ITERATIONS, SALT_BYTES, User, name_fault
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.share import queues

@@ -6,14 +6,14 @@ import contextlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind, Operation
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.errors import ConfigError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.admin.config_values import checked
 from aegis_cluster.kafka.admin.topics import FROM_DEFAULT
 from aegis_cluster.kafka.messages.topics import DescribeConfigsResourceResult
 from aegis_cluster.kafka.share import queues
 from aegis_cluster.kafka.share.settings import CONFIGS, DEFAULTS, DELIVERIES, LOCK_MS
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.messages.hosted import ChangeConfigs
 
 if TYPE_CHECKING:

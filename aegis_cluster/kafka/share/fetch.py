@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster import limits
-from aegis_cluster.acl.model import Kind
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.messages.share import (
@@ -28,6 +27,7 @@ from aegis_cluster.kafka.share.acquiring import Acquiring
 from aegis_cluster.kafka.share.queues import check_group
 from aegis_cluster.kafka.share.sessions import CLOSES, OPENS, Sessions
 from aegis_cluster.kafka.share.settings import DELIVERIES_MAX
+from aegis_cluster.security.acl.model import Kind
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers

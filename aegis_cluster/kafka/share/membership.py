@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
 from aegis_cluster.kafka.groups.consumer import JOINS, LEAVES, ConsumerMember
@@ -27,6 +26,7 @@ from aegis_cluster.kafka.names import fits
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share.queues import check_group, stored_group
 from aegis_cluster.limits import KAFKA_GROUP_TOPICS_MAX
+from aegis_cluster.security.acl.model import Kind
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers

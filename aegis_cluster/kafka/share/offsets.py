@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind, Operation
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError, SubscriptionInUse, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
@@ -31,7 +31,7 @@ from aegis_cluster.kafka.messages.share import (
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share import queues
 from aegis_cluster.kafka.topic_ids import topic_id
-from aegis_cluster.topic_roles import is_internal_topic
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.messages.subscriptions import OF_GATEWAY, ResetSubscription, Start
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from aegis_cluster.wire.topic_rules import is_topic_name

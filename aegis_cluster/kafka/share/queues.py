@@ -9,8 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind, Need, Operation
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -21,6 +20,7 @@ from aegis_cluster.kafka.groups.protocol import SHARE
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.share.settings import ISOLATION, START, rules_with, start_age_ms
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.hosted import AskConfigs, AskMembers, ShareSummary
 from aegis_cluster.wire.messages.subscriptions import (

@@ -12,7 +12,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, fetch_code_of
 from aegis_cluster.kafka.groups.membership import client_of
@@ -23,6 +22,7 @@ from aegis_cluster.kafka.share.holder import Holder, Queue
 from aegis_cluster.kafka.share.settings import rules_with
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.limits import KAFKA_SHARE_SESSIONS_MAX
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.messages.subscriptions import OF_GATEWAY
 
 if TYPE_CHECKING:

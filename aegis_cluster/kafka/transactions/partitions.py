@@ -9,8 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, InvalidTopic, RequestTimeout, TopicNotFound
 from aegis_cluster.ids import TopicPartition
@@ -32,6 +31,7 @@ from aegis_cluster.kafka.messages.transactions import (
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, is_offsets_partition, read_only
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.records import DeleteRecords, DescribeProducers
 from aegis_cluster.wire.topic_rules import is_topic_name
 

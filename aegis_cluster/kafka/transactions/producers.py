@@ -12,7 +12,6 @@ import uuid
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind, Operation
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, ProducerFenced
 from aegis_cluster.ids import ProducerId
@@ -26,6 +25,7 @@ from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MAX,
     TRANSACTION_TIMEOUT_MS_MIN,
 )
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.messages.transactions import BeginProducer, Identity
 
 if TYPE_CHECKING:

@@ -6,8 +6,7 @@ import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import AegisError, NoOpenTransaction
 from aegis_cluster.kafka.errors import ErrorCode, coordinator_code_of
@@ -23,6 +22,7 @@ from aegis_cluster.kafka.messages.transactions import (
 from aegis_cluster.kafka.offsets_topic import kafkas_name
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S, is_valid_id
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.transactions import Phase
 from aegis_cluster.wire.partitioner import partition_for
 

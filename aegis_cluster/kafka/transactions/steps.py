@@ -11,7 +11,6 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind
 from aegis_cluster.client.connection.coordinators import ask_coordinator, partition_of_group
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import (
@@ -37,6 +36,7 @@ from aegis_cluster.kafka.names import fits
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.limits import TRANSACTION_PARTICIPANTS_MAX
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.transactions import EndTransaction, Identity, Phase
 from aegis_cluster.wire.topic_rules import is_topic_name
 

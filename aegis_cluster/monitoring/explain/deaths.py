@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from aegis_cluster.explain.findings import seconds
+from aegis_cluster.monitoring.explain.findings import seconds
 
 ATTENTION_MS: Final = 3_600_000
 MORE_MEMORY: Final = "Give the node more memory, or lower `memory` or `shards`."

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.read.lag import ask_lag, group_lag
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import (
@@ -24,22 +24,6 @@ from aegis_cluster.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from aegis_cluster.explain.findings import Explanation, Finding, counted, explanation
-from aegis_cluster.explain.groups import GroupFacts, ProgressFacts, explain_group, unknown_lag
-from aegis_cluster.explain.partitions import (
-    PartitionFacts,
-    ReplicaFacts,
-    explain_partition,
-    without_coordinator,
-)
-from aegis_cluster.explain.subscriptions import SubscriptionFacts, explain_subscription, label
-from aegis_cluster.explain.topics import (
-    ReaderFacts,
-    TopicFacts,
-    explain_topic,
-    settings_in_words,
-)
-from aegis_cluster.explain.transactions import explain_transaction
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
     METADATA_TOPIC,
@@ -47,6 +31,31 @@ from aegis_cluster.ids import (
     TRANSACTIONS_TOPIC,
     TopicPartition,
 )
+from aegis_cluster.monitoring.explain.findings import Explanation, Finding, counted, explanation
+from aegis_cluster.monitoring.explain.groups import (
+    GroupFacts,
+    ProgressFacts,
+    explain_group,
+    unknown_lag,
+)
+from aegis_cluster.monitoring.explain.partitions import (
+    PartitionFacts,
+    ReplicaFacts,
+    explain_partition,
+    without_coordinator,
+)
+from aegis_cluster.monitoring.explain.subscriptions import (
+    SubscriptionFacts,
+    explain_subscription,
+    label,
+)
+from aegis_cluster.monitoring.explain.topics import (
+    ReaderFacts,
+    TopicFacts,
+    explain_topic,
+    settings_in_words,
+)
+from aegis_cluster.monitoring.explain.transactions import explain_transaction
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:

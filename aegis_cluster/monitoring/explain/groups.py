@@ -7,14 +7,14 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.explain.findings import Finding, blocking, counted, listed, seconds
-from aegis_cluster.explain.partitions import behind_transaction, without_leader
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
+from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed, seconds
+from aegis_cluster.monitoring.explain.partitions import behind_transaction, without_leader
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.consumer_group import GroupDescription, MemberDescription
-    from aegis_cluster.explain.partitions import PartitionFacts
     from aegis_cluster.ids import TopicPartition
+    from aegis_cluster.monitoring.explain.partitions import PartitionFacts
 
 REBALANCE_MINUTES: Final = 5
 """As `limits.REBALANCE_TIMEOUT_MS`: a member that keeps a partition for longer is removed."""

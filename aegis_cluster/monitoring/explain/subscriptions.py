@@ -7,12 +7,19 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from aegis_cluster.client.subscriptions.notices import limit_in_words
-from aegis_cluster.explain.findings import Finding, are, blocking, counted, listed, seconds
-from aegis_cluster.explain.partitions import behind_transaction, without_leader
+from aegis_cluster.monitoring.explain.findings import (
+    Finding,
+    are,
+    blocking,
+    counted,
+    listed,
+    seconds,
+)
+from aegis_cluster.monitoring.explain.partitions import behind_transaction, without_leader
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import SubscriptionDescription
-    from aegis_cluster.explain.partitions import PartitionFacts
+    from aegis_cluster.monitoring.explain.partitions import PartitionFacts
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.quantities import duration_text, size_text
-from aegis_cluster.explain.findings import Finding, blocking, counted, listed
-from aegis_cluster.explain.partitions import explain_partition
+from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed
+from aegis_cluster.monitoring.explain.partitions import explain_partition
 
 if TYPE_CHECKING:
-    from aegis_cluster.explain.partitions import PartitionFacts
+    from aegis_cluster.monitoring.explain.partitions import PartitionFacts
     from aegis_cluster.wire.descriptions import TopicSettings
 
 TOPIC_KIND = "topic"

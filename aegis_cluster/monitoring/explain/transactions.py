@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from aegis_cluster.explain.findings import Finding, blocking, counted, listed, seconds
-from aegis_cluster.explain.partitions import without_leader
+from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed, seconds
+from aegis_cluster.monitoring.explain.partitions import without_leader
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.transactional_ids import TransactionDescription
-    from aegis_cluster.explain.partitions import PartitionFacts
     from aegis_cluster.ids import TopicPartition
+    from aegis_cluster.monitoring.explain.partitions import PartitionFacts
 
 
 def explain_transaction(

@@ -10,9 +10,9 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics import system
 from aegis_cluster.config import NodeConfig, load_node_config
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import system
 from aegis_cluster.node.directory.identity import (
     PLAN_NAME,
     Identity,

@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.basics import system
 from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
+from aegis_cluster.host import system
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.node.deaths import DEATHS_NAME, NEW_DEATHS_NAME
 from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, read_book

@@ -7,8 +7,8 @@ import shlex
 import tempfile
 from contextlib import suppress
 
-from aegis_cluster.basics import owners, system
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import owners, system
 from aegis_cluster.node.directory.identity import IDENTITY_NAME, OF_VOLUME, has_data
 from aegis_cluster.storage.files.checked_file import TEMPORARY_SUFFIX
 

@@ -9,8 +9,8 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import owners
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import owners
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.task_process import TaskLoad, task_load
+from aegis_cluster.host import system
+from aegis_cluster.host.task_process import TaskLoad, task_load
 from aegis_cluster.storage.files.disk import RealLock
 
 if TYPE_CHECKING:

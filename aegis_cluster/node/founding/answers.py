@@ -20,7 +20,7 @@ from aegis_cluster.wire.protocol import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.founding.candidate import Candidate
+    from aegis_cluster.node.founding.candidate import Candidate
     from aegis_cluster.wire.protocol import Part, Request
 
 

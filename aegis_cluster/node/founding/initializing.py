@@ -27,14 +27,14 @@ from aegis_cluster.errors import (
     Unauthorized,
     Unavailable,
 )
-from aegis_cluster.founding.asking import ANSWER_S, PAUSE_S, ask_all, members_in
 from aegis_cluster.ids import NodeId
+from aegis_cluster.node.founding.asking import ANSWER_S, PAUSE_S, ask_all, members_in
 from aegis_cluster.wire.descriptions import node_from_fields, node_to_fields
 from aegis_cluster.wire.messages.founding import Found, Standing
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.founding.asking import Answers
+    from aegis_cluster.node.founding.asking import Answers
     from aegis_cluster.wire.descriptions import NodeInfo
 
 _FOR_EVER = (ConfigError, Forbidden, Unauthorized, WrongPort)

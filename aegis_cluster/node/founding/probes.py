@@ -12,7 +12,7 @@ from aegis_cluster.security.certificates import RenewedContext, TlsFiles
 
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort, NodeConfig
-    from aegis_cluster.founding.candidate import Candidate
+    from aegis_cluster.node.founding.candidate import Candidate
 
 REQUEST_S: Final = 5.0
 

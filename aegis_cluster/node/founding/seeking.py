@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.client.admin.joining import add_node
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import AegisError, ConfigError, Unauthorized
-from aegis_cluster.founding.asking import PAUSE_S, ask_all, members_in
-from aegis_cluster.founding.candidate import Entry
 from aegis_cluster.ids import NodeId
+from aegis_cluster.node.founding.asking import PAUSE_S, ask_all, members_in
+from aegis_cluster.node.founding.candidate import Entry
 
 if TYPE_CHECKING:
-    from aegis_cluster.founding.candidate import Candidate
+    from aegis_cluster.node.founding.candidate import Candidate
     from aegis_cluster.security.keys import LinkKeys
 
 ADMIT_S: Final = 5.0

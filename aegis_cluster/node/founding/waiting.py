@@ -11,17 +11,17 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.config import control_endpoint
-from aegis_cluster.founding.answers import answer
-from aegis_cluster.founding.candidate import Candidate
-from aegis_cluster.founding.probes import serve_probes
-from aegis_cluster.founding.seeking import Seeker
+from aegis_cluster.host import system
 from aegis_cluster.node.directory.adding import described
 from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
+from aegis_cluster.node.founding.answers import answer
+from aegis_cluster.node.founding.candidate import Candidate
+from aegis_cluster.node.founding.probes import serve_probes
+from aegis_cluster.node.founding.seeking import Seeker
 from aegis_cluster.node.node_security import listening_host, node_keys, secrets_of
 from aegis_cluster.node.supervisor import STOP_SIGNALS
 from aegis_cluster.security.key_owner import KeyOwner
@@ -30,7 +30,7 @@ from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
     from aegis_cluster.config import NodeConfig
-    from aegis_cluster.founding.candidate import Entry
+    from aegis_cluster.node.founding.candidate import Entry
 
 POLL_S: Final = 0.02
 

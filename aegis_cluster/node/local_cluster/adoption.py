@@ -12,8 +12,8 @@ import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import system
 from aegis_cluster.errors import ConfigError, NotReady
+from aegis_cluster.host import system
 from aegis_cluster.node.directory.address_file import has_other_nodes
 from aegis_cluster.node.directory.identity import (
     IDENTITY_NAME,

@@ -22,7 +22,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 from aegis_cluster import limits, versions
-from aegis_cluster.basics import children, owners, system
 from aegis_cluster.cluster.internal_logs import USUAL_MAX
 from aegis_cluster.config import without_node_settings
 from aegis_cluster.errors import (
@@ -33,6 +32,7 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
     WrongCluster,
 )
+from aegis_cluster.host import children, owners, system
 from aegis_cluster.network.gateway_arguments import require_http_libraries
 from aegis_cluster.node import processes
 from aegis_cluster.node.directory.copies import separate_nodes

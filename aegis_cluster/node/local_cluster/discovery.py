@@ -11,9 +11,9 @@ from __future__ import annotations
 import socket
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics import system
 from aegis_cluster.config import is_loopback
 from aegis_cluster.errors import Unavailable
+from aegis_cluster.host import system
 from aegis_cluster.node.directory.copies import original_of
 from aegis_cluster.node.directory.identity import IDENTITY_NAME, LOCK_NAME, cluster_id_in
 from aegis_cluster.node.directory.run_file import running_mark

@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import owners
 from aegis_cluster.config import DEFAULT_FILE, load_streaming_config
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import owners
 from aegis_cluster.security.keys import (
     PUBLIC_SUFFIX,
     is_key_name,

@@ -20,7 +20,6 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
-from aegis_cluster.basics import owners, system
 from aegis_cluster.config import (
     BASE_PORT_MIN,
     PORT_MAX,
@@ -32,6 +31,7 @@ from aegis_cluster.config import (
     port_span,
 )
 from aegis_cluster.errors import ConfigError, NotReady
+from aegis_cluster.host import owners, system
 from aegis_cluster.node.directory.address_file import read_book
 from aegis_cluster.node.directory.identity import IDENTITY_NAME, identified, require_no_restore
 from aegis_cluster.node.directory.removal import is_removed

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 import zmq
 
 from aegis_cluster import limits
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.wall_clock import clock_problem
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.text.wall_clock import clock_problem
 from aegis_cluster.errors import AegisError, ConfigError, NotReady, OutcomeUnknown, Throttled
 from aegis_cluster.node.view.leases import REFUSED, LeaseResult
 from aegis_cluster.node.view.replica import ViewReplica

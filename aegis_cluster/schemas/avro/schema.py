@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from aegis_cluster.basics.json_text import read_json, write_json
+from aegis_cluster.basics.text.json_text import read_json, write_json
 from aegis_cluster.schemas.comparison import Comparison, at
 from aegis_cluster.schemas.model import InvalidSchema
 

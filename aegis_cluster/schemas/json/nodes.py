@@ -22,7 +22,7 @@ from referencing import Registry
 from referencing.exceptions import Unresolvable
 from referencing.jsonschema import specification_with
 
-from aegis_cluster.basics.json_text import write_json
+from aegis_cluster.basics.text.json_text import write_json
 
 VALIDATORS: Final[dict[int, Any]] = {
     3: jsonschema.Draft3Validator,

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from jsonschema.exceptions import SchemaError
 
-from aegis_cluster.basics.json_text import read_json, write_json
+from aegis_cluster.basics.text.json_text import read_json, write_json
 from aegis_cluster.schemas.comparison import few
 from aegis_cluster.schemas.json.comparison import problems_reading
 from aegis_cluster.schemas.json.nodes import VALIDATORS, Linker, draft_of

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from jsonschema import FormatChecker
 from jsonschema.exceptions import best_match
 
-from aegis_cluster.basics.system import cpu_time_limit
+from aegis_cluster.host.system import cpu_time_limit
 from aegis_cluster.schemas import times
 from aegis_cluster.schemas.json.nodes import VALIDATORS, draft_of, registry_of
 from aegis_cluster.wire.types import TYPES

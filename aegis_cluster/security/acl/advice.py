@@ -9,15 +9,15 @@ import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl import implied
-from aegis_cluster.acl.grants import Grant
-from aegis_cluster.acl.model import ANY, CLUSTER_NAME, Kind, Need, Operation
+from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.limits import RULE_NAME_BYTES_MAX
-from aegis_cluster.topic_roles import SCHEDULES_PREFIX
+from aegis_cluster.security.acl import implied
+from aegis_cluster.security.acl.grants import Grant
+from aegis_cluster.security.acl.model import ANY, CLUSTER_NAME, Kind, Need, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Rule
+    from aegis_cluster.security.acl.model import Rule
 
 GIVES: Final = "An administrator gives it with"
 _NAME: Final = r"([A-Za-z0-9_.+-]+)"

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.acl import advice
-from aegis_cluster.acl.model import BACK_UP, Kind, Mode, Need, Operation
-from aegis_cluster.acl.rules import decide, decide_for_any
 from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.security.acl import advice
+from aegis_cluster.security.acl.model import BACK_UP, Kind, Mode, Need, Operation
+from aegis_cluster.security.acl.rules import decide, decide_for_any
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller, Rule
-    from aegis_cluster.acl.table import Acls
     from aegis_cluster.errors import Forbidden
+    from aegis_cluster.security.acl.model import Caller, Rule
+    from aegis_cluster.security.acl.table import Acls
 
 
 class AccessResult(StrEnum):

@@ -11,8 +11,10 @@ import shlex
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from aegis_cluster.acl import sets
-from aegis_cluster.acl.model import (
+from aegis_cluster.ids import CDC_TOPIC_PREFIX
+from aegis_cluster.limits import GRANT_BYTES_MAX
+from aegis_cluster.security.acl import sets
+from aegis_cluster.security.acl.model import (
     ANY,
     Effect,
     Kind,
@@ -23,8 +25,6 @@ from aegis_cluster.acl.model import (
     principal_of,
     user_of,
 )
-from aegis_cluster.ids import CDC_TOPIC_PREFIX
-from aegis_cluster.limits import GRANT_BYTES_MAX
 
 _SUBJECT_ENDING: Final = re.compile(r"-(key|value)$")
 _SIGNS: Final = {

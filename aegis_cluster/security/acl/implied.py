@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import ANY, BACK_UP, Kind, Need, Operation
-from aegis_cluster.acl.rules import Decision, decide, decide_for_any
 from aegis_cluster.limits import DEAD_LETTER_ID_NAME_CHARS
+from aegis_cluster.security.acl.model import ANY, BACK_UP, Kind, Need, Operation
+from aegis_cluster.security.acl.rules import Decision, decide, decide_for_any
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller
-    from aegis_cluster.acl.rules import RuleSet
+    from aegis_cluster.security.acl.model import Caller
+    from aegis_cluster.security.acl.rules import RuleSet
 
 BACKUP_LEASES: Final = "aegis.backup/"
 WRITE_ANY: Final = Need(Operation.WRITE, Kind.TOPIC, ANY)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from aegis_cluster.acl.model import ANONYMOUS
 from aegis_cluster.config import HostPort
+from aegis_cluster.security.acl.model import ANONYMOUS
 
 
 class OpenListener(NamedTuple):

@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.acl.model import (
+from aegis_cluster.basics.topic_roles import role_by_name
+from aegis_cluster.security.acl.model import (
     ADMINISTER,
     ANY,
     EVERYBODY,
@@ -22,10 +23,9 @@ from aegis_cluster.acl.model import (
     plain_host,
     principal_of,
 )
-from aegis_cluster.topic_roles import role_by_name
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Caller, Rule
+    from aegis_cluster.security.acl.model import Caller, Rule
 
 IMPLIED_BY: Final = {
     Operation.DESCRIBE: (Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER),

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from aegis_cluster.acl.feed_topics import control_topic_of
-from aegis_cluster.acl.model import ANY, BACK_UP, OPERATE, Kind, Need, Operation
+from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.ids import AUDIT_TOPIC, SCHEMAS_TOPIC
-from aegis_cluster.topic_roles import SCHEDULES_PREFIX
+from aegis_cluster.security.acl.feed_topics import control_topic_of
+from aegis_cluster.security.acl.model import ANY, BACK_UP, OPERATE, Kind, Need, Operation
 
 READ, WRITE, CREATE = Operation.READ, Operation.WRITE, Operation.CREATE
 _CONFIGS: Final = (Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)

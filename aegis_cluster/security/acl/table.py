@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
-from aegis_cluster.acl.model import Mode
-from aegis_cluster.acl.rules import RuleSet
 from aegis_cluster.basics.changes import Changes
+from aegis_cluster.security.acl.model import Mode
+from aegis_cluster.security.acl.rules import RuleSet
 
 if TYPE_CHECKING:
-    from aegis_cluster.acl.model import Rule
+    from aegis_cluster.security.acl.model import Rule
 
 
 class Acls:

@@ -21,8 +21,8 @@ from contextlib import suppress
 from typing import Final, Protocol, TypeAlias
 from weakref import WeakSet
 
-from aegis_cluster.basics import owners, system
 from aegis_cluster.errors import NotReady
+from aegis_cluster.host import owners, system
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 

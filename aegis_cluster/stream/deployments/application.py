@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from aegis_cluster.basics.topic_roles import PROCESSOR, guessed_role
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import Continuity, check
@@ -30,7 +31,6 @@ from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import SAVED
 from aegis_cluster.stream.tables.rebuild import PROGRESS, Progress, has_guard
 from aegis_cluster.stream.topology import Topology
-from aegis_cluster.topic_roles import PROCESSOR, guessed_role
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.client.connection.acl_advice import advising, report
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import Point
@@ -23,6 +22,7 @@ from aegis_cluster.errors import (
     TopologyChanged,
     UnsupportedVersion,
 )
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import Deployment, sink_names

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.topic_roles import PROCESSOR
 from aegis_cluster.client.topics import TopicConfig, create_topic
 from aegis_cluster.errors import ConfigError, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.deployments.deployment import Deployment
-from aegis_cluster.topic_roles import PROCESSOR
 
 if TYPE_CHECKING:
     from aegis_cluster.client.topic_description import TopicDescription

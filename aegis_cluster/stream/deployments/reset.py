@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from aegis_cluster.acl.sets import WORKER_IDS
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.names import made
 from aegis_cluster.client.connection.coordinators import commit_positions
@@ -28,6 +27,7 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.errors import Forbidden, GroupNotEmpty, GroupNotFound, Misuse, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import TRANSACTIONAL_ID_CHARS_MAX
+from aegis_cluster.security.acl.sets import WORKER_IDS
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.processor import check_name

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.aggregates import Together
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
 from aegis_cluster.stream.topology import WriteTable

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from aegis_cluster.basics.user_traceback import line_of
+from aegis_cluster.basics.text.user_traceback import line_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.errors import ProcessingFailed

@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import Corruption, MemberFenced
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_STORE_ROWS_WAITING
 from aegis_cluster.schemas.for_models import ModelDecoder

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster import versions
-from aegis_cluster.acl.feed_topics import how_to_allow
-from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.errors import AegisError, ConfigError, TopicNotFound
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.schemas.catalog import POSTGRES, may_be_indirect
 from aegis_cluster.schemas.feed_catalog import CatalogReader
+from aegis_cluster.security.acl.feed_topics import how_to_allow
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.captured import Reading
 from aegis_cluster.stream.tables.declared import MOMENT

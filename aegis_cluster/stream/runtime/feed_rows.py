@@ -10,13 +10,13 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.acl.feed_topics import how_to_allow
 from aegis_cluster.cdc import commands, control_topic
 from aegis_cluster.cdc.engine import CDCEngine
 from aegis_cluster.cdc.snapshot_notes import NOTES, Note, Wish, notes_in
 from aegis_cluster.client.read.continuity import has_lost_records
 from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.errors import Corruption, Forbidden, SourceError, TopicNotFound
+from aegis_cluster.security.acl.feed_topics import how_to_allow
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
 from aegis_cluster.stream.tables.consistency import is_among

@@ -15,8 +15,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster import versions
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.failure import Failure
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.config import ConsumerSettings
 from aegis_cluster.errors import (
     AegisError,

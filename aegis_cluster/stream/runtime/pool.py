@@ -23,10 +23,10 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import children, system
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.basics.user_traceback import keep_line
+from aegis_cluster.basics.text.user_traceback import keep_line
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import children, system
 
 if TYPE_CHECKING:
     from concurrent.futures import ProcessPoolExecutor

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.failure import caused_by
-from aegis_cluster.basics.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.failure import caused_by
+from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.read.subscriber import transactional_positions

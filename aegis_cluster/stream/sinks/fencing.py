@@ -22,12 +22,12 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.basics.names import made
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.drivers import Connector
 from aegis_cluster.databases.errors import described, is_unavailable
 from aegis_cluster.errors import AegisError, ProcessingFailed, TransactionAborted
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.database import Batch, DatabaseSink
 from aegis_cluster.stream.sinks.outage import Outage
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
-from aegis_cluster.basics.repeated_warnings import RepeatedWarning
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.databases.errors import described
 
 LOG = logging.getLogger(__name__)

@@ -13,7 +13,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.cdc.mirror.postgres import PostgresTarget
 from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
@@ -21,6 +20,7 @@ from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS
 from aegis_cluster.databases.address import SEARCH_PATH, Address
 from aegis_cluster.databases.errors import Trouble, classify
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
 from aegis_cluster.stream.operators.write_table_step import NeedsAllTasks

@@ -17,14 +17,14 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.basics.loop_thread import in_thread_to_end
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import StateDamaged
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.limits import STREAM_RESTORE_ROWS
 from aegis_cluster.stream.runtime.reading import last_values, stored_offsets
 from aegis_cluster.stream.stores.state import SAVED, STORED

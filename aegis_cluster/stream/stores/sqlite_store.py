@@ -19,8 +19,8 @@ from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics import owners, system
 from aegis_cluster.errors import StorageFailed
+from aegis_cluster.host import owners, system
 from aegis_cluster.limits import STREAM_STORE_BYTES_CACHED, STREAM_STORE_ROWS_WAITING
 from aegis_cluster.stream.errors import StateDamaged
 

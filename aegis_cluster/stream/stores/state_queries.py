@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import RequestTimeout
 from aegis_cluster.limits import KIB

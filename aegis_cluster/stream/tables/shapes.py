@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.hints import listed
+from aegis_cluster.basics.text.hints import listed
 from aegis_cluster.schemas.catalog import POSTGRES, SQLITE, Column
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
 from aegis_cluster.stream.tables import column_types, specs

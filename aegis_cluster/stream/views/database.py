@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from aegis_cluster.basics.hints import listed
+from aegis_cluster.basics.text.hints import listed
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.query.trees import SETTINGS, nodes_in, sentence_of
 from aegis_cluster.stream.event_time import moment_of

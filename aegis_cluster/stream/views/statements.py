@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.hints import hint
+from aegis_cluster.basics.text.hints import hint
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.query.statement import Statement, parsed
 from aegis_cluster.query.trees import nodes_in, tables_in

@@ -13,7 +13,7 @@ import itertools
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig

@@ -11,7 +11,7 @@ import asyncio
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.client.topics import TopicConfig

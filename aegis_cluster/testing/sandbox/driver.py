@@ -14,10 +14,10 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.background.scheduling.schedule import _Ticker
+from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import AegisError, Misuse, RequestTimeout
-from aegis_cluster.scheduling.schedule import _Ticker
 from aegis_cluster.testing.sandbox import engine_state, node_state
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from aegis_cluster import topic_roles
+from aegis_cluster.basics import topic_roles
 from aegis_cluster.broker.delayed.planning import NEVER
 from aegis_cluster.broker.subscriptions.queues import KeyQueues
 from aegis_cluster.ids import TopicPartition

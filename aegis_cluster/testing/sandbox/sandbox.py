@@ -15,7 +15,7 @@ from unittest.mock import patch
 from aegis_cluster import sync
 from aegis_cluster.background import Background
 from aegis_cluster.background.parts import flattened
-from aegis_cluster.basics import arguments, system
+from aegis_cluster.basics import arguments
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE
 from aegis_cluster.client.portal import Blocking
 from aegis_cluster.client.publish.delayed import When
@@ -23,6 +23,7 @@ from aegis_cluster.client.session import BY_ENVIRONMENT, OBSERVERS, Observer
 from aegis_cluster.config import KafkaSettings
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import system
 from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.in_process import InProcessNode
 from aegis_cluster.sync.background import inner_parts

@@ -10,14 +10,14 @@ import warnings
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics import process_end
-from aegis_cluster.basics.loop_thread import started_in_thread
-from aegis_cluster.basics.passwords import without_passwords
+from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.client import reporter
 from aegis_cluster.client.connection import background, cluster, link
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.publish import losses
 from aegis_cluster.client.subscriptions import handlers, leftovers
+from aegis_cluster.host import process_end
+from aegis_cluster.host.loop_thread import started_in_thread
 from aegis_cluster.stream import running
 from aegis_cluster.stream.stores.sqlite_store import StateFolder
 from aegis_cluster.testing.simulator import aiokafka_parts

@@ -10,9 +10,9 @@ import asyncio
 import random
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.acl.model import Kind, Need, Operation
 from aegis_cluster.errors import OutcomeUnknown
 from aegis_cluster.node.view.leases import LeaseTable
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.testing.simulator.scheduler import MS
 from aegis_cluster.wire.messages.records import LeaseState
 

@@ -4,9 +4,9 @@ from typing import Annotated, TypeVar
 
 from msgspec import Meta
 
-from aegis_cluster.acl.grants import Grant
-from aegis_cluster.acl.model import Mode, Need, Rule
 from aegis_cluster.limits import RULES_AT_ONCE_MAX
+from aegis_cluster.security.acl.grants import Grant
+from aegis_cluster.security.acl.model import Mode, Need, Rule
 from aegis_cluster.wire.messages.base import Message, Nothing, Number, Request, Text
 from aegis_cluster.wire.messages.records import Changed
 from aegis_cluster.wire.protocol import Api

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.ids import Member, NodeId
-from aegis_cluster.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.wire.messages.base import Log, Message, Number, Request, Text
 from aegis_cluster.wire.messages.records import Changed
 from aegis_cluster.wire.protocol import Api

@@ -15,7 +15,7 @@ from functools import cached_property, lru_cache, partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.models.checking import differences

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from unittest.mock import patch
 
 from aegis_cluster import Offset, SubscribeConfig, TopicConfig
-from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import CDCEngine, Insert
 from aegis_cluster.cdc.envelope import change_from
 from chaos.cdc.fold import Fold

@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.testing.mariadb_server import mariadb
-from aegis_cluster.testing.mysql_server import mysql
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.generated.mysql import database as mysql_database
 from chaos.cdc.generated.mysql.moves import MOVES as MYSQL_MOVES
@@ -14,6 +12,8 @@ from chaos.cdc.generated.postgres import database as postgres_database
 from chaos.cdc.generated.postgres.moves import MOVES as POSTGRES_MOVES
 from chaos.cdc.generated.sqlite.database import SQLite
 from chaos.cdc.generated.sqlite.moves import MOVES as SQLITE_MOVES
+from chaos.servers.mariadb_server import mariadb
+from chaos.servers.mysql_server import mysql
 
 if TYPE_CHECKING:
     from collections.abc import Collection

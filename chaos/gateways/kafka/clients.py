@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, errors
 from aiokafka.producer.message_accumulator import MessageBatch
 
-from aegis_cluster.basics.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.errors import AegisError
 from aegis_cluster.testing.simulator.gateways import kafka_of
 from chaos.gateways.workload import GatewayWorkload

@@ -8,7 +8,6 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from aegis_cluster.acl.model import Mode
 from aegis_cluster.client.admin.acls import change_rules, set_mode
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.connection.cluster import ClusterClient
@@ -21,6 +20,7 @@ from aegis_cluster.node.local_cluster.node_files import (
     write_nodes,
 )
 from aegis_cluster.node.local_cluster.toml_text import with_settings
+from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.security.passwords import new_user
 from chaos.kafka.rights.login import PASSWORD
 from chaos.kafka.rights.table import ADMIN, ADMIN_RULES

@@ -6,7 +6,6 @@ import itertools
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.acl.model import Effect, Kind, Operation, Rule
 from aegis_cluster.kafka.messages import cluster as c
 from aegis_cluster.kafka.messages import groups as g
 from aegis_cluster.kafka.messages import moves as m
@@ -16,6 +15,7 @@ from aegis_cluster.kafka.messages import share as q
 from aegis_cluster.kafka.messages import topics as t
 from aegis_cluster.kafka.messages import transactions as x
 from aegis_cluster.kafka.security.acls import creation_of
+from aegis_cluster.security.acl.model import Effect, Kind, Operation, Rule
 from chaos.kafka import batches
 from chaos.kafka.pair import PATIENCE_S, repeated
 from chaos.kafka.rights.login import upsertion

@@ -5,7 +5,11 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.acl.model import (
+from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.messages import security
+from aegis_cluster.kafka.security.acls import creation_of
+from aegis_cluster.kafka.security.permissions import NEEDS
+from aegis_cluster.security.acl.model import (
     ANY,
     CLUSTER_NAME,
     Effect,
@@ -15,11 +19,7 @@ from aegis_cluster.acl.model import (
     Rule,
     principal_of,
 )
-from aegis_cluster.acl.rules import IMPLIED_BY
-from aegis_cluster.kafka.errors import ErrorCode
-from aegis_cluster.kafka.messages import security
-from aegis_cluster.kafka.security.acls import creation_of
-from aegis_cluster.kafka.security.permissions import NEEDS
+from aegis_cluster.security.acl.rules import IMPLIED_BY
 from chaos.kafka.answers import has_code, plain, unequal
 from chaos.kafka.differences import meant
 from chaos.kafka.pair import PATIENCE_S, Broker, repeated

@@ -9,8 +9,8 @@ from itertools import islice, pairwise
 import pytest
 
 from aegis_cluster import AegisError, Misuse, Schedule, Scheduler, TopicNotFound, sync
+from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.cli.app import run as aegis
-from aegis_cluster.scheduling.store import ScheduleStore
 from aegis_cluster.testing import simulated
 from tests.places import SimulatedCluster
 

@@ -8,8 +8,8 @@ from itertools import islice, permutations
 
 import pytest
 
+from aegis_cluster.background.scheduling.ticks import Policy, Timing, advance
 from aegis_cluster.client.message import to_ms
-from aegis_cluster.scheduling.ticks import Policy, Timing, advance
 
 LATEST = Policy("latest", 30_000)
 

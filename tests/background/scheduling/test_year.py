@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from aegis_cluster.background.scheduling import schedule
+from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.event import ExpectedVersion
-from aegis_cluster.scheduling import schedule
-from aegis_cluster.scheduling.store import ScheduleStore
 from chaos.schedules import problems_of
 from tests import planted
 

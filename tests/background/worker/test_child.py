@@ -12,7 +12,6 @@ import click
 import pytest
 
 from aegis_cluster import Schedule, StreamingEngine, TopicNotFound, Worker, sync
-from aegis_cluster.basics.process_tree import ProcessTree
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.programs import worker as worker_program
 from aegis_cluster.cli.programs.worker import WorkerProgram
@@ -21,9 +20,10 @@ from aegis_cluster.cli.runner.scoreboard import Orders, Scoreboard, Settings, St
 from aegis_cluster.cli.runner.settler import Settler
 from aegis_cluster.client.subscriptions.runner import WATCHER
 from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjection
+from aegis_cluster.host.process_tree import ProcessTree
 from aegis_cluster.stream import StreamProcessor
+from tests.background.worker.helpers import until, with_jobs
 from tests.waiting import PATIENCE_S
-from tests.worker.helpers import until, with_jobs
 
 pytestmark = pytest.mark.slow
 

@@ -15,11 +15,11 @@ import pytest
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.sync import StreamingEngine
+from tests.background.worker.processes import WORKER, program
 from tests.cli.test_real_cluster import runs
 from tests.cluster_directory import Directory
 from tests.examples.test_recipes import answers, ask
 from tests.waiting import wait_until
-from tests.worker.processes import WORKER, program
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 

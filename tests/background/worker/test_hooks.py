@@ -8,8 +8,8 @@ import pytest
 
 from aegis_cluster import Misuse, StreamingEngine, add_job_hook, remove_job_hook
 from aegis_cluster.client.subscriptions.hooks import HOOKS, call_in_hooks
+from tests.background.worker.helpers import with_jobs, work_off
 from tests.waiting import PATIENCE_S
-from tests.worker.helpers import with_jobs, work_off
 
 
 @pytest.fixture(autouse=True)

@@ -16,11 +16,11 @@ import pytest
 
 from aegis_cluster.event import Event
 from aegis_cluster.sync import EventStore, StreamingEngine
+from tests.background.worker.processes import program
 from tests.cluster_directory import ENVIRONMENT
 from tests.examples.test_recipes import answers, ask
 from tests.needs import needs
 from tests.waiting import PATIENCE_S, wait_until
-from tests.worker.processes import program
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 

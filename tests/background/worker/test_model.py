@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import pytest
 
 from aegis_cluster.errors import AegisError, ConfigError, LockLost
-from tests.worker.helpers import DEAD, running, with_jobs
+from tests.background.worker.helpers import DEAD, running, with_jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 

@@ -17,15 +17,15 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import click
 import pytest
 
-from aegis_cluster.basics import system
 from aegis_cluster.cli.app import CommandFailed, run
 from aegis_cluster.cli.programs.worker import WorkerProgram
 from aegis_cluster.cli.runner import command, parent
 from aegis_cluster.cli.runner.probe import probe_address, serving_probes
 from aegis_cluster.cli.runner.scoreboard import Settings
+from aegis_cluster.host import system
+from tests.background.worker.test_watchdog import ENDLESS, JOB, status
 from tests.places import run_simulated
 from tests.waiting import PATIENCE_S
-from tests.worker.test_watchdog import ENDLESS, JOB, status
 
 FOR_EVER = 10**6
 

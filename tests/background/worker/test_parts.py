@@ -17,9 +17,9 @@ from aegis_cluster.client.subscriptions import failures, lock_keeper
 from aegis_cluster.client.subscriptions.handlers import Interrupted, ThreadCall, Threads, is_async
 from aegis_cluster.client.subscriptions.runner import RunConfig
 from aegis_cluster.errors import Unavailable
+from tests.background.worker.helpers import with_jobs
 from tests.places import run_simulated
 from tests.waiting import PATIENCE_S
-from tests.worker.helpers import with_jobs
 
 
 async def generator(job):
@@ -134,7 +134,7 @@ def test_threads_are_daemons_that_are_used_again_and_end_with_the_worker():
 
 
 def test_a_call_is_interrupted_once_and_only_while_it_runs(monkeypatch):
-    monkeypatch.setattr("aegis_cluster.basics.system.raise_in_thread", raised := Mock())
+    monkeypatch.setattr("aegis_cluster.host.system.raise_in_thread", raised := Mock())
     early, late = ThreadCall(pytest.fail, "it has run"), ThreadCall(abs, -1)
     early.interrupt()
     assert (type(early.run()[1]), late.run(), late.stack()) == (Interrupted, (1, None), "")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.worker.helpers import DEAD, running, until_done, with_jobs
+from tests.background.worker.helpers import DEAD, running, until_done, with_jobs
 
 
 def test_suspects_run_alone_among_all_queues_of_an_engine(world):

@@ -14,7 +14,7 @@ from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.errors import UnsupportedVersion
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.subscriptions import Period
-from tests.worker.helpers import DEAD, with_jobs, work_off
+from tests.background.worker.helpers import DEAD, with_jobs, work_off
 
 RULES = {"dead_letter": DEAD, "max_deliveries": 1}
 

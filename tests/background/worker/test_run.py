@@ -11,7 +11,7 @@ import pytest
 
 from aegis_cluster import ConfigError, Misuse, StreamingEngine, Worker
 from aegis_cluster.errors import SubscriptionNotFound
-from tests.worker.helpers import DEAD, running, until, until_done, with_jobs, work_off
+from tests.background.worker.helpers import DEAD, running, until, until_done, with_jobs, work_off
 
 
 def test_jobs_run_once_each_and_as_many_at_a_time_as_asked(world):

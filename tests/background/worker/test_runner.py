@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from aegis_cluster.basics import backoff
+from aegis_cluster.basics.concurrency import backoff
 from aegis_cluster.client.subscriptions import runner
 from aegis_cluster.client.subscriptions.runner import WATCHER, RunConfig, Runner
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND

@@ -11,9 +11,9 @@ import pytest
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.sync import StreamingEngine
+from tests.background.worker.processes import WORKER, program
 from tests.cluster_directory import Directory
 from tests.waiting import PATIENCE_S, wait_until
-from tests.worker.processes import WORKER, program
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1_200)]
 

@@ -13,8 +13,8 @@ from aegis_cluster import StreamingEngine, sync
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.client.subscriptions import lock_keeper, runner
 from aegis_cluster.client.subscriptions.handlers import Interrupted, ThreadCall, Threads
+from tests.background.worker.helpers import work_off
 from tests.waiting import PATIENCE_S, wait_until
-from tests.worker.helpers import work_off
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from aegis_cluster import Message
 from aegis_cluster.client import tracing
 from aegis_cluster.integrations.opentelemetry import instrument, process_span, uninstrument
 from aegis_cluster.testing.kafka_broker import kafka_broker
+from tests.background.worker.helpers import running, until, with_jobs, work_off
 from tests.waiting import PATIENCE_S
-from tests.worker.helpers import running, until, with_jobs, work_off
 
 pytestmark = pytest.mark.slow
 

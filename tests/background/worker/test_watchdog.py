@@ -6,11 +6,11 @@ import os
 
 import pytest
 
-from aegis_cluster.basics.backoff import Backoff
-from aegis_cluster.basics.process_tree import ProcessTree
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cli.runner.scoreboard import Queue, RunningJob, Scoreboard, Settings, Status
 from aegis_cluster.cli.runner.watchdog import Watchdog
 from aegis_cluster.client.subscriptions.holdings import MessageLock
+from aegis_cluster.host.process_tree import ProcessTree
 
 QUEUE = Queue("jobs", "workers", "token", 8, 5, 20, Backoff(1, 2))
 JOB = RunningJob(QUEUE, 0, MessageLock(7, 0, 1, 1))

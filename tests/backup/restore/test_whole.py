@@ -14,7 +14,6 @@ from functools import partial
 
 import pytest
 
-from aegis_cluster.acl.model import Mode
 from aegis_cluster.backup import log_copy
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
@@ -27,17 +26,18 @@ from aegis_cluster.client.admin.quotas import list_quotas, set_quotas
 from aegis_cluster.client.admin.tokens import add_token
 from aegis_cluster.cluster import controller
 from aegis_cluster.event import Event, EventStore
+from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.security.passwords import new_user
 from aegis_cluster.security.tokens import new_token
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.simulator.archive import MemoryArchive
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.wire.messages.quotas import Change, Direction, Entity
 from aegis_cluster.wire.messages.records import DeleteRecords
+from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.run import ask, restore, start_from
 from chaos.restore.shop import records
-from tests.rights.world import allow
+from tests.security.acl.world import allow
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 

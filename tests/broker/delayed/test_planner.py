@@ -20,7 +20,7 @@ from aegis_cluster.broker.delayed.timetable import SENDING, WAITING, Timetable
 from aegis_cluster.broker.index_file import IndexDamaged
 from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelLater
-from tests.later.model import DAY_MS, Model, fitting, message
+from tests.broker.delayed.model import DAY_MS, Model, fitting, message
 
 SIZE = len(SCHEDULE.encode(message()))
 LIMITS = {

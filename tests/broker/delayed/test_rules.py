@@ -15,7 +15,7 @@ from aegis_cluster.broker.delayed.commands import Moment, Note
 from aegis_cluster.broker.machine_clock import UTC
 from aegis_cluster.errors import NotLeader
 from aegis_cluster.wire.messages.delayed import Ship
-from tests.later.model import message
+from tests.broker.delayed.model import message
 
 
 @pytest.mark.parametrize(

@@ -20,8 +20,8 @@ from aegis_cluster.broker.subscriptions import dispatcher, shelving
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelLater, Ship
-from tests.later.model import batch_of, message
-from tests.later.site import site_of
+from tests.broker.delayed.model import batch_of, message
+from tests.broker.delayed.site import site_of
 
 pytestmark = pytest.mark.slow
 

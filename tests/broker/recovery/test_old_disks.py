@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.errors import AegisError
-from tests.recovery.test_commands import played, recover, stored
+from tests.broker.recovery.test_commands import played, recover, stored
 
 __all__ = ["recover"]
 

@@ -6,8 +6,8 @@ import pytest
 
 from aegis_cluster.cluster.recovery_plan import Survivors
 from chaos.recovery.run import Case, run_seed
+from tests.broker.recovery.mistakes import MISTAKES
 from tests.planted import find
-from tests.recovery.mistakes import MISTAKES
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 
-from aegis_cluster.basics import backoff
+from aegis_cluster.basics.concurrency import backoff
 from aegis_cluster.broker.groups.forgetting import Forgetting
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.retention import Retention

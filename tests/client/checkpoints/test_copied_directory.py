@@ -20,7 +20,7 @@ from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.stream import StreamProcessor, Sum
 from aegis_cluster.testing.postgres_server import postgres
 from tests.cdc.test_verify_servers import execute
-from tests.checkpoints.conftest import expire, until
+from tests.client.checkpoints.conftest import expire, until
 from tests.needs import needs_postgres
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event import (
     AggregateRoot,
@@ -18,7 +18,7 @@ from aegis_cluster.event import (
     Projection,
     ProjectionRunner,
 )
-from tests.checkpoints.conftest import expire
+from tests.client.checkpoints.conftest import expire
 
 pytestmark = pytest.mark.slow
 

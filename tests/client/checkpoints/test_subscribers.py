@@ -11,7 +11,7 @@ from aegis_cluster import Checkpoint, Misuse, ProducerConfig, StreamingEngine
 from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.wire import fingerprint
 from chaos.application.cluster import Cluster
-from tests.checkpoints.conftest import expire
+from tests.client.checkpoints.conftest import expire
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aegis_cluster import limits
-from aegis_cluster.basics.wall_clock import clock_problem
+from aegis_cluster.basics.text.wall_clock import clock_problem
 from aegis_cluster.node.view import table as table_module
 from aegis_cluster.node.view.leases import GRANTED, LOST, REFUSED, TICK_MS_MAX
 from aegis_cluster.node.view.table import ViewTable, check_lease

@@ -1,3 +1,3 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.values.ways")
+pytest.register_assert_rewrite("tests.integration.values.ways")

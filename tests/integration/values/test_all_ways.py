@@ -14,9 +14,15 @@ import pytest
 from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
 from aegis_cluster.wire import types
 from aegis_cluster.wire.models.unions import Members
-from tests.values.generated import LEAVES, draw_type, draw_value
-from tests.values.site import opened
-from tests.values.ways import WAYS_IN, WAYS_OUT, WAYS_OUT_IF_DECLARED, WAYS_THROUGH, Case
+from tests.integration.values.generated import LEAVES, draw_type, draw_value
+from tests.integration.values.site import opened
+from tests.integration.values.ways import (
+    WAYS_IN,
+    WAYS_OUT,
+    WAYS_OUT_IF_DECLARED,
+    WAYS_THROUGH,
+    Case,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -28,8 +28,7 @@ from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.models.reading import Model
 from aegis_cluster.wire.models.schema import schema_of
 from aegis_cluster.wire.payload import encode_payload
-from tests.schemas.written import avro
-from tests.values.generated import (
+from tests.integration.values.generated import (
     LEAVES,
     Choice,
     Record,
@@ -41,6 +40,7 @@ from tests.values.generated import (
     python_type,
     rebuilt,
 )
+from tests.schemas.written import avro
 
 FORMS = ("record", "list", "map", "optional", "union")
 MAKERS = {"dataclass": make_dataclass, "struct": msgspec.defstruct, "pydantic": of_pydantic}

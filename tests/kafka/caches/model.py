@@ -7,10 +7,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from aegis_cluster.acl.model import Mode
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import records, topics
 from aegis_cluster.kafka.messages.cluster import FindCoordinatorRequest
+from aegis_cluster.security.acl.model import Mode
 from chaos.kafka.answers import has_code
 from tests.kafka.guarded import GuardedBroker, rule
 from tests.kafka.requests import create

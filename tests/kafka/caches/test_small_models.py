@@ -10,7 +10,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from aegis_cluster.acl.model import Caller, Kind, Mode
 from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.kafka.groups import membership
 from aegis_cluster.kafka.groups.patterns import pattern
@@ -21,6 +20,7 @@ from aegis_cluster.kafka.security import sasl
 from aegis_cluster.kafka.security.access import Access
 from aegis_cluster.kafka.share.acknowledging import ACCEPT, RELEASE
 from aegis_cluster.kafka.topic_ids import SUCCESSOR_S
+from aegis_cluster.security.acl.model import Caller, Kind, Mode
 from aegis_cluster.testing import simulated
 from chaos.kafka.rights.login import PASSWORD, upsertion
 from chaos.kafka.share_member import acquired_in

@@ -6,11 +6,11 @@ import hashlib
 
 import pytest
 
-from aegis_cluster.acl.model import Effect
 from aegis_cluster.client.admin.quotas import list_quotas
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import security as s
 from aegis_cluster.kafka.security.acls import EACH, MATCH, creation_of
+from aegis_cluster.security.acl.model import Effect
 from aegis_cluster.wire.messages.quotas import DEFAULT, Entity, Quota
 from chaos.kafka.rights.login import upsertion
 from tests.kafka.guarded import rule

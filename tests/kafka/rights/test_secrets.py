@@ -7,7 +7,6 @@ import json
 import msgspec
 import pytest
 
-from aegis_cluster.acl.model import Effect, Mode
 from aegis_cluster.ids import AUDIT_TOPIC, CDC_TOPIC
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.groups import consumer_format
@@ -21,6 +20,7 @@ from aegis_cluster.kafka.messages import (
     transactions,
 )
 from aegis_cluster.kafka.messages.records import FetchById, FetchPartition, FetchRequest
+from aegis_cluster.security.acl.model import Effect, Mode
 from chaos.kafka.share_member import ShareMember, acquired_in
 from tests.kafka.guarded import rule
 from tests.kafka.requests import (

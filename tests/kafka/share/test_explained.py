@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 from aegis_cluster.client.admin.status import cluster_status
-from aegis_cluster.explain import gather
 from aegis_cluster.kafka.share.acknowledging import ACCEPT
+from aegis_cluster.monitoring.explain import gather
 from tests.kafka.share.members import Member, prepare, write
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from aegis_cluster.errors import AegisError, RequestTimeout, TopicNotFound
-from aegis_cluster.explain import gather
+from aegis_cluster.monitoring.explain import gather
 
 
 class Refusing:

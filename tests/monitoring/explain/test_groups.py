@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from aegis_cluster.client.read.consumer_group import GroupDescription, MemberDescription
-from aegis_cluster.explain.findings import explanation
-from aegis_cluster.explain.gather import group_facts, partitions_of
-from aegis_cluster.explain.groups import GroupFacts, ProgressFacts, explain_group
-from aegis_cluster.explain.partitions import PartitionFacts, ReplicaFacts
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.monitoring.explain.findings import explanation
+from aegis_cluster.monitoring.explain.gather import group_facts, partitions_of
+from aegis_cluster.monitoring.explain.groups import GroupFacts, ProgressFacts, explain_group
+from aegis_cluster.monitoring.explain.partitions import PartitionFacts, ReplicaFacts
 
 HERE = (ReplicaFacts("node-1", alive=True, in_sync=True),)
 AWAY = (ReplicaFacts("node-2", alive=False),)

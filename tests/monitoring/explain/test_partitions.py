@@ -6,8 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from aegis_cluster.explain.gather import partitions_of
-from aegis_cluster.explain.partitions import PartitionFacts, ReplicaFacts, explain_partition
+from aegis_cluster.monitoring.explain.gather import partitions_of
+from aegis_cluster.monitoring.explain.partitions import (
+    PartitionFacts,
+    ReplicaFacts,
+    explain_partition,
+)
 
 ONE, TWO, THREE = (ReplicaFacts(f"node-{n}", alive=True, in_sync=True) for n in (1, 2, 3))
 WELL = PartitionFacts("orders/0", (ONE, TWO, THREE), "node-1", 5, 90, 90)

@@ -8,10 +8,10 @@ import pytest
 
 from aegis_cluster import PersistentConfig, SubscriptionDescription
 from aegis_cluster.client.subscriptions.persistent import SubscriptionConsumer
-from aegis_cluster.explain.findings import counted, listed, seconds
-from aegis_cluster.explain.partitions import PartitionFacts, ReplicaFacts
-from aegis_cluster.explain.subscriptions import SubscriptionFacts, explain_subscription
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.explain.partitions import PartitionFacts, ReplicaFacts
+from aegis_cluster.monitoring.explain.subscriptions import SubscriptionFacts, explain_subscription
 
 PLACE = TopicPartition("orders", 0)
 OPEN = PartitionFacts(

@@ -12,10 +12,10 @@ import pytest
 from aegis_cluster import GroupListing, TopicConfig
 from aegis_cluster.client.read.consumer_group import GroupDescription
 from aegis_cluster.errors import GroupNotFound, RequestTimeout
-from aegis_cluster.explain import gather
-from aegis_cluster.explain.topics import ReaderFacts, TopicFacts, explain_topic
 from aegis_cluster.ids import TopicPartition
-from tests.explain.test_partitions import LOST, THREE, WELL, dead
+from aegis_cluster.monitoring.explain import gather
+from aegis_cluster.monitoring.explain.topics import ReaderFacts, TopicFacts, explain_topic
+from tests.monitoring.explain.test_partitions import LOST, THREE, WELL, dead
 
 FIRST, SECOND = WELL, replace(WELL, name="orders/1", leader="node-2")
 BILLING = ReaderFacts("group", "billing", 2, 60)

@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 import pytest
 
 from aegis_cluster.client.publish.transactional_ids import PastOutcome, TransactionDescription
-from aegis_cluster.explain.partitions import PartitionFacts, ReplicaFacts
-from aegis_cluster.explain.transactions import explain_transaction
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.monitoring.explain.partitions import PartitionFacts, ReplicaFacts
+from aegis_cluster.monitoring.explain.transactions import explain_transaction
 
 FIRST, SECOND = TopicPartition("orders", 0), TopicPartition("orders", 1)
 PARTITIONS = {

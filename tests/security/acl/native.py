@@ -9,7 +9,7 @@ from aegis_cluster.wire.codes import Code
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import batch, topic_fields
 from tests.broker.test_strangers import SHAPES
-from tests.rights.table import OTHER, Case, need
+from tests.security.acl.table import OTHER, Case, need
 
 ADMIN = (need("alter", "cluster"),)
 OPERATOR = (need("write", "cluster"),)

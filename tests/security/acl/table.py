@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from aegis_cluster.acl.model import Effect, Kind, Need, Operation, Rule, principal_of
-from aegis_cluster.acl.rules import IMPLIED_BY
+from aegis_cluster.security.acl.model import Effect, Kind, Need, Operation, Rule, principal_of
+from aegis_cluster.security.acl.rules import IMPLIED_BY
 
 USER = "tested"
 OTHER = "another-name"

@@ -8,14 +8,14 @@ from contextlib import suppress
 
 import pytest
 
-from aegis_cluster.acl.model import Mode
 from aegis_cluster.client.admin.quotas import set_quotas
 from aegis_cluster.errors import Forbidden, InvalidTopic, TopicNotFound
 from aegis_cluster.ids import AUDIT_TOPIC
+from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.wire import audit_trail
 from aegis_cluster.wire.messages.audit import Entry, Event, Kind, RecordAudit
 from aegis_cluster.wire.messages.quotas import Change, Direction, Entity
-from tests.rights.world import allow, everything, keyed
+from tests.security.acl.world import allow, everything, keyed
 
 
 def test_a_flood_is_bounded_and_counted_and_leaves_room_for_acts_and_other_users():

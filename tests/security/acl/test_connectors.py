@@ -9,16 +9,16 @@ from contextlib import closing
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.acl import sets
-from aegis_cluster.acl.feed_topics import control_topic_of
 from aegis_cluster.cdc import CDCEngine, SQLiteSource, control_topic
 from aegis_cluster.cdc.bad_changes import skipped_changes
 from aegis_cluster.cdc.commands import SNAPSHOT, STOP, command, statuses, tables_of
 from aegis_cluster.cdc.control_topic import newest, separate, store
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.ids import CDC_TOPIC
+from aegis_cluster.security.acl import sets
+from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.wire.topic_rules import is_topic_name
-from tests.rights.world import allow, keyed
+from tests.security.acl.world import allow, keyed
 
 pytestmark = pytest.mark.usefixtures("quiet")
 OWN = control_topic_of("shop")

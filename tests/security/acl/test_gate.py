@@ -6,14 +6,14 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.acl.authorizer import AccessResult
-from aegis_cluster.acl.model import Caller, Mode
 from aegis_cluster.broker.acl.authorization import Authorization
 from aegis_cluster.broker.parts import Parts
 from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import Forbidden, NotReady, Refused, TopicExists
 from aegis_cluster.event import Event, EventStore
+from aegis_cluster.security.acl.authorizer import AccessResult
+from aegis_cluster.security.acl.model import Caller, Mode
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.codes import error_from_reply
@@ -21,7 +21,7 @@ from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.protocol import Api, encode_request
 from chaos.users import HOST
 from tests.broker.harness import Client, Cluster, batch, hello
-from tests.rights.world import allow, everything, keyed
+from tests.security.acl.world import allow, everything, keyed
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from aegis_cluster.acl.advice import grant_for
-from aegis_cluster.acl.grants import Grant, by_rule, removal, to_record
-from aegis_cluster.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.advice import grant_for
+from aegis_cluster.security.acl.grants import Grant, by_rule, removal, to_record
+from aegis_cluster.security.acl.model import Kind, Need, Operation
 
 
 def grant(option, value="", **resources):

@@ -12,14 +12,14 @@ from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.connection.coordinators import ask_coordinator, list_groups
 from aegis_cluster.errors import AegisError, Forbidden
-from aegis_cluster.explain import gather
+from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.testing.simulator.network import Network
 from aegis_cluster.wire.messages.hosted import Change, Heading, KeepMembers, ShareSummary
 from aegis_cluster.wire.messages.moves import AskMoves, Assignment, Reassign
 from aegis_cluster.wire.protocol import Api
-from tests.rights import native
-from tests.rights.test_gate import send
-from tests.rights.world import allow, keyed
+from tests.security.acl import native
+from tests.security.acl.test_gate import send
+from tests.security.acl.world import allow, keyed
 
 pytestmark = pytest.mark.simulation
 SECRET = "merger"

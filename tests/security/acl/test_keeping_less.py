@@ -23,7 +23,7 @@ from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.messages.records import AlterTopic, ChangeTopics
 from tests.kafka.guarded import GuardedBroker
-from tests.rights.world import allow, keyed
+from tests.security.acl.world import allow, keyed
 
 HOUR, GIGA = 3_600_000, 10**9
 CLEANUPS = ("delete", "compact", "compact,delete", "")

@@ -12,15 +12,17 @@ from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.wire.messages.records import AskStatus
 from tests.broker.harness import Cluster
-from tests.rights import native
-from tests.rights.table import USER, wrong_rows
-from tests.rights.world import keyed
+from tests.security.acl import native
+from tests.security.acl.table import USER, wrong_rows
+from tests.security.acl.world import keyed
 
 
 def test_every_request_of_clients_declares_its_needs_and_is_in_the_table():
     kinds = Cluster(1).host(1).alive.env.parts.kinds
     assert set(kinds.values()) == set(DECLARED), "see broker/acl/permissions.py"
-    assert set(kinds) == {case.request[0] for case in native.cases(1)}, "see tests/rights/native.py"
+    assert set(kinds) == {case.request[0] for case in native.cases(1)}, (
+        "see tests/security/acl/native.py"
+    )
 
 
 def test_a_request_that_declares_nothing_is_refused(monkeypatch):

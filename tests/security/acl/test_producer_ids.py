@@ -17,7 +17,7 @@ from aegis_cluster.wire.messages.subscriptions import (
     WrittenLetter,
 )
 from aegis_cluster.wire.partitioner import partition_for
-from tests.rights.world import allow, keyed
+from tests.security.acl.world import allow, keyed
 
 KINDS = ("topic", "group", "queue", "transactional_id")
 RULES = [

@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.acl.model import Caller, Mode
 from aegis_cluster.client.admin.acls import change_rules, set_mode
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import Wanted, bootstrap_of, ensure_nodes
+from aegis_cluster.security.acl.model import Caller, Mode
 from aegis_cluster.security.keys import (
     ClientKeys,
     load_client_keys,
@@ -21,9 +21,9 @@ from aegis_cluster.security.keys import (
     write_public,
 )
 from tests.cluster_directory import Directory
-from tests.rights import native
-from tests.rights.table import USER, wrong_rows
-from tests.rights.world import everything
+from tests.security.acl import native
+from tests.security.acl.table import USER, wrong_rows
+from tests.security.acl.world import everything
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 

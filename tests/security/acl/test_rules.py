@@ -9,8 +9,6 @@ import msgpack
 import pytest
 
 from aegis_cluster import versions
-from aegis_cluster.acl.model import Caller, Effect, Kind, Mode, Need, Operation, Pattern, Rule
-from aegis_cluster.acl.rules import RuleSet, decide, decide_for_any
 from aegis_cluster.backup.restore.metadata import table_for
 from aegis_cluster.cluster import acls
 from aegis_cluster.cluster.controller import register_node
@@ -19,9 +17,20 @@ from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.cluster.recovery import new_start
 from aegis_cluster.errors import ConfigError, Refused, UnsupportedVersion
 from aegis_cluster.limits import RULES_AT_ONCE_MAX
+from aegis_cluster.security.acl.model import (
+    Caller,
+    Effect,
+    Kind,
+    Mode,
+    Need,
+    Operation,
+    Pattern,
+    Rule,
+)
+from aegis_cluster.security.acl.rules import RuleSet, decide, decide_for_any
 from aegis_cluster.wire.descriptions import NodeInfo
-from tests.rights.table import need
-from tests.rights.world import allow, deny
+from tests.security.acl.table import need
+from tests.security.acl.world import allow, deny
 
 ANN = Caller("ann", "10.0.0.1")
 ADMIN = allow("ann", "alter", "cluster")

@@ -9,13 +9,13 @@ from datetime import timedelta
 
 import pytest
 
-from aegis_cluster.acl import sets
-from aegis_cluster.acl.authorizer import AccessResult
 from aegis_cluster.cdc import CDCEngine, DebeziumConfig, OutboxConfig, SQLiteSource
 from aegis_cluster.cdc.control_topic import separate
 from aegis_cluster.errors import Forbidden
+from aegis_cluster.security.acl import sets
+from aegis_cluster.security.acl.authorizer import AccessResult
 from aegis_cluster.stream import Count, StreamProcessor
-from tests.rights.world import allow, keyed
+from tests.security.acl.world import allow, keyed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 

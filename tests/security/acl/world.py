@@ -6,7 +6,8 @@ import asyncio
 from contextlib import contextmanager
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.acl.model import (
+from aegis_cluster.client.admin.acls import change_rules, set_mode
+from aegis_cluster.security.acl.model import (
     CLUSTER_NAME,
     Effect,
     Kind,
@@ -16,7 +17,6 @@ from aegis_cluster.acl.model import (
     name_and_pattern,
     principal_of,
 )
-from aegis_cluster.client.admin.acls import change_rules, set_mode
 from aegis_cluster.testing import simulated
 from chaos.users import Users
 

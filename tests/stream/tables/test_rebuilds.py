@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.basics.tasks import together
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import (

@@ -9,10 +9,10 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, MySQLSource, PostgresSource, SQLiteSource
 from aegis_cluster.stream import StreamProcessor, changes
-from aegis_cluster.testing.mariadb_server import mariadb
-from aegis_cluster.testing.mysql_server import mysql
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import read_tables, run
+from chaos.servers.mariadb_server import mariadb
+from chaos.servers.mysql_server import mysql
 from chaos.tables.processes import play
 from chaos.tables.trial import CONFIG, Trial
 from tests.needs import needs_mariadb, needs_mysql, needs_postgres

@@ -15,12 +15,12 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, PostgresSource
 from aegis_cluster.stream import StreamProcessor, TableSink
-from aegis_cluster.testing.mariadb_server import mariadb
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import connect, run
+from chaos.servers.mariadb_server import mariadb
+from tests.background.worker.processes import program
 from tests.needs import needs_mariadb, needs_postgres
 from tests.waiting import wait_until
-from tests.worker.processes import program
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("quiet")]
 VALUES = {

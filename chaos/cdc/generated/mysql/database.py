@@ -18,7 +18,7 @@ from chaos.cdc.generated.story import MARKS, Column, Contents, Refused, Table
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from aegis_cluster.testing.mysql_server import MySQLServer
+    from chaos.servers.mysql_server import MySQLServer
 
 SETTINGS: Final = {
     "binlog_row_event_max_size": "512", "log_bin_trust_function_creators": "ON",

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import cluster, records
 from aegis_cluster.kafka.messages.transactions import InitProducerIdRequest

@@ -1,0 +1,1 @@
+"""Text for people and logs, and text that comes from others and cannot be trusted."""

@@ -1,0 +1,1 @@
+"""Database servers that only our own tests and soaks start."""
