@@ -63,20 +63,21 @@ class Options:
     def __post_init__(self) -> None:
         """Raises `ConfigError` for the first option that is not allowed."""
         for item in fields(self):  # type: ignore[arg-type]  # subclasses are dataclasses
-            plain = self._plain(item.name)
+            plain = plain_value(self, item.name)
             if item.metadata["kind"].is_kept and plain is not None:
                 object.__setattr__(self, item.name, plain)
 
-    def _plain(self, name: str, default: Any = None) -> Any:
-        """The parsed value of an option, in bytes, milliseconds, …; `default` for None."""
-        value = getattr(self, name)
-        if value is None:
-            return default
-        kind: Kind = type(self).__dataclass_fields__[name].metadata["kind"]  # type: ignore[attr-defined]
-        try:
-            return kind.parse(value)
-        except (TypeError, ValueError) as error:
-            raise refusal(name, value, kind.allowed) from error
+
+def plain_value(options: Options, name: str, default: Any = None) -> Any:
+    """The parsed value of an option, in bytes, milliseconds, …; `default` for None."""
+    value = getattr(options, name)
+    if value is None:
+        return default
+    kind: Kind = type(options).__dataclass_fields__[name].metadata["kind"]  # type: ignore[attr-defined]
+    try:
+        return kind.parse(value)
+    except (TypeError, ValueError) as error:
+        raise refusal(name, value, kind.allowed) from error
 
 
 def refusal(name: str, value: object, allowed: str) -> ConfigError:

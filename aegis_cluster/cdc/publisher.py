@@ -25,7 +25,6 @@ from aegis_cluster.client.message import Offset
 from aegis_cluster.client.publish.producer import ProducerConfig
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.read.subscribe_config import DeliveryMode, SubscribeConfig
-from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import (
     GroupNotFound,
     InvalidTopic,
@@ -152,7 +151,7 @@ class FeedPublisher(FeedFollower):
         while True:
             self._reader = None if prepared is None else subscriber
             if (messages := await poll()) or prepared is None:
-                self._read = transactional_positions(subscriber).limits or subscriber.positions
+                self._read = subscriber.consumer.transactional.limits or subscriber.positions
                 if merged == 1 and any(self._read):
                     raise MemberFenced(f"Feed {self._feed} has got further partitions.")
                 if (prepared := await self._prepare(messages)) is not None:
@@ -175,9 +174,9 @@ class FeedPublisher(FeedFollower):
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if self._stands_by:
             return await self._has_members()
-        if (reader := self._reader) is None or not await is_caught_up(reader, ends):
+        if (reader := self._reader) is None or not await is_caught_up(reader.consumer, ends):
             return False
-        merged = transactional_positions(reader).limits or reader.positions
+        merged = reader.consumer.transactional.limits or reader.positions
         return all(at >= ends.get(TopicPartition(self._feed, n), 0) for n, at in merged.items())
 
     async def _has_members(self) -> bool:
@@ -204,7 +203,7 @@ class FeedPublisher(FeedFollower):
             messages = await feed.poll(POLL_RECORDS)
             if revoked or len(subscriber.positions) < partitions:
                 raise other
-            transactional_positions(subscriber).limits = feed.positions
+            subscriber.consumer.transactional.limits = feed.positions
             return messages
 
         return poll

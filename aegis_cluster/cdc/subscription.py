@@ -112,7 +112,7 @@ class ChangeSubscription:
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
-        end_block(kind, self._subscriber._failure)
+        end_block(kind, self._subscriber.consumer.failure)
 
     async def close(self) -> None:
         """Stop reading. A waiting iteration ends."""

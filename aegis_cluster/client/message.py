@@ -274,8 +274,8 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         """Mark the message as handled. The group's position moves once all messages before it are
         handled, too. It is committed in the background, so this call returns at once. Without a
         group it has no effect."""
-        if self.source is not None:
-            self.source._handled(self)
+        if self._source is not None:
+            self._source.consumer.handled(self)
 
     async def nack(self, delay: Seconds | None = None) -> None:
         """Have the message delivered again, before any later one of its partition.
@@ -287,16 +287,23 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         if self._source is None:
             raise Misuse("This message was not read by a subscriber, so it cannot be given back.")
         wait_s = None if delay is None else arguments.seconds(delay, "delay")
-        self._source._hand_out_again(self, wait_s)
+        self._source.consumer.hand_out_again(self, wait_s)
 
 
 class Redelivery(Protocol):
-    """The methods of a subscriber that its messages call."""
+    """A subscriber, as its messages see it."""
 
-    def _handled(self, message: ReceivedMessage, /) -> None:
+    @property
+    def consumer(self) -> Acknowledging: ...
+
+
+class Acknowledging(Protocol):
+    """What `ack` and `nack` call."""
+
+    def handled(self, message: ReceivedMessage, /) -> None:
         """Mark the message as handled."""
 
-    def _hand_out_again(self, message: ReceivedMessage, delay: float | None, /) -> None:
+    def hand_out_again(self, message: ReceivedMessage, delay: float | None, /) -> None:
         """Deliver the message again, before the next one of its partition."""
 
 

@@ -15,6 +15,7 @@ from aegis_cluster.basics.options import (
     integer,
     option,
     or_unlimited,
+    plain_value,
 )
 from aegis_cluster.basics.options import UNLIMITED as UNLIMITED  # other packages import it here
 from aegis_cluster.basics.topic_roles import USER, Role
@@ -66,13 +67,13 @@ class TopicConfig(Options):
         words = sorted(word.strip() for word in (self.cleanup or "delete").split(","))
         return TopicSettings(
             kind=self.kind,
-            retention_ms=self._plain("retention", kept_ms),
-            retention_bytes=self._plain("retention_bytes"),
+            retention_ms=plain_value(self, "retention", kept_ms),
+            retention_bytes=plain_value(self, "retention_bytes"),
             cleanup=",".join(words),
             compression=self.compression or "none",
-            max_message_bytes=self._plain("max_message_size", defaults.max_message_bytes),
-            tombstone_retention_ms=self._plain(
-                "tombstone_retention", TOMBSTONE_RETENTION_MS_DEFAULT
+            max_message_bytes=plain_value(self, "max_message_size", defaults.max_message_bytes),
+            tombstone_retention_ms=plain_value(
+                self, "tombstone_retention", TOMBSTONE_RETENTION_MS_DEFAULT
             ),
         )
 

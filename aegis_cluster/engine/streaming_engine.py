@@ -502,7 +502,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
 
     def _go_back(self, owner: Any) -> None:
         """Continue at the committed positions of this transactional producer."""
-        from aegis_cluster.client.read.subscriber import go_back_for
+        from aegis_cluster.client.read.consumer import go_back_for
 
         go_back_for(self.session, owner)
 

@@ -52,7 +52,7 @@ def process_span(message: Any) -> Iterator[trace.Span]:
         "messaging.message.id": f"{message.topic}/{message.partition}/{message.offset}",
     }
     if (job := JOB.get()) is not None:
-        attributes["messaging.destination.subscription.name"] = job.message._subscription.name
+        attributes["messaging.destination.subscription.name"] = job.message.subscription.name
         attributes["messaging.aegis.message.delivery_count"] = job.message.delivery_count
     token = context.attach(_context_of(message))
     is_of_job = job is not None and job not in tracer.of_jobs

@@ -17,11 +17,12 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.service import Part, Service
 from aegis_cluster.errors import ConfigError, Misuse
-from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX, TOPIC_NAME_CHARS_MAX
+from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX
 from aegis_cluster.query.calls import require
 from aegis_cluster.stream import describe
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of
+from aegis_cluster.stream.builder import TopologyBuilder, check_name
 from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.deployments.deploy import planned
 from aegis_cluster.stream.deployments.deployment import has_message_keys
@@ -31,7 +32,7 @@ from aegis_cluster.stream.running import ProcessorService, start
 from aegis_cluster.stream.runtime.columns import Columns, check_form
 from aegis_cluster.stream.runtime.pool import check_pooled
 from aegis_cluster.stream.settings import ProcessorOptions, ProcessorSettings
-from aegis_cluster.stream.sinks.table_sink import TableSink
+from aegis_cluster.stream.sinks.table_sink import TableSink, step_name, with_windows
 from aegis_cluster.stream.tables import keys, specs
 from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.stream.tables.planner import distributed
@@ -54,7 +55,6 @@ if TYPE_CHECKING:
     Timestamp = str | Callable[[Any], Any] | ProcessingTime | None
 
 NO_GRACE: Final = timedelta(0)
-_NAME_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-")
 
 
 class StreamProcessor(Part):
@@ -78,7 +78,8 @@ class StreamProcessor(Part):
         self.engine = engine
         self.application_id = application_id
         self.settings = ProcessorSettings.of(dict(settings))
-        self._nodes: list[Node] = []
+        self.builder = TopologyBuilder()
+        """Has the steps. It is for this package, and may change with any release."""
 
     def __repr__(self) -> str:
         return f"<StreamProcessor {self.application_id}>"
@@ -86,9 +87,9 @@ class StreamProcessor(Part):
     @property
     def topology(self) -> Topology:
         """The topology as built so far. Raises `Misuse` if there is no source."""
-        if not self._nodes:
+        if not self.builder.nodes:
             raise Misuse("This processor has no source yet; begin with processor.source(topic).")
-        return Topology(self.application_id, tuple(self._nodes))
+        return Topology(self.application_id, tuple(self.builder.nodes))
 
     @property
     def dead_letter_topic(self) -> str:
@@ -126,8 +127,8 @@ class StreamProcessor(Part):
             )
         model = None if type is None else model_of(type)
         time_reader(timestamp)
-        self._one_time_for(listed, timestamp)
-        port = self._add("source", spec.Source(listed, timestamp, special, model), (), name)
+        self.builder.check_one_time(listed, timestamp)
+        port = self.builder.add("source", spec.Source(listed, timestamp, special, model), (), name)
         return Stream(self, port, frozenset(listed), is_rekeyed=False)
 
     def table(
@@ -164,12 +165,13 @@ class StreamProcessor(Part):
         made = specs.CapturedTable(detail=table, feed=feed, table=table, missing_ok=missing_ok)
         escaped = re.sub(r"[^A-Za-z0-9._-]", lambda odd: f"-{ord(odd[0]):x}", f"{feed}.{table}")
         name = name or escaped
-        for node in self._nodes:
+        for node in self.builder.nodes:
             if (node.name, node.spec) == (name, made):
                 return _LiveTable(self, Port(node.number))
         reader = spec.Source((feed,), reader=feed_source(feed, (table,), is_table=True))
         return _LiveTable(
-            self, self._add("table", made, (self._add("source", reader, (), None),), name)
+            self,
+            self.builder.add("table", made, (self.builder.add("source", reader, (), None),), name),
         )
 
     def sql(
@@ -206,12 +208,12 @@ class StreamProcessor(Part):
         require("duckdb")
         from aegis_cluster.stream.views.statements import view_of
 
-        earlier = {it.name: it.spec for it in self._nodes if isinstance(it.spec, specs.View)}
+        earlier = {it.name: it.spec for it in self.builder.nodes if isinstance(it.spec, specs.View)}
         view = view_of(name, query, earlier, feed, names, refresh_ms)
         sources = (changes(view.feed, table) for table in view.tables)
-        tables = [self._captured(source, None, missing_ok=False)._live() for source in sources]
-        view = replace(view, inputs=tuple(table._input for table in tables))
-        port = self._add("view", view, tuple(table._port for table in tables), name)
+        tables = [_live(self._captured(source, None, missing_ok=False)) for source in sources]
+        view = replace(view, inputs=tuple(table.input for table in tables))
+        port = self.builder.add("view", view, tuple(table.port for table in tables), name)
         return _LiveTable(self, port, view.key or (specs.ROW,))
 
     def describe(self, style: str = "text") -> str:
@@ -254,36 +256,6 @@ class StreamProcessor(Part):
             raise Misuse("This processor has no engine: StreamProcessor(engine, application_id).")
         arguments.engine(chosen, "StreamProcessor")
         return chosen
-
-    def _one_time_for(self, topics: tuple[str, ...], timestamp: object) -> None:
-        """Raise `ConfigError` for two event times of one topic. A task has one watermark, so all
-        records of the slower source would be late."""
-        for node in self._nodes:
-            if isinstance(node.spec, spec.Source) and node.spec.timestamp != timestamp:
-                if node.spec.reader is not None and node.spec.reader.is_table:
-                    continue
-                for topic in sorted({*topics} & {*node.spec.topics}):
-                    raise ConfigError(
-                        f"{topic!r} is already a source with another timestamp"
-                        f" ({node.spec.timestamp!r:.80}). Use the same one for both.",
-                        key="timestamp",
-                    )
-
-    def _accept_deletions(self, port: Port) -> None:
-        """Let None fit the type of a source that is read as a table."""
-        node = self._nodes[port.node]
-        if isinstance(node.spec, spec.Source) and node.spec.model is not None:
-            source = replace(node.spec, model=node.spec.model.or_none())
-            self._nodes[port.node] = replace(node, spec=source)
-
-    def _add(self, kind: str, what: Any, inputs: tuple[Port, ...], name: str | None) -> Port:
-        number = len(self._nodes)
-        chosen = name or f"{kind}-{number}"
-        check_name("name", chosen)
-        if any(node.name == chosen for node in self._nodes):
-            raise ConfigError(f"Two steps are named {chosen!r}; choose another name.", key="name")
-        self._nodes.append(Node(number, chosen, what, inputs, is_named=bool(name)))
-        return Port(number)
 
 
 @dataclass(frozen=True)
@@ -333,10 +305,10 @@ class Stream:
         Raises `ConfigError`.
         """
         if processes is not None:
-            check_pooled(self._callable("map", function), processes)
+            check_pooled(_callable("map", function), processes)
             if with_key or with_record:
                 raise ConfigError("map(processes=…) gives the value only.", key="with_key")
-            return self._step("map", spec.PooledMap(function, processes), name)
+            return _step(self, "map", spec.PooledMap(function, processes), name)
         return self._call(
             "map", function, Columns.with_values, name, with_key=with_key, with_record=with_record
         )
@@ -349,8 +321,8 @@ class Stream:
         name: str | None = None,
     ) -> Stream:
         """Replace each value by any number of values, which the function returns."""
-        made = spec.FlatMap(self._callable("flat_map", function), with_record)
-        return self._step("flat_map", made, name)
+        made = spec.FlatMap(_callable("flat_map", function), with_record)
+        return _step(self, "flat_map", made, name)
 
     def peek(
         self,
@@ -379,8 +351,8 @@ class Stream:
         `pyarrow.Table`. The function returns the same form. Raises `ConfigError`.
         """
         check_form(columns)
-        made = spec.MapBatches(self._callable("map_batches", function), columns)
-        return self._step("map_batches", made, name)
+        made = spec.MapBatches(_callable("map_batches", function), columns)
+        return _step(self, "map_batches", made, name)
 
     def key_by(
         self, key: str | Callable[[Any], Any], *, with_record: bool = False, name: str | None = None
@@ -394,10 +366,10 @@ class Stream:
         brings records of one key into one partition. Keys of different types are different: 17 and
         17.0 are two keys. If producers write both, use `key_by(lambda value: int(value["id"]))`.
         """
-        function = field_getter(key) if isinstance(key, str) else self._callable("key_by", key)
+        function = field_getter(key) if isinstance(key, str) else _callable("key_by", key)
         field, with_record = (key, False) if isinstance(key, str) else ("", with_record)
         made = spec.Call(function, Columns.with_keys, key_field=field, with_record=with_record)
-        return replace(self._step("key_by", made, name), is_rekeyed=True)
+        return replace(_step(self, "key_by", made, name), is_rekeyed=True)
 
     def branch(
         self, *conditions: Callable[[Any], Any], with_record: bool = False, name: str | None = None
@@ -407,18 +379,18 @@ class Stream:
         if not conditions:
             raise ConfigError("branch() needs a condition at least.", key="branch")
         for condition in conditions:
-            self._callable("branch", condition)
-        port = self.processor._add(
+            _callable("branch", condition)
+        port = self.processor.builder.add(
             "branch", spec.Branch(conditions, with_record), (self.port,), name
         )
-        return [self._at(Port(port.node, output)) for output in range(len(conditions) + 1)]
+        return [_at(self, Port(port.node, output)) for output in range(len(conditions) + 1)]
 
     def merge(self, *others: Stream, name: str | None = None) -> Stream:
         """Return one stream with the records of several."""
         streams = (self, *others)
-        self._same_processor(others)
+        _same_processor(self, others)
         ports = tuple(stream.port for stream in streams)
-        port = self.processor._add("merge", spec.Merge(), ports, name)
+        port = self.processor.builder.add("merge", spec.Merge(), ports, name)
         sources = frozenset().union(*(stream.sources for stream in streams))
         is_rekeyed = any(stream.is_rekeyed for stream in streams)
         return Stream(self.processor, port, sources, is_rekeyed=is_rekeyed)
@@ -438,9 +410,9 @@ class Stream:
         Both yield their results, or return a list or None. Results have the key and the time of
         the record or timer.
         """
-        on_timer = None if on_timer is None else self._callable("on_timer", on_timer)
-        made = spec.Process(self._callable("process", function), on_timer)
-        return self._together()._step("process", made, name)
+        on_timer = None if on_timer is None else _callable("on_timer", on_timer)
+        made = spec.Process(_callable("process", function), on_timer)
+        return _step(_together(self), "process", made, name)
 
     def window(
         self,
@@ -479,15 +451,15 @@ class Stream:
                 "aggregate", aggregate, "an aggregate such as Count(), without a window()"
             )
         made = spec.RunningAggregate(aggregator, _ttl_ms(ttl))
-        return self._together()._step("aggregate", made, name)
+        return _step(_together(self), "aggregate", made, name)
 
     def to_table(self, *, ttl: Seconds | None = None, name: str | None = None) -> Table:
         """Return a table with the latest value of each key; None deletes a key.
 
         ttl: delete a key that had no record for this time, in event time.
         """
-        self.processor._accept_deletions(self.port)
-        stream = self._together()._step("table", spec.TableOf(_ttl_ms(ttl)), name)
+        self.processor.builder.accept_deletions(self.port)
+        stream = _step(_together(self), "table", spec.TableOf(_ttl_ms(ttl)), name)
         return Table(stream)
 
     def join(
@@ -509,14 +481,14 @@ class Stream:
         that its key had when the record was stored; with `how="left"` also if there was none.
         limit: the most records of one key that may wait for partners in each stream.
         """
-        self._callable("join", function)
+        _callable("join", function)
         if isinstance(other, Table):
             if within is not None:
                 raise ConfigError("A join with a table takes no within=.", key="within")
             _check_how(how, "inner", "left")
-            self._same_processor((other.changes,))
+            _same_processor(self, (other.changes,))
             return _joined("lookup", spec.TableLookup(function, how), self, other.changes, name)
-        self._same_processor((other,))
+        _same_processor(self, (other,))
         if within is None:
             raise ConfigError("A join of two streams needs within=.", key="within")
         _check_how(how, "inner", "left", "outer")
@@ -560,21 +532,21 @@ class Stream:
         else:
             allowed = "the name of a topic, a function, a TableSink or a DatabaseSink"
             raise refusal("sink", target, allowed)
-        self.processor._add("sink", made, (self.port,), name)
+        self.processor.builder.add("sink", made, (self.port,), name)
         return self.processor
 
     # ---- inside
 
     def _sink_table(self, target: TableSink, name: str | None) -> StreamProcessor:
-        nodes = self.processor._nodes
+        nodes = self.processor.builder.nodes
         others = [node.spec.target for node in nodes if isinstance(node.spec, spec.WriteTable)]
-        if any((t._place, t.table) == (target._place, target.table) for t in others):
+        if any((t.address, t.table) == (target.address, target.table) for t in others):
             raise ConfigError(f"Two sinks write to {target.table!r}; merge() them.", key="sink")
-        if not name and all(node.name != target._step_name for node in nodes):
-            name = target._step_name
+        if not name and all(node.name != step_name(target) for node in nodes):
+            name = step_name(target)
         if is_windowed := _has_windows(nodes, self.port):
-            target = target._with_windows()
-        return self._together()._step("sink", spec.WriteTable(target, is_windowed), name).processor
+            target = with_windows(target)
+        return _step(_together(self), "sink", spec.WriteTable(target, is_windowed), name).processor
 
     def _call(
         self,
@@ -587,32 +559,8 @@ class Stream:
         with_record: bool = False,
     ) -> Stream:
         _check_arguments(with_key, with_record)
-        made = spec.Call(self._callable(kind, function), apply, with_key, with_record=with_record)
-        return self._step(kind, made, name)
-
-    def _step(self, kind: str, made: Any, name: str | None) -> Stream:
-        return self._at(self.processor._add(kind, made, (self.port,), name))
-
-    def _at(self, port: Port) -> Stream:
-        return Stream(self.processor, port, self.sources, is_rekeyed=self.is_rekeyed)
-
-    def _together(self) -> Stream:
-        """Return the stream with all records of a key in one partition."""
-        if not self.is_rekeyed and len(self.sources) == 1:
-            return self
-        (stream,) = _repartitioned(self)
-        return stream
-
-    def _callable(self, what: str, function: Any) -> Any:
-        if not callable(function):
-            raise refusal(what, function, "a function")
-        return function
-
-    def _same_processor(self, others: Iterable[Stream]) -> None:
-        for other in others:
-            arguments.instance(other, Stream, "The other stream", "give one of this processor")
-        if any(other.processor is not self.processor for other in others):
-            raise Misuse("These streams belong to different processors; use one processor.source.")
+        made = spec.Call(_callable(kind, function), apply, with_key, with_record=with_record)
+        return _step(self, kind, made, name)
 
 
 @dataclass(frozen=True)
@@ -648,11 +596,11 @@ class WindowedStream:
         early_ms = None if every is None else span_ms(every, "every")
         aggregator = aggregator_of(aggregate)
         made = spec.WindowAggregate(self.kind, self.grace_ms, aggregator, self.limit, early_ms)
-        results = self.stream._together()._step("window", made, name)
+        results = _step(_together(self.stream), "window", made, name)
         if late is not None:
-            late(results._at(Port(results.port.node, 1)))
+            late(_at(results, Port(results.port.node, 1)))
         if early is not None:
-            early(results._at(Port(results.port.node, 2)))
+            early(_at(results, Port(results.port.node, 2)))
         return results
 
     def reduce(
@@ -664,7 +612,7 @@ class WindowedStream:
     ) -> Stream:
         """Return one result for each window of each key: `combine(result, value)` for each value
         after the first."""
-        self.stream._callable("reduce", combine)
+        _callable("reduce", combine)
         return self.aggregate(Reduce(combine), late=late, name=name)
 
 
@@ -683,14 +631,14 @@ class Table:
         self, function: Callable[..., Any], *, with_key: bool = False, name: str | None = None
     ) -> Table:
         """Return the rows for which the function returns true. with_key: it gets key and row."""
-        return self._live()._transformed("filter", function, with_key, name)
+        return _live(self).transformed("filter", function, with_key, name)
 
     def map(
         self, function: Callable[..., Any], *, with_key: bool = False, name: str | None = None
     ) -> Table:
         """Replace each row by the result of the function, under the same key; None leaves it out.
         with_key: it gets key and row."""
-        return self._live()._transformed("map", function, with_key, name)
+        return _live(self).transformed("map", function, with_key, name)
 
     def group_by(self, *by: keys.By | Sequence[keys.By], with_key: bool = False) -> GroupedTable:
         """Group the rows by fields, or by functions of the row (with_key: of key and row). Several
@@ -701,11 +649,6 @@ class Table:
         return GroupedTable(
             self, keys.fields_in("group_by", by[0] if len(by) == 1 else by), with_key
         )
-
-    def _live(self) -> _LiveTable:
-        processor, port = self.changes.processor, self.changes.port
-        is_text = has_message_keys(processor.topology, port)
-        return _LiveTable(processor, port, has_message_keys=is_text)
 
     def join(
         self,
@@ -729,8 +672,8 @@ class Table:
         arguments.instance(other, Table, "The other table", "give one of this processor")
         _check_how(how, "inner", "left", *(["outer"] if on is None else []))
         if on is not None or _LiveTable in (type(self), type(other)):
-            return self._live()._joined(other._live(), function, on, how, name)
-        self.changes._same_processor((other.changes,))
+            return _live(self).joined(_live(other), function, on, how, name)
+        _same_processor(self.changes, (other.changes,))
         made = spec.TableJoin(function, how)
         return Table(_joined("join", made, self.changes, other.changes, name))
 
@@ -744,9 +687,11 @@ class Table:
         name: str | None = None,
     ) -> StreamProcessor:
         """Send the changes, as `Stream.sink` does. The value of a deleted key is None."""
-        changes = self._changes_for(name or getattr(target, "_step_name", target))
         if isinstance(target, TableSink):
+            changes = self._changes_for(name or step_name(target))
             target = replace(target, key=target.key or self.key_names)
+        else:
+            changes = self._changes_for(name or target)
         return changes.sink(
             target, with_key=with_key, with_record=with_record, headers=headers, name=name
         )
@@ -767,15 +712,15 @@ class _LiveTable(Table):
         *,
         has_message_keys: bool = False,
     ) -> None:
-        self._processor, self._port, self._key_names = processor, port, key_names
-        self._input = given or specs.Input(processor._nodes[port.node].name)
-        self._has_message_keys = has_message_keys
+        self.processor, self.port, self._key_names = processor, port, key_names
+        self.input = given or specs.Input(processor.builder.nodes[port.node].name)
+        self.has_message_keys = has_message_keys
 
     # Those of `Table` read `changes`, which adds a step.
     __eq__, __hash__ = object.__eq__, object.__hash__
 
     def __repr__(self) -> str:
-        return f"<Table {self._input.lineage}>"
+        return f"<Table {self.input.lineage}>"
 
     @property
     def key_names(self) -> tuple[str, ...]:
@@ -788,42 +733,39 @@ class _LiveTable(Table):
     def _changes_for(self, sink: object) -> Stream:
         """Add the step that sends changes. It has the name of its sink, if that has one, so that
         it still knows what it has sent when a deployment replaces the table."""
-        nodes, made = self._processor._nodes, specs.TableOutput((self._input,))
-        name = f"{sink}/output" if isinstance(sink, str) else f"{self._input.lineage}/changes"
+        nodes, made = self.processor.builder.nodes, specs.TableOutput((self.input,))
+        name = f"{sink}/output" if isinstance(sink, str) else f"{self.input.lineage}/changes"
         name += "+" * sum(node.name.startswith(name) for node in nodes)
-        nodes.append(Node(len(nodes), name, made, (self._port,), is_named=True))
-        return Stream(self._processor, Port(len(nodes) - 1), frozenset([name]), is_rekeyed=False)
-
-    def _live(self) -> _LiveTable:
-        return self
+        nodes.append(Node(len(nodes), name, made, (self.port,), is_named=True))
+        return Stream(self.processor, Port(len(nodes) - 1), frozenset([name]), is_rekeyed=False)
 
     def _with(self, port: Port, given: specs.Input | None, *, is_text: bool) -> _LiveTable:
-        return _LiveTable(self._processor, port, self._key_names, given, has_message_keys=is_text)
+        return _LiveTable(self.processor, port, self._key_names, given, has_message_keys=is_text)
 
-    def _transformed(self, kind: str, function: Any, with_key: bool, name: str | None) -> Table:
+    def transformed(self, kind: str, function: Any, with_key: bool, name: str | None) -> Table:
         if not callable(function):
             raise refusal(kind, function, "a function")
         check_name("name", name or kind)
-        transforms = *self._input.transforms, specs.Transform(function, kind == "filter", with_key)
-        given = specs.Input(f"{self._input.lineage}.{name or kind}", transforms)
-        return self._with(self._port, given, is_text=self._has_message_keys)
+        transforms = *self.input.transforms, specs.Transform(function, kind == "filter", with_key)
+        given = specs.Input(f"{self.input.lineage}.{name or kind}", transforms)
+        return self._with(self.port, given, is_text=self.has_message_keys)
 
-    def _joined(
+    def joined(
         self, other: _LiveTable, function: Any, on: Any, how: str, name: str | None
     ) -> Table:
-        if other._processor is not self._processor:
+        if other.processor is not self.processor:
             raise Misuse("These tables belong to different processors; use one processor.table.")
-        is_text = other._has_message_keys or (on is None and self._has_message_keys)
+        is_text = other.has_message_keys or (on is None and self.has_message_keys)
         match = keys.as_message_key if is_text else canonical
-        left, detail = self._input._replace(match=match), how
+        left, detail = self.input._replace(match=match), how
         fields: tuple[keys.By, ...] = ()
         if on is not None:
-            fields, is_text = keys.fields_in("on", on), self._has_message_keys
-            left = self._input._replace(route=keys.route_reader(fields, self._key_names, match))
+            fields, is_text = keys.fields_in("on", on), self.has_message_keys
+            left = self.input._replace(route=keys.route_reader(fields, self._key_names, match))
             detail = f"{how} on {keys.described(fields)}"
-        inputs = left, other._input._replace(match=match)
+        inputs = left, other.input._replace(match=match)
         made = specs.LiveJoin(inputs, detail, function=function, how=how, by=fields)
-        port = self._processor._add("join", made, (self._port, other._port), name)
+        port = self.processor.builder.add("join", made, (self.port, other.port), name)
         return self._with(port, None, is_text=is_text)
 
 
@@ -846,16 +788,53 @@ class GroupedTable:
 
         As in SQL, the built-in ones ignore nulls, and all but `Count` give None without a value.
         """
-        aggregator, table, by = aggregator_of(aggregate), self._table._live(), self._by
+        aggregator, table, by = aggregator_of(aggregate), _live(self._table), self._by
         if not isinstance(aggregator, Aggregator):
             raise refusal("aggregate", aggregate, "an aggregate such as Count(), or a dict of them")
         route = keys.route_reader(by, table.key_names, with_key=self._with_key)
         detail = f"by {keys.described(by)} with {aggregator.form}"
-        inputs = (table._input._replace(route=route),)
+        inputs = (table.input._replace(route=route),)
         made = specs.GroupBy(inputs, detail, aggregate=aggregator, by=by)
-        port = table._processor._add("aggregate", made, (table._port,), name)
+        port = table.processor.builder.add("aggregate", made, (table.port,), name)
         names = tuple(field for field in by if isinstance(field, str))
-        return _LiveTable(table._processor, port, names if names == by else ())
+        return _LiveTable(table.processor, port, names if names == by else ())
+
+
+def _step(stream: Stream, kind: str, made: Any, name: str | None) -> Stream:
+    return _at(stream, stream.processor.builder.add(kind, made, (stream.port,), name))
+
+
+def _at(stream: Stream, port: Port) -> Stream:
+    return Stream(stream.processor, port, stream.sources, is_rekeyed=stream.is_rekeyed)
+
+
+def _together(stream: Stream) -> Stream:
+    """Return the stream with all records of a key in one partition."""
+    if not stream.is_rekeyed and len(stream.sources) == 1:
+        return stream
+    return _repartitioned(stream)[0]
+
+
+def _callable(what: str, function: Any) -> Any:
+    if not callable(function):
+        raise refusal(what, function, "a function")
+    return function
+
+
+def _same_processor(stream: Stream, others: Iterable[Stream]) -> None:
+    for other in others:
+        arguments.instance(other, Stream, "The other stream", "give one of this processor")
+    if any(other.processor is not stream.processor for other in others):
+        raise Misuse("These streams belong to different processors; use one processor.source.")
+
+
+def _live(table: Table) -> _LiveTable:
+    """Return a table in the form from which live tables are derived."""
+    if isinstance(table, _LiveTable):
+        return table
+    stream = table.changes
+    is_text = has_message_keys(stream.processor.topology, stream.port)
+    return _LiveTable(stream.processor, stream.port, has_message_keys=is_text)
 
 
 def _repartitioned(*streams: Stream) -> list[Stream]:
@@ -864,9 +843,9 @@ def _repartitioned(*streams: Stream) -> list[Stream]:
     ports = tuple(stream.port for stream in streams)
     # The number counts repartitions only, so other steps do not change the topic's name. A
     # deployment may choose another one: see `plan.with_stored_topics`.
-    number = 1 + sum(isinstance(node.spec, spec.Repartition) for node in processor._nodes)
-    port = processor._add("keys", spec.Repartition(), ports, f"keys-{number}")
-    topic = processor.topology.repartition_topic(processor._nodes[port.node])
+    number = 1 + sum(isinstance(node.spec, spec.Repartition) for node in processor.builder.nodes)
+    port = processor.builder.add("keys", spec.Repartition(), ports, f"keys-{number}")
+    topic = processor.topology.repartition_topic(processor.builder.nodes[port.node])
     return [
         Stream(processor, Port(port.node, output), frozenset({topic}), is_rekeyed=False)
         for output in range(len(streams))
@@ -878,7 +857,7 @@ def _joined(kind: str, made: Any, left: Stream, right: Stream, name: str | None)
     partition, so two topics have to become one."""
     if len(left.sources | right.sources) != 1 or left.is_rekeyed or right.is_rekeyed:
         left, right = _repartitioned(left, right)
-    return left._at(left.processor._add(kind, made, (left.port, right.port), name))
+    return _at(left, left.processor.builder.add(kind, made, (left.port, right.port), name))
 
 
 def _has_windows(nodes: Sequence[Node], port: Port) -> bool:
@@ -916,11 +895,3 @@ def _ttl_ms(ttl: Seconds | None) -> int | None:
 def _check_how(how: str, *allowed: str) -> None:
     if how not in allowed:
         raise refusal("how", how, ", ".join(map(repr, allowed)))
-
-
-def check_name(key: str, name: Any) -> None:
-    """Check a name that becomes a part of topic names. Raises `ConfigError`."""
-    is_right = isinstance(name, str) and name and _NAME_CHARS.issuperset(name)
-    if not is_right or (key == "application_id" and len(name) > TOPIC_NAME_CHARS_MAX):
-        allowed = f"up to {TOPIC_NAME_CHARS_MAX} letters, digits, '.', '_' and '-'"
-        raise refusal(key, name, allowed)

@@ -63,7 +63,7 @@ class LeasedMessage(Settled, persistent.LeasedMessage[PayloadT]):  # type: ignor
     __slots__ = ("_inner", "_portal")
 
     def __init__(self, portal: Portal, inner: persistent.LeasedMessage) -> None:
-        super().__init__(inner, inner._lock, inner._subscription)
+        super().__init__(inner, inner.lock, inner.subscription)
         self._portal = portal
         self._inner = inner
 

@@ -35,7 +35,7 @@ OnPartitions = Callable[[list["TopicPartition"]], object]
 
 _READING: Final[weakref.WeakKeyDictionary[Portal, Any]] = weakref.WeakKeyDictionary()
 """By the portal of each subscriber that reads in a group: that group, and a weak reference to it
-and to its inner subscriber."""
+and to its consumer."""
 
 
 def _in_thread(callback: OnPartitions | None) -> OnPartitions | None:
@@ -69,14 +69,14 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
     def _succeed_dropped(self) -> None:
         """Close the members of its group that only a message refers to, as after a notebook's cell
         has failed in its loop. With manual acknowledgements, that message may still be in use."""
-        group = self._inner._config.group_id
+        group = self._inner.consumer.config.group_id
         if group is None or self._present in _READING:
             return
         for portal in filter(None, (reference() for reference in _READING.keyrefs())):
             its_group, outer, inner = _READING[portal]
-            if its_group == group and outer() is None and getattr(inner(), "_acks_by_asking", 0):
+            if its_group == group and outer() is None and getattr(inner(), "acks_by_asking", 0):
                 portal.drop()
-        _READING[self._present] = group, weakref.ref(self), weakref.ref(self._inner)
+        _READING[self._present] = group, weakref.ref(self), weakref.ref(self._inner.consumer)
 
     healthy = probing(subscriber.Subscriber.healthy)
     lag = blocking(subscriber.Subscriber.lag)
@@ -142,7 +142,7 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
         """Give back the messages that the program has not seen, so that they do not count as
         handled, and then do the work."""
         for unseen in reversed(self._unseen):
-            self._inner._hand_out_again(unseen, None)
+            self._inner.consumer.hand_out_again(unseen, None)
         self._unseen = ()
         return await work()
 

@@ -7,7 +7,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits
-from aegis_cluster.basics.options import BOOLEAN, Kind, Options, duration, given, integer, option
+from aegis_cluster.basics.options import (
+    BOOLEAN,
+    Kind,
+    Options,
+    duration,
+    given,
+    integer,
+    option,
+    plain_value,
+)
 from aegis_cluster.config import PORT_MAX, KafkaSettings
 from aegis_cluster.node.local_cluster.free_ports import NODES_MAX
 
@@ -62,9 +71,9 @@ class KafkaOptions(Options):
 
     @property
     def settings(self) -> KafkaSettings:
-        return KafkaSettings(self.create_topics, self.partitions, self._plain("first_join"))
+        return KafkaSettings(self.create_topics, self.partitions, plain_value(self, "first_join"))
 
     def create_in(self, engine: StreamingEngine) -> None:
         """Create the topics."""
-        for name, options in self._plain("topics", {}).items():
+        for name, options in plain_value(self, "topics", {}).items():
             engine.create_topic(name, **{"partitions": self.partitions, **options})

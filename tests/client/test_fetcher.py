@@ -62,7 +62,7 @@ def test_replies_that_have_waited_for_a_slow_reader_come_in_one_poll() -> None:
             StreamingEngine.connect(node.endpoint) as engine,
             engine.subscribe("t", EARLIEST) as subscriber,
         ):
-            fetcher = subscriber._buffer.reader()
+            fetcher = subscriber.consumer.buffer.reader()
             for _ in range(2):
                 for _ in range(10):
                     before = fetcher._buffered
@@ -103,7 +103,7 @@ def test_partitions_fetched_by_separate_requests_share_one_buffer() -> None:
                 StreamingEngine.connect(node.endpoint) as engine,
                 engine.subscribe("t", EARLIEST) as subscriber,
             ):
-                fetcher = subscriber._buffer.reader()
+                fetcher = subscriber.consumer.buffer.reader()
                 for place in subscriber.assignment:
                     fetcher.hold(place, held=True)
                 await until(lambda: fetcher._asked == 0, 5)

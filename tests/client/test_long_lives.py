@@ -57,7 +57,7 @@ def test_a_client_forgets_the_partitions_of_deleted_topics():
                 await engine.create_topic("last")
                 await engine.publish("last", 1)
                 await anext(messages)
-                member = messages._membership
+                member = messages.consumer.membership
                 assert {place.topic for place in member._logs} == {"stays", "last"}
                 assert not member._revoked
             metadata = engine.cluster.metadata

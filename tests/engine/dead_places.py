@@ -119,7 +119,9 @@ async def _committed_within(engine: StreamingEngine, timeout: float) -> Any:
     subscriber = await engine.subscribe("t", config, timeout=timeout).__aenter__()
     try:
         place = TopicPartition("t", 0)
-        await subscriber._transactional.commit_within((1, 0), {place: 0}, engine.deadline(timeout))
+        await subscriber.consumer.transactional.commit_within(
+            (1, 0), {place: 0}, engine.deadline(timeout)
+        )
     finally:
         await subscriber.close()
     return []

@@ -407,7 +407,7 @@ def test_a_subscriber_that_does_not_read_buffers_little(engine_run: Run, topic: 
         async with engine.subscribe(topic, EARLIEST) as subscriber:
             first = await take(subscriber, 1)
             await engine.publish_many(topic, [1, 2, 3])
-            fetcher = subscriber._buffer.reader()
+            fetcher = subscriber.consumer.buffer.reader()
             assert fetcher._buffered <= 24 * 1024 * 1024
             rest = await take(subscriber, 122)
             assert [m.offset for m in first + rest] == list(range(123))

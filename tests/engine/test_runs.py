@@ -48,7 +48,7 @@ def test_positions_are_committed_while_slow_handlers_work(engine_run: Run, topic
 
             def is_committed() -> bool:
                 """Whether the position is that of the message in hand, and no commit is due."""
-                membership = subscriber._membership
+                membership = subscriber.consumer.membership
                 committed = list(membership._committed.values())
                 return committed == [message.offset] and not membership._dirty.is_set()
 
@@ -67,7 +67,7 @@ def test_a_loop_ends_with_the_error_that_has_ended_the_membership(
         async for message in subscriber:
             found.append(message.payload)
             if message.payload == last:
-                subscriber._membership._hear(MemberInUse("Another program has this name."))
+                subscriber.consumer.membership._hear(MemberInUse("Another program has this name."))
 
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)

@@ -19,13 +19,17 @@ INTERNAL: Final = {
     "Event": "take_place_of id_bytes",
     "EventStore": "page scan ends end_of decode decode_all info",
     "LeasedEvent": "of",
+    "LeasedMessage": "lock",
     "Leases": "ask",
     "Offset": "resolve time_ms",
     "OutboxConfig": "is_of message",
     "Position": "of as_dict",
     "ReceivedMessage": "source",
+    "StreamProcessor": "builder",
     "StreamingEngine": "deadline session",
     "SubjectKeys": "encrypt decrypt",
+    "Subscriber": "consumer",
+    "TableSink": "address",
     "World": "close",
 }
 """Methods that only the package calls."""

@@ -23,7 +23,15 @@ from aegis_cluster.background.scheduling.ticks import (
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.failure import Failure
-from aegis_cluster.basics.options import Options, duration, one_of, option, refusal, text
+from aegis_cluster.basics.options import (
+    Options,
+    duration,
+    one_of,
+    option,
+    plain_value,
+    refusal,
+    text,
+)
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_passing
@@ -101,9 +109,9 @@ class Schedule(Part):
     ) -> None:
         self.topic, self.name = arguments.name(topic), arguments.name(name, "name")
         checked = _ScheduleOptions(topic, name, cron, every, str(missed), grace or 0)
-        self._timing = Timing(cron, str(timezone), checked._plain("every", 0))
+        self._timing = Timing(cron, str(timezone), plain_value(checked, "every", 0))
         _check_timing(self._timing)
-        self._policy = Policy(missed, checked._plain("grace"))
+        self._policy = Policy(missed, plain_value(checked, "grace"))
         if isinstance(payload, Message) or callable(payload):
             raise Misuse(f"payload is {payload!r:.60}; give the value for the handler of a Worker.")
         to_row(payload, 0, key, headers)

@@ -365,7 +365,7 @@ class Mirror(FeedFollower):
     def _note_fingerprints(self, subscriber: Subscriber, polled: Sequence[ReceivedMessage]) -> None:
         for message in polled:
             partition = TopicPartition(self._feed, message.partition)
-            point = subscriber._buffer.point(partition, message.offset + 1)
+            point = subscriber.consumer.buffer.point(partition, message.offset + 1)
             self._fingerprints[message.partition, message.offset] = point.fingerprint
 
     async def _apply_or_skip(self, messages: Sequence[ReceivedMessage]) -> None:

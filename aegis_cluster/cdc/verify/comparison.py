@@ -155,7 +155,7 @@ class Comparison:
         async with self._engine.subscribe(
             self.feed, SubscribeConfig(start=Offset.EARLIEST)
         ) as subscriber:
-            if (fetcher := subscriber._buffer.fetcher) is not None:
+            if (fetcher := subscriber.consumer.buffer.fetcher) is not None:
                 fetcher.buffer_bytes_max = READ_AHEAD_BYTES
             for partition, offset in enumerate(self._next):
                 await subscriber.seek(partition, Offset.at(offset))

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import BOOLEAN, Options, duration, integer, option
+from aegis_cluster.basics.options import BOOLEAN, Options, duration, integer, option, plain_value
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
@@ -34,9 +34,9 @@ class VerifyConfig(Options):
     @property
     def wait_s(self) -> float:
         """`wait` in seconds."""
-        return float(self._plain("wait", 600_000)) / 1000
+        return float(plain_value(self, "wait", 600_000)) / 1000
 
     @property
     def every_s(self) -> float:
         """`every` in seconds."""
-        return float(self._plain("every", 86_400_000)) / 1000
+        return float(plain_value(self, "every", 86_400_000)) / 1000

@@ -139,9 +139,7 @@ class Reporter:
         if self.status.is_leaving:
             return False
         message = job.message
-        self._slots[job] = self._board.add(
-            self._queues[runner][0], message.partition, message._lock
-        )
+        self._slots[job] = self._board.add(self._queues[runner][0], message.partition, message.lock)
         self._jobs += 1
         if self._jobs == self.settings.max_jobs:
             self._leave(f"has reached --max-jobs {self._jobs}")

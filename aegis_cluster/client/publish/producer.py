@@ -25,6 +25,7 @@ from aegis_cluster.basics.options import (
     duration,
     one_of,
     option,
+    plain_value,
     size,
     text,
 )
@@ -133,9 +134,9 @@ class ProducerConfig(Options):
                 key="transactional_id",
             )
         return ProducerOptions(
-            batch_bytes=self._plain("batch_size", configured.batch_bytes),
-            buffer_bytes=self._plain("buffer_size", configured.buffer_bytes),
-            linger_s=self._plain("linger", configured.linger_ms) / 1000,
+            batch_bytes=plain_value(self, "batch_size", configured.batch_bytes),
+            buffer_bytes=plain_value(self, "buffer_size", configured.buffer_bytes),
+            linger_s=plain_value(self, "linger", configured.linger_ms) / 1000,
             compression=self.compression,
             idempotent=self.idempotent is not False and acks == "quorum",
             acks=_ACKS[acks],
@@ -143,11 +144,11 @@ class ProducerConfig(Options):
 
     def transaction_timeout_ms(self) -> int:
         """The transaction timeout in milliseconds."""
-        return int(self._plain("transaction_timeout", TRANSACTION_TIMEOUT_MS_DEFAULT))
+        return int(plain_value(self, "transaction_timeout", TRANSACTION_TIMEOUT_MS_DEFAULT))
 
     def timeout_s(self, default: float) -> float:
         """The request timeout in seconds."""
-        timeout_ms = self._plain("request_timeout")
+        timeout_ms = plain_value(self, "request_timeout")
         return default if timeout_ms is None else float(timeout_ms / 1000)
 
 

@@ -32,7 +32,8 @@ from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction
 from aegis_cluster.client.publish.many import Publication, partition_in
 from aegis_cluster.client.publish.posting import LoopPosting
-from aegis_cluster.client.read.subscriber import Subscriber, go_back_for, transactional_positions
+from aegis_cluster.client.read.consumer import go_back_for
+from aegis_cluster.client.read.subscriber import Subscriber
 from aegis_cluster.errors import (
     AegisError,
     Misuse,
@@ -223,7 +224,7 @@ class Transaction(LoopPosting, LegacyMethods):
         owner.begun(self)
         try:
             for subscriber in self._subscribers:
-                transactional_positions(subscriber).is_committed_by(owner)
+                subscriber.consumer.transactional.is_committed_by(owner)
             deadline = owner.cluster.deadline(owner.request_timeout)
             await owner.ready(deadline)
             assert owner.identity is not None
@@ -351,7 +352,7 @@ class Transaction(LoopPosting, LegacyMethods):
         hint = "give what engine.subscribe() returned"
         arguments.instance(subscriber, Subscriber, "subscriber", hint)
         accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
-        reader = transactional_positions(subscriber)
+        reader = subscriber.consumer.transactional
         reader.is_committed_by(self._owner)
         try:
             positions = reader.in_hand(unmoved=unmoved)

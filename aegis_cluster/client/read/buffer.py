@@ -75,7 +75,7 @@ class ReadBuffer:
         """Messages to deliver, in this order."""
         self._held: dict[TopicPartition, list[Block]] = {}
         """Fetched messages of partitions that are paused, or delayed by `nack(delay)`."""
-        self._delayed: dict[TopicPartition, float] = {}
+        self.delayed: dict[TopicPartition, float] = {}
         """The event loop's time at which each partition continues after `nack(delay)`."""
         self._claimed: dict[TopicPartition, int] = {}
         """With AT_MOST_ONCE, the committed position of each partition. Only messages below it are
@@ -142,7 +142,7 @@ class ReadBuffer:
             self.drop(partition)
             self.paused.discard(partition)
             self.spans.pop(partition, None)
-            self._delayed.pop(partition, None)
+            self.delayed.pop(partition, None)
         fetcher.wake()
 
     # ---- delivering
@@ -290,8 +290,8 @@ class ReadBuffer:
         self._put_first([Block.of(partition, message), *self._take_out(partition)])
         if delay is not None and delay > 0:
             until = asyncio.get_running_loop().time() + delay
-            self._delayed[partition] = max(until, self._delayed.get(partition, until))
-        if partition in self._delayed or partition in self.paused:
+            self.delayed[partition] = max(until, self.delayed.get(partition, until))
+        if partition in self.delayed or partition in self.paused:
             self._hold(partition)
 
     def _hold(self, partition: TopicPartition) -> None:
@@ -315,7 +315,7 @@ class ReadBuffer:
 
     def _continue(self, partition: TopicPartition) -> None:
         """Continue a partition, unless it is still paused or delayed."""
-        if partition in self.paused or partition in self._delayed:
+        if partition in self.paused or partition in self.delayed:
             return
         self._put_first(self._held.pop(partition, []))
         reader = self.reader()
@@ -343,7 +343,7 @@ class ReadBuffer:
         if self._blocks:
             return await self._has_schemas(deadline)
         self._pass_what_is_no_message()
-        until = [*self._delayed.values(), *([] if deadline is None else [deadline])]
+        until = [*self.delayed.values(), *([] if deadline is None else [deadline])]
         self.waits += 1
         self.is_waiting = True
         try:
@@ -390,6 +390,6 @@ class ReadBuffer:
 
     def _end_delays(self) -> None:
         now = asyncio.get_running_loop().time()
-        for partition in [partition for partition, until in self._delayed.items() if until <= now]:
-            del self._delayed[partition]
+        for partition in [partition for partition, until in self.delayed.items() if until <= now]:
+            del self.delayed[partition]
             self._continue(partition)

@@ -150,6 +150,10 @@ class Membership:
     # ---- for the subscriber
 
     @property
+    def group(self) -> str:
+        return self._config.group
+
+    @property
     def member_id(self) -> str:
         """The name of the member in its group."""
         return self._config.name

@@ -14,6 +14,7 @@ from aegis_cluster.basics.options import (
     member,
     one_of,
     option,
+    plain_value,
     text,
 )
 from aegis_cluster.client.message import OFFSET, Offset
@@ -131,7 +132,7 @@ class SubscribeConfig(Options):
 
     def session_timeout_ms(self, default_ms: int) -> int:
         """The session timeout in milliseconds."""
-        return int(self._plain("session_timeout", default_ms))
+        return int(plain_value(self, "session_timeout", default_ms))
 
 
 class SubscribeOptions(TypedDict, total=False):

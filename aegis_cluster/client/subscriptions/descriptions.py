@@ -18,6 +18,7 @@ from aegis_cluster.basics.options import (
     member,
     one_of,
     option,
+    plain_value,
 )
 from aegis_cluster.client.connection.coordinators import ask_all
 from aegis_cluster.client.message import OFFSET, Offset, ReceivedMessage
@@ -88,7 +89,7 @@ class PersistentConfig(Options):
     @property
     def ack_timeout_ms(self) -> int:
         """The `ack_timeout` in milliseconds."""
-        return int(self._plain("ack_timeout"))
+        return int(plain_value(self, "ack_timeout"))
 
     @property
     def rules(self) -> Rules:

@@ -100,33 +100,35 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     `ack_timeout` has passed, or because the message was settled before.
     """
 
-    __slots__ = ("_lock", "_subscription")
+    __slots__ = ("lock", "subscription")
 
     def __init__(
         self, record: ReceivedMessage, lease: MessageLock, subscription: PersistentSubscription
     ) -> None:
         super().__init__(*record._made_of())
-        self._lock = lease  # the argument has its name from release 0.1.0
-        self._subscription = subscription
+        self.lock = lease  # the argument has its name from release 0.1.0
+        """The lock that this consumer holds. It is for this package."""
+        self.subscription = subscription
+        """The subscription that has delivered it."""
 
     @property
     def delivery_count(self) -> int:
         """The number of times that an application has got this message, including this one.
         Failures do not reset it."""
-        return self._lock.deliveries
+        return self.lock.deliveries
 
     @property
     def _is_last_attempt(self) -> bool:
         """Whether a failure of this attempt makes it a dead letter, or parks it. After a change of
         `max_deliveries`, or the replay of a message that was given up early, it may be wrong."""
-        consumer = self._subscription._consumer
+        consumer = self.subscription._consumer
         most = consumer.opened.rules.max_deliveries if consumer else 0
         return bool(most) and self.delivery_count % most == 0
 
     async def ack(self, *, timeout: Timeout = None) -> None:
         """Mark the message as handled, so that it is never delivered again."""
         # The acknowledgement is sent even if the caller is cancelled.
-        await asyncio.shield(self._subscription._settled(ACK, [self._lock], timeout))
+        await asyncio.shield(self.subscription._settled(ACK, [self.lock], timeout))
 
     async def nack(
         self,
@@ -143,15 +145,15 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         reason: a text or an exception, for the dead letter. retry: False: this was its last
         attempt.
         """
-        await self._subscription.nack(self, delay, reason=reason, retry=retry, timeout=timeout)
+        await self.subscription.nack(self, delay, reason=reason, retry=retry, timeout=timeout)
 
     async def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
         """Put the message aside for manual inspection. `replay_parked` delivers it again."""
-        await self._subscription.park(self, reason, timeout=timeout)
+        await self.subscription.park(self, reason, timeout=timeout)
 
     async def extend(self, *, timeout: Timeout = None) -> None:
         """Extend the lock, so that it ends one `ack_timeout` from now."""
-        await self._subscription.extend(self, timeout=timeout)
+        await self.subscription.extend(self, timeout=timeout)
 
 
 class _MessageInThread(LeasedMessage):
@@ -160,7 +162,7 @@ class _MessageInThread(LeasedMessage):
     __slots__ = ("_loop",)
 
     def __init__(self, message: LeasedMessage) -> None:
-        super().__init__(message, message._lock, message._subscription)
+        super().__init__(message, message.lock, message.subscription)
         self._loop = asyncio.get_running_loop()
 
     @staticmethod
@@ -506,7 +508,7 @@ class PersistentSubscription(Generic[ModelT]):
             raise Misuse(f"delay = {delay}: a message may wait for 0 s to 30 days (2592000).")
         if delay_ms and self._consumer is not None:
             messages = [messages] if isinstance(messages, LeasedMessage) else list(messages)
-            locks = [message._lock for message in messages]
+            locks = [message.lock for message in messages]
             deadline = self._session.deadline(timeout)
             await check_delay(
                 self._consumer.calls, self._consumer.reader, locks, delay_ms, deadline
@@ -525,18 +527,18 @@ class PersistentSubscription(Generic[ModelT]):
     def _put_back(self, messages: Iterable[LeasedMessage]) -> None:
         """Take back messages that the program has not seen, and deliver them first."""
         if self._consumer is not None:
-            self._consumer.put_back([(message._lock, message) for message in messages])
+            self._consumer.put_back([(message.lock, message) for message in messages])
 
     def _lose(self, message: LeasedMessage) -> None:
         """Take back a message that the program cannot get, because retention has removed it."""
         if self._consumer is not None:
-            self._consumer.lose([message._lock])
+            self._consumer.lose([message.lock])
 
     async def _settle(self, decision: Decision, messages: Several, timeout: Timeout) -> None:
         if isinstance(messages, LeasedMessage):
-            locks = [messages._lock]
+            locks = [messages.lock]
         else:
-            locks = list(dict.fromkeys(message._lock for message in messages))
+            locks = list(dict.fromkeys(message.lock for message in messages))
         at_once = most_at_once(decision)
         settling = [
             self._settled(decision, locks[start : start + at_once], timeout)

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks, meanwhile, watch
-from aegis_cluster.basics.options import Options, duration, integer, option
+from aegis_cluster.basics.options import Options, duration, integer, option, plain_value
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client import tracing
@@ -157,10 +157,10 @@ class Runner:
         self._handler = handler
         self._for_thread = for_thread
         self._threads = None if is_async(handler) else Threads()
-        self._concurrency: int = config._plain("concurrency", 1)
-        self.time_limit_s: float = config._plain("time_limit", math.inf) / 1000
+        self._concurrency: int = plain_value(config, "concurrency", 1)
+        self.time_limit_s: float = plain_value(config, "time_limit", math.inf) / 1000
         first_s, longest_s = (
-            config._plain(n, 0) / 1000 for n in ("retry_delay", "max_retry_delay")
+            plain_value(config, n, 0) / 1000 for n in ("retry_delay", "max_retry_delay")
         )
         self.retries = Backoff(first_s, max(first_s, longest_s))
         self._watcher = WATCHER.get()
@@ -352,11 +352,11 @@ class Runner:
 
     def _begin(self, messages: Sequence[Any], *, is_suspect: bool = False) -> None:
         if self._stopping.is_set() or self._isolation.owner not in (None, self):
-            self._consumer.give_back([message._lock for message in messages])
+            self._consumer.give_back([message.lock for message in messages])
             return
         threads = threading.enumerate()
         for message in messages:
-            job = self._held[message._lock] = Job(message, threads)
+            job = self._held[message.lock] = Job(message, threads)
             self._running[job] = None
             job.task = self._handlers.start_awaited(self._work(job, is_suspect))
 
@@ -401,7 +401,7 @@ class Runner:
         if job in self._running:
             self._end(job, error)
         elif not self._is_aborted and self._stuck.pop(job, False):
-            self._held[job.message._lock], self._running[job] = job, None
+            self._held[job.message.lock], self._running[job] = job, None
             self._end(job, error)
         del job.task  # its context refers to the job, and a cycle would need the collector
 
@@ -418,7 +418,7 @@ class Runner:
     async def _is_counted(self, job: Job) -> bool:
         """Have the coordinator count an attempt before it ends this process."""
         try:
-            await self._settle(EXTEND, [job.message._lock])
+            await self._settle(EXTEND, [job.message.lock])
         except AegisError:
             return False
         return True
@@ -446,11 +446,11 @@ class Runner:
         elif error is not None:
             self._settling.start(self._fail(job, error))
         elif job.is_settled:
-            self._forget([job.message._lock])
+            self._forget([job.message.lock])
         else:
             if not self._done:
                 self._loop.call_soon(self._acknowledge)
-            self._done.append(job.message._lock)
+            self._done.append(job.message.lock)
 
     def _tell_end(self, job: Job) -> None:
         if self._watcher is not None:
@@ -487,11 +487,11 @@ class Runner:
             if not (job.is_settled and isinstance(refusal, LockLost)):
                 log.warning("The failure of the job %s may not be stored. %s", job, refusal)
         finally:
-            self._forget([message._lock])
+            self._forget([message.lock])
 
     def _give_back(self, job: Job) -> None:
-        self._consumer.give_back([job.message._lock])
-        self._forget([job.message._lock])
+        self._consumer.give_back([job.message.lock])
+        self._forget([job.message.lock])
 
     def _forget(self, locks: Iterable[MessageLock]) -> None:
         for lock in locks:
@@ -530,7 +530,7 @@ class Runner:
         if self._stuck[job]:
             text = "The job %s does not end after its time_limit, and stays locked until it does."
             log.warning(text, job, exc_info=error)
-            self._forget([job.message._lock])
+            self._forget([job.message.lock])
         else:
             self._changed.set()
             self._settling.start(self._fail(job, error))
@@ -545,7 +545,7 @@ class Runner:
         return rules.ordered or job.message.delivery_count != rules.max_deliveries
 
     def _stuck_locks(self) -> list[MessageLock]:
-        return [job.message._lock for job, is_locked in self._stuck.copy().items() if is_locked]
+        return [job.message.lock for job, is_locked in self._stuck.copy().items() if is_locked]
 
     def _locks_at(self, now: float) -> list[MessageLock]:
         """The locks to extend. This runs in another thread."""

@@ -13,6 +13,7 @@ from msgspec import Struct, field
 
 from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.deployments.functions import digest_of
+from aegis_cluster.stream.sinks.table_sink import address_digest
 from aegis_cluster.stream.tables.specs import (
     DERIVED,
     CapturedTable,
@@ -157,7 +158,7 @@ def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
 
 def _digest(node: Node) -> str:
     if isinstance(node.spec, WriteTable):
-        return node.spec.target._place_digest
+        return address_digest(node.spec.target)
     return digest_of(node.spec) if is_derived(node.spec) else ""
 
 

@@ -47,12 +47,12 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
 
     sink, app = node.spec.target, topology.application_id
     blank = f"The database of {node.name} lacks the rows that {app} has written to {sink.table}."
-    if not sink._place.is_postgres and not os.path.exists(path := sink._place.place):
+    if not sink.address.is_postgres and not os.path.exists(path := sink.address.place):
         if not os.path.isdir(directory := os.path.dirname(path) or "."):
             raise SourceError(f"There is no directory {directory}; create it.")
         report.blank[node.name] = blank
         return
-    with closing(table_writer.target_of(sink._place)) as target:
+    with closing(table_writer.target_of(sink.address)) as target:
         target.open_to_read()
         with target.reading():
             offsets = table_writer.offsets_of(target, sink, app)
@@ -91,7 +91,7 @@ def _check_columns(topology: Topology, node: Node, target: Any) -> None:
     if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
         return
     table = topology.nodes[output.inputs[0].node].spec
-    if isinstance(table, GroupBy) and sink._place.is_postgres:
+    if isinstance(table, GroupBy) and sink.address.is_postgres:
         from aegis_cluster.stream.sinks.sql_types import is_own
 
         names = table.aggregate.parts if isinstance(table.aggregate, Together) else ()

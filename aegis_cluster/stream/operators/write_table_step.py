@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.limits import KIB
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS
+from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, check_name, row_of
 from aegis_cluster.stream.stores.state import key_bytes, time_bytes
 from aegis_cluster.stream.tables.shapes import A_FUNCTION, Shapes
 from aegis_cluster.wire.values import pack, pack_record, plain_key, unpack
@@ -72,7 +72,7 @@ class WriteTableStep(Step):
                 if is_array and type(key) is tuple:
                     key = (key,)
                 window = self._window(batch, at) if self.is_windowed else {}
-                self._add(key, self.sink._row(key, value, window), window)
+                self._add(key, row_of(self.sink, key, value, window), window)
             except Exception as error:  # noqa: BLE001 - keys and values are the user's
                 self.context.failed(self.node, batch.origins[at], error, batch.window_at(at))
             if self._size >= PAGE_BYTES:
@@ -86,7 +86,7 @@ class WriteTableStep(Step):
     def _add(self, key: Any, row: dict[str, Any] | None, window: dict[str, Any]) -> None:
         new = [name for name in row or () if name not in self._nulls]
         for name in new:
-            self.sink._check_name("column", name)
+            check_name("column", name)
         entry = key_bytes(key) + (pack([*window.values()]) if window else b"")
         change = self._changes[entry] = pack_record([key, row])
         self._nulls |= dict.fromkeys(new)

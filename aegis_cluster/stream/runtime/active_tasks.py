@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import Point
-from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import Corruption, MemberFenced
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
@@ -231,19 +230,16 @@ class ActiveTasks(dict[TopicPartition, Task]):
     def next_fill(self, subscriber: Subscriber) -> FillTask | None:
         """End the fills that are committed, and return the one that is furthest behind."""
         # If the subscriber has to go back, the next poll does that first.
-        if (
-            not self.layout.deployment.fill.topics
-            or transactional_positions(subscriber).must_go_back
-        ):
+        if not self.layout.deployment.fill.topics or subscriber.consumer.transactional.must_go_back:
             return None
         fills = []
         for partition in sorted(
-            self.keys() & subscriber._buffer.paused - subscriber._buffer.coming
+            self.keys() & subscriber.consumer.buffer.paused - subscriber.consumer.buffer.coming
         ):
             self.touch(partition)
             if not isinstance(task := self[partition], FillTask):
                 if not task.rebuild.is_active:
-                    subscriber._buffer.resume(partition)
+                    subscriber.consumer.buffer.resume(partition)
             elif self.offsets.to_fill(partition) is None:
                 self[partition] = self._task(partition, self.stores.get(partition))
             elif not task.is_done:

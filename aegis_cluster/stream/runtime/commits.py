@@ -11,7 +11,6 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.names import made
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.transaction import Transaction, TransactionOutcome
-from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import MemberFenced, OutcomeUnknown, TransactionAborted
 from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MAX,
@@ -159,7 +158,7 @@ class Committer:
                 await transaction.send_many(topic, messages, partition=number)
             else:
                 sent[topic, number] = await transaction._send_encoded(topic, rows, partition=number)
-        positions = transactional_positions(self._subscriber)
+        positions = self._subscriber.consumer.transactional
         await tasks.offsets.send(transaction, tasks, positions.in_hand(unmoved=True))
         await tasks.offsets.send_written(transaction, tasks.rows_written)
         for lost in tasks.cycle.changed.difference(positions.in_hand(unmoved=True)):

@@ -13,7 +13,6 @@ import logging
 from typing import TYPE_CHECKING
 
 from aegis_cluster.client.read.offsets import offsets_of
-from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
@@ -50,10 +49,10 @@ class EndOfInput:
 
     async def advance(self, subscriber: Subscriber, now_ms: int) -> bool:
         """Close the tasks that are at their end. Returns whether all tasks have finished."""
-        if transactional_positions(subscriber).must_go_back:
+        if subscriber.consumer.transactional.must_go_back:
             return False
         await self._find_ends()
-        for source, position in subscriber._buffer.positions().items():
+        for source, position in subscriber.consumer.buffer.positions().items():
             task = self._tasks.get(source)
             if task is None or source not in self._ends or isinstance(task, FillTask):
                 continue
@@ -64,8 +63,12 @@ class EndOfInput:
                 continue
             is_at_end = position >= self._ends[source] and not task.has_more_to_do
             # Later records stay for the next run, where most of them are not late.
-            if is_at_end != (source in subscriber._buffer.paused):
-                (subscriber._buffer.pause if is_at_end else subscriber._buffer.resume)(source)
+            if is_at_end != (source in subscriber.consumer.buffer.paused):
+                (
+                    subscriber.consumer.buffer.pause
+                    if is_at_end
+                    else subscriber.consumer.buffer.resume
+                )(source)
             if is_at_end:
                 await self._finish(task, now_ms)
         left = [str(task) for task in self._writers if str(task) not in self._finished]

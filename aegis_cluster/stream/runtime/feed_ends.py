@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import AegisError, InvalidTopic
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.backlog import Backlog
@@ -56,8 +55,8 @@ class FeedEnds:
                 consistency.is_settled = False
             if consistency.is_settled or isinstance(task, FillTask):
                 self._warn_at.pop(source, None)
-            elif is_time and not transactional_positions(subscriber).must_go_back:
-                await self._settle(task, subscriber._buffer.positions().get(source, -1))
+            elif is_time and not subscriber.consumer.transactional.must_go_back:
+                await self._settle(task, subscriber.consumer.buffer.positions().get(source, -1))
                 self._warn(task, now)
         if is_time:
             self._ask_at = self._cluster.now() + ASK_EVERY_S

@@ -11,7 +11,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.application import Application
@@ -36,7 +35,7 @@ class KeyMoves:
 
     async def tend(self, subscriber: Subscriber) -> None:
         now = self._tasks.engine.cluster.now()
-        if now < self._ask_at or transactional_positions(subscriber).must_go_back:
+        if now < self._ask_at or subscriber.consumer.transactional.must_go_back:
             return
         self._ask_at = now + ASK_EVERY_S
         for task in self._tasks.values():

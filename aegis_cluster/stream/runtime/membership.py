@@ -58,7 +58,7 @@ class Membership:
         self._tasks, self._committer = tasks, committer
         tasks.member = self
         self._engine, self._group = tasks.engine, tasks.application_id
-        self._subscriber: Subscriber | None = None
+        self.subscriber: Subscriber | None = None
         self._patience: asyncio.Timeout | None = None
         """The timeout of the current wait, which `stop` ends early."""
         self.started = asyncio.Event()
@@ -92,9 +92,9 @@ class Membership:
 
     async def confirm(self, partition: TopicPartition) -> None:
         """Ask the group whether this worker still has a partition. Raises `MemberFenced`."""
-        if self._subscriber is None or self._subscriber._membership is None:
+        if self.subscriber is None or self.subscriber.consumer.membership is None:
             raise MemberFenced("This worker is leaving its group.")
-        await self._subscriber._membership.confirm(partition, self._engine.deadline(None))
+        await self.subscriber.consumer.membership.confirm(partition, self._engine.deadline(None))
 
     def fail(self, error: BaseException) -> None:
         self.failure.report(error)
@@ -127,10 +127,12 @@ class Membership:
             delivery_mode="exactly_once",
             session_timeout=self._session_timeout(),
         )
-        subscriber._failure = Failure(f"The consumer of {self._group}", LOG)  # `run` handles it
-        subscriber._buffer.fields = needed_fields(topology)
+        subscriber.consumer.failure = Failure(
+            f"The consumer of {self._group}", LOG
+        )  # `run` handles it
+        subscriber.consumer.buffer.fields = needed_fields(topology)
         subscriber.on_assigned, subscriber.on_revoked = self._assigned, self._revoked
-        self._subscriber, producer = subscriber, self._committer.connect(subscriber)
+        self.subscriber, producer = subscriber, self._committer.connect(subscriber)
         try:
             await self.until_stopped(producer.__aenter__())
             await self.until_stopped(subscriber.__aenter__())
@@ -138,7 +140,7 @@ class Membership:
                 self.started.set()
                 await work(subscriber)
         finally:
-            self._subscriber = None
+            self.subscriber = None
             subscriber.on_revoked = None  # processed records were committed above, or must not be
             with suppress(AegisError):
                 await subscriber.close()
@@ -187,9 +189,9 @@ class Membership:
         pauses = Pauses(START_BACKOFF)
         while not self.is_stopping and partition not in self._tasks:
             try:
-                if self._subscriber is None:
+                if self.subscriber is None:
                     raise MemberFenced("This worker is leaving its group.")
-                await self._tasks.start(partition, self._subscriber)
+                await self._tasks.start(partition, self.subscriber)
             except MemberFenced as error:
                 self.broken = error
                 return

@@ -218,8 +218,10 @@ class OwnOffsets:
         if has_gap and not is_free:  # its streams would miss records, too
             await _require_continuity(self._app, partition, Point(offset))
         if offset != group.offset:
-            assert subscriber._membership is not None
-            await subscriber._membership.move(partition, offset, self._app.engine.deadline(None))
+            assert subscriber.consumer.membership is not None
+            await subscriber.consumer.membership.move(
+                partition, offset, self._app.engine.deadline(None)
+            )
             LOG.warning(
                 "The committed offset of %s in %s was %d, which does not fit its state, so it"
                 " resumes at %d. `aegis stream reset %s` moves offsets and state together.",

@@ -17,7 +17,6 @@ from msgspec import structs
 from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.client.read.message_batch import Block
-from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import table_feeds
@@ -52,7 +51,7 @@ class _Known:
 
 def _is_revoked(task: Task, subscriber: Subscriber) -> bool:
     """The group may take a partition during any wait, though its task ends only later."""
-    return subscriber._buffer.position(task.source) is None
+    return subscriber.consumer.buffer.position(task.source) is None
 
 
 class Rebuilds:
@@ -74,9 +73,9 @@ class Rebuilds:
         if self._is_guarded and not active and self._engine.cluster.now() >= self._guard_at:
             await self.lift_guard()
         # If the subscriber has to go back, the next poll does that first.
-        if not active or transactional_positions(subscriber).must_go_back:
+        if not active or subscriber.consumer.transactional.must_go_back:
             return False
-        is_busy, buffer = False, subscriber._buffer
+        is_busy, buffer = False, subscriber.consumer.buffer
         self._is_time = self._engine.cluster.now() >= self._look_at
         for task in active:
             position = None if task.source in buffer.coming else buffer.position(task.source)
@@ -98,7 +97,7 @@ class Rebuilds:
         if _is_revoked(task, subscriber):
             return False
         if task.rebuild.is_pausing:
-            subscriber._buffer.pause(task.source)  # a catalog may begin a load at any time
+            subscriber.consumer.buffer.pause(task.source)  # a catalog may begin a load at any time
             self._tasks.touch(task.source)
         if progress.stale:
             cycle.records += work.delete_stale(task)
@@ -185,11 +184,11 @@ class Rebuilds:
 
     async def _catch_up(self, task: Task, subscriber: Subscriber, position: int) -> None:
         progress, known = task.rebuild.progress, self._known[task]
-        if task.source in subscriber._buffer.paused:
+        if task.source in subscriber.consumer.buffer.paused:
             # After a refused commit, the task would have earlier work to do again.
             if task.source in self._tasks.cycle.changed:
                 return
-            subscriber._buffer.resume(task.source)
+            subscriber.consumer.buffer.resume(task.source)
         if (load := progress.load) is not None:
             if load.until is None or position < load.until:
                 return

@@ -25,7 +25,7 @@ def report_of(topology: Topology, settings: ProcessorSettings) -> Report:
     specs, writes = [node.spec for node in topology.nodes], topology.sink_topics
     if settings.on_error == "dead_letter":
         writes = [*writes, settings.dead_letter_topic(topology.application_id)]
-    sinks = {name_of(spec.target._place) for spec in specs if isinstance(spec, WriteTable)}
+    sinks = {name_of(spec.target.address) for spec in specs if isinstance(spec, WriteTable)}
     for target in (spec.target for spec in specs if isinstance(spec, WriteRows)):
         sinks.add(name_of(getattr(target, "connect", target)))
     return Report(

@@ -50,7 +50,7 @@ class JoinOrder:
         wanted = max([self._board.wanted, *(task.wanted for task in tasks.values())])
         stamps = {p: task.context.stamp for p, task in tasks.items() if task.is_stamping_source}
         await self._find_ends(self._ends.lacking(stamps, wanted), wanted)
-        for partition, stamp in self._ends.reached(subscriber._buffer.positions()).items():
+        for partition, stamp in self._ends.reached(subscriber.consumer.buffer.positions()).items():
             tasks[partition].reach(stamp)
             tasks.cycle.add(tasks[partition])
         waits = {task.name: task.held.awaited for task in tasks.values() if task.held}

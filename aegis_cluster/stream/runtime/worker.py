@@ -19,7 +19,6 @@ from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
-from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.client.session import Work
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange
 from aegis_cluster.ids import TopicPartition
@@ -246,7 +245,8 @@ class Worker(Work):
     # ---- for tests of applications
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
-        if self._paused or not await is_caught_up(self._member._subscriber, ends):
+        subscriber = self._member.subscriber
+        if self._paused or subscriber is None or not await is_caught_up(subscriber.consumer, ends):
             return self._paused
         tasks = self._tasks.values()
         if self._tasks.cycle.changed or Databases.unwritten(tasks):
@@ -314,7 +314,7 @@ class Worker(Work):
                 if member.broken is not None:
                     raise member.broken
                 await self._tasks.look_for_lost_rows()
-                if not (self._paused or transactional_positions(subscriber).must_go_back):
+                if not (self._paused or subscriber.consumer.transactional.must_go_back):
                     await self._tasks.follow_catalogs()
                 is_paused = not await self._table_sinks.write() or self._paused
                 is_joining = bool(self._tasks.layout.ordered) and not is_paused
@@ -324,7 +324,7 @@ class Worker(Work):
                     await self._time.advance(subscriber, is_paused=is_paused, was_blocked=stall)
                     committer.notices.tell(now())
                     tick_at, self._ticks = now() + TICK_S, self._ticks + 1
-                is_behind = not is_paused and subscriber._buffer.has_more
+                is_behind = not is_paused and subscriber.consumer.buffer.has_more
                 is_due = partial(committer.is_due, is_behind=is_behind)
                 # A stop may have interrupted the subscriber on its way back to the last commit.
                 if is_joining and not member.is_stopping and (is_tick or is_due(now())):
@@ -353,7 +353,7 @@ class Worker(Work):
         elif batch := await self._poll(subscriber, 0 if due or fill or is_rebuilding else POLL_S):
             self._time.newest_ms = max(self._time.newest_ms, batch.columns.appended_ms or 0)
             fetcher, source = (
-                subscriber._buffer.reader(),
+                subscriber.consumer.buffer.reader(),
                 TopicPartition(batch.topic, batch.partition),
             )
             await tasks.process(batch, fetcher.position(source) if fetcher.reads(source) else 0)

@@ -69,73 +69,76 @@ class TableSink:
         if not isinstance(self.columns, Mapping):
             raise refusal("columns", self.columns, "a dict of SQL types by column")
         for name, kind in self.columns.items():
-            self._check_name("columns", name)
+            check_name("columns", name)
             if not isinstance(kind, str) or not _TYPE.fullmatch(kind):
                 raise refusal("columns", kind, "an SQL type, such as 'numeric(12, 2)'")
         key = tuple(self.key) if isinstance(self.key, list | tuple) else (self.key,)
         object.__setattr__(self, "key", key)
         named = [("table", self.table), ("value", self.value), ("schema", self.schema)]
         for option, name in [*named, *(("key", name) for name in key)]:
-            self._check_name(option, name)
+            check_name(option, name)
         if len({*key}) < len(key):
             raise refusal("key", key, "different columns")
 
     @cached_property
-    def _place(self) -> Address:
+    def address(self) -> Address:
+        """Where the database is, however `database` names it."""
         address = Address.of(self.database)
         assert address is not None
         return address._replace(schema=chosen(self.schema) or address.schema)
 
-    @property
-    def _place_digest(self) -> str:
-        """Tells addresses apart. It is too short to tell anything about a password."""
-        return blake2b(repr(tuple(self._place)).encode(), digest_size=2).hexdigest()
 
-    @property
-    def _step_name(self) -> str:
-        """The default name of its step, which stays when other steps are added."""
-        return "sink." + re.sub(r"[^A-Za-z0-9._]", lambda odd: f"-{ord(odd[0]):x}", self.table)
+def address_digest(sink: TableSink) -> str:
+    """Tells addresses apart. It is too short to tell anything about a password."""
+    return blake2b(repr(tuple(sink.address)).encode(), digest_size=2).hexdigest()
 
-    def _with_windows(self) -> TableSink:
-        """Return the sink for results of windows, whose key has their bounds."""
-        has_start = not self.key or WINDOW_COLUMNS[0] in self.key
-        return (
-            self if has_start else replace(self, key=[*dict.fromkeys((*self.key, *WINDOW_COLUMNS))])
-        )
 
-    def _check_name(self, what: str, name: object) -> None:
-        is_text = isinstance(name, str) and name.isprintable()
-        if not is_text or not 0 < len(str(name).encode()) <= _NAME_BYTES_MAX:
-            raise refusal(what, name, f"a name of 1 to {_NAME_BYTES_MAX} bytes")
+def step_name(sink: TableSink) -> str:
+    """The default name of its step, which stays when other steps are added."""
+    return "sink." + re.sub(r"[^A-Za-z0-9._]", lambda odd: f"-{ord(odd[0]):x}", sink.table)
 
-    def _row(self, key: Any, value: Any, window: Mapping[str, Any] = {}) -> dict[str, Any] | None:
-        """Return the columns of a value; None deletes its row. window: the columns of its window.
-        Raises what is wrong with it."""
-        value = fields_of(value) if is_model(type(value)) else value
-        row = value if isinstance(value, dict | None) else {self.value: value}
-        if window:
-            row = {**window, **(row or {})}
-        if self.key:
-            key_columns([name for name in self.key if name not in window], key, row)
-        self._check_values([key, row])
-        for item in (row or {}).values():
-            if not isinstance(item, (str, int, float, NoneType)) and type_of(item) is None:
-                as_json(item)  # after the commit, a failure could not be skipped
-        return row
 
-    def _check_values(self, values: Iterable[Any]) -> None:
-        for value in values:
-            if isinstance(value, str):
-                if "\0" in value and self._place.is_postgres:
-                    raise UnsupportedPayload(f"PostgreSQL cannot store the NUL in {value!r:.80}.")
-            elif isinstance(value, dict):
-                self._check_values((*value, *value.values()))
-            elif isinstance(value, (list, tuple)):
-                self._check_values(value)
-            elif value is UNCHANGED:
-                raise UnsupportedPayload(
-                    "A value is UNCHANGED. Read its table with processor.table()."
-                )
+def with_windows(sink: TableSink) -> TableSink:
+    """Return the sink for results of windows, whose key has their bounds."""
+    has_start = not sink.key or WINDOW_COLUMNS[0] in sink.key
+    return sink if has_start else replace(sink, key=[*dict.fromkeys((*sink.key, *WINDOW_COLUMNS))])
+
+
+def check_name(what: str, name: object) -> None:
+    is_text = isinstance(name, str) and name.isprintable()
+    if not is_text or not 0 < len(str(name).encode()) <= _NAME_BYTES_MAX:
+        raise refusal(what, name, f"a name of 1 to {_NAME_BYTES_MAX} bytes")
+
+
+def row_of(
+    sink: TableSink, key: Any, value: Any, window: Mapping[str, Any] = {}
+) -> dict[str, Any] | None:
+    """Return the columns of a value; None deletes its row. window: the columns of its window.
+    Raises what is wrong with it."""
+    value = fields_of(value) if is_model(type(value)) else value
+    row = value if isinstance(value, dict | None) else {sink.value: value}
+    if window:
+        row = {**window, **(row or {})}
+    if sink.key:
+        key_columns([name for name in sink.key if name not in window], key, row)
+    _check_values(sink, [key, row])
+    for item in (row or {}).values():
+        if not isinstance(item, (str, int, float, NoneType)) and type_of(item) is None:
+            as_json(item)  # after the commit, a failure could not be skipped
+    return row
+
+
+def _check_values(sink: TableSink, values: Iterable[Any]) -> None:
+    for value in values:
+        if isinstance(value, str):
+            if "\0" in value and sink.address.is_postgres:
+                raise UnsupportedPayload(f"PostgreSQL cannot store the NUL in {value!r:.80}.")
+        elif isinstance(value, dict):
+            _check_values(sink, (*value, *value.values()))
+        elif isinstance(value, (list, tuple)):
+            _check_values(sink, value)
+        elif value is UNCHANGED:
+            raise UnsupportedPayload("A value is UNCHANGED. Read its table with processor.table().")
 
 
 def as_json(value: Any, *, is_document: bool = False) -> str:

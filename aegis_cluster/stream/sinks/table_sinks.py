@@ -46,12 +46,12 @@ class Databases:
         from aegis_cluster.stream.sinks.table_writer import TableWriter  # it imports all of CDC
 
         has_lost = False
-        for place in dict.fromkeys(step.sink._place for step in steps):
+        for place in dict.fromkeys(step.sink.address for step in steps):
             if place not in self._writers:
                 self._writers[place] = TableWriter(
                     place, self._application, self._histories, self._recent
                 )
-            some = [step for step in steps if step.sink._place == place]
+            some = [step for step in steps if step.sink.address == place]
             has_lost |= await self._writers[place].write(some, confirm)
         return has_lost
 
@@ -94,7 +94,7 @@ class TableSinks:
         if is_last or self._now() >= self._look_at:
             self._look_at = self._now() + positions.LOOK_S
             self._suspects = {
-                s for s in every if s in self._suspects or s.sink._place.is_postgres or is_last
+                s for s in every if s in self._suspects or s.sink.address.is_postgres or is_last
             }
         steps = [step for step in every if step.written < step.end or step in self._suspects]
         # While a task has uncommitted changes, so may its pages.

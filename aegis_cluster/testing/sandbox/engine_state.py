@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from aegis_cluster.client.read.consumer import TopicConsumer
 from aegis_cluster.client.read.idle import is_caught_up
-from aegis_cluster.client.read.subscriber import Subscriber
 from aegis_cluster.client.session import Work
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
 
@@ -42,10 +42,10 @@ async def state_of(session: Session, ends: Mapping[TopicPartition, int]) -> Engi
             )
             if user._runner and user._runner.is_busy:  # a handler may go on after its `ack`
                 state.busy.append(f"a job of {user.topic}")
-        elif function and isinstance(user, Subscriber):
+        elif function and isinstance(user, TopicConsumer):
             if not await is_caught_up(user, ends):
                 state.busy.append(function)
-            due_s = min(user._buffer._delayed.values(), default=math.inf)
+            due_s = min(user.buffer.delayed.values(), default=math.inf)
             state.due_ms = min(state.due_ms, 1000 * (due_s - session.cluster.now()))
         elif function and isinstance(user, Work) and not await user.is_idle(ends):
             state.busy.append(function)
@@ -60,6 +60,6 @@ async def pass_event_time(session: Session) -> None:
 async def skip(session: Session, ms: int) -> None:
     """Shorten the delays of `nack` that subscribers keep themselves."""
     for user in session.users:
-        if isinstance(user, Subscriber) and (delayed := user._buffer._delayed):
+        if isinstance(user, TopicConsumer) and (delayed := user.buffer.delayed):
             delayed |= {partition: due_s - ms / 1000 for partition, due_s in delayed.items()}
-            user._buffer.reader().wake()
+            user.buffer.reader().wake()

@@ -27,7 +27,7 @@ def the_first_failure_of_a_job_is_its_last(patch):
         try:
             await job.message.nack(reason=error, retry=False)
         finally:
-            self._forget([job.message._lock])
+            self._forget([job.message.lock])
 
     patch.setattr(Runner, "_fail", fail)
 

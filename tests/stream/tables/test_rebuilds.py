@@ -155,10 +155,10 @@ def test_a_paused_worker_reads_its_tables_again_after_a_gap(shop):
     running = shop.start(report(shop))
     shop.until("it is right", lambda: shown(shop) == REVENUE)
     shop.run(running.pause())
-    running._member._subscriber.pause()  # or it would fetch the changes in time
+    running._member.subscriber.pause()  # or it would fetch the changes in time
     capture(shop, NO_GHANA)
     shop.expire("shop")
-    running._member._subscriber.resume()
+    running._member.subscriber.resume()
     with connector(shop):
         shop.run(running.finish())
     assert shop.payloads("out")[3:] == [None]

@@ -1,0 +1,66 @@
+"""The steps that the calls of a `StreamProcessor` and its streams have added so far."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.basics.options import refusal
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
+from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream.topology import Node, Port
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.event_time import ProcessingTime
+
+    Timestamp = str | Callable[[Any], Any] | ProcessingTime | None
+
+_NAME_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-")
+
+
+class TopologyBuilder:
+    """A list of steps that only grows. The number of a step is its place in the list."""
+
+    def __init__(self) -> None:
+        self.nodes: list[Node] = []
+
+    def add(self, kind: str, what: Any, inputs: tuple[Port, ...], name: str | None) -> Port:
+        """Add a step, and return its first output. Raises `ConfigError` for a wrong name."""
+        number = len(self.nodes)
+        chosen = name or f"{kind}-{number}"
+        check_name("name", chosen)
+        if any(node.name == chosen for node in self.nodes):
+            raise ConfigError(f"Two steps are named {chosen!r}; choose another name.", key="name")
+        self.nodes.append(Node(number, chosen, what, inputs, is_named=bool(name)))
+        return Port(number)
+
+    def accept_deletions(self, port: Port) -> None:
+        """Let None fit the type of a source that is read as a table."""
+        node = self.nodes[port.node]
+        if isinstance(node.spec, spec.Source) and node.spec.model is not None:
+            source = replace(node.spec, model=node.spec.model.or_none())
+            self.nodes[port.node] = replace(node, spec=source)
+
+    def check_one_time(self, topics: tuple[str, ...], timestamp: object) -> None:
+        """Raise `ConfigError` for two event times of one topic. A task has one watermark, so all
+        records of the slower source would be late."""
+        for node in self.nodes:
+            if isinstance(node.spec, spec.Source) and node.spec.timestamp != timestamp:
+                if node.spec.reader is not None and node.spec.reader.is_table:
+                    continue
+                if shared := {*topics} & {*node.spec.topics}:
+                    raise ConfigError(
+                        f"{min(shared)!r} is already a source with another timestamp"
+                        f" ({node.spec.timestamp!r:.80}). Use the same one for both.",
+                        key="timestamp",
+                    )
+
+
+def check_name(key: str, name: Any) -> None:
+    """Check a name that becomes a part of topic names. Raises `ConfigError`."""
+    is_right = isinstance(name, str) and name and _NAME_CHARS.issuperset(name)
+    if not is_right or (key == "application_id" and len(name) > TOPIC_NAME_CHARS_MAX):
+        allowed = f"up to {TOPIC_NAME_CHARS_MAX} letters, digits, '.', '_' and '-'"
+        raise refusal(key, name, allowed)
