@@ -88,7 +88,7 @@ def test_the_documented_default_of_each_setting_is_right(key: str) -> None:
 def all_errors(root: type[errors.AegisError]) -> Iterator[type[errors.AegisError]]:
     yield root
     for kind in root.__subclasses__():
-        if kind.__module__ == errors.__name__:
+        if kind in vars(errors).values():
             yield from all_errors(kind)
 
 

@@ -37,7 +37,7 @@ NEVER_SENT = {
 def tree(kind: type[AegisError] = AegisError) -> Iterator[type[AegisError]]:
     yield kind
     for child in kind.__subclasses__():
-        if child.__module__ == errors.__name__ and child not in NEVER_SENT:
+        if child in vars(errors).values() and child not in NEVER_SENT:
             yield from tree(child)
 
 
