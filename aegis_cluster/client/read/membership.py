@@ -660,7 +660,8 @@ class Membership:
         """
         group, partitions = self._config.group, self.partitions
         stored = await positions_of(self._cluster, group, partitions, deadline, stable=True)
-        back = {p: stored[p].offset for p in self.partitions & partitions if stored[p].offset >= 0}
+        kept = sorted(self.partitions & partitions)  # so that a simulation repeats its fetches
+        back = {p: stored[p].offset for p in kept if stored[p].offset >= 0}
         for partition, offset in back.items():
             self._handled[partition] = Handled(offset)
             self._committed[partition] = offset

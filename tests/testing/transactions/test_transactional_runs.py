@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 from aegis_cluster.testing.simulation import Simulation, Verdict
@@ -43,6 +47,22 @@ def test_a_run_without_faults_exercises_every_checked_operation() -> None:
             one.log for log_id, one in node.partitions() if log_id in simulation.watch.compacted
         ]
         assert any(segment.header.compactions for log in logs for segment in log.segments)
+
+
+@pytest.mark.release
+def test_the_order_of_sets_changes_no_run() -> None:
+    code = (
+        "from chaos.scenarios import Simulation, transactional\n"
+        "load = dict(repeated=0.1, repeated_us=5_000_000, balance_bytes=1_000)\n"
+        "print(Simulation(7, transactional(7, {}, **load)).run().trace)"
+    )
+    traces = {
+        subprocess.check_output(
+            [sys.executable, "-c", code], env=os.environ | {"PYTHONHASHSEED": n}
+        )
+        for n in ("1", "7")
+    }
+    assert len(traces) == 1
 
 
 @pytest.mark.release
