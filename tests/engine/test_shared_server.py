@@ -127,17 +127,40 @@ def test_no_engine_of_a_task_serves_while_the_workers_parent_runs(tmp_path):
 
 
 FORKED_IN_C = """
-import ctypes, os, sys
+import _thread, ctypes, os, select, sys
 from aegis_cluster import sync
 
+def take_turns(turns, own):
+    while len(turns) < 20:
+        if len(turns) % 2 == own:
+            turns.append(own)
+
+def fork():
+    "If a thread waits for the GIL at a fork in C, the child hangs. So try its GIL first."
+    while True:
+        reading, writing = os.pipe()
+        if not (pid := ctypes.PyDLL(None).fork()):
+            turns = []
+            _thread.start_new_thread(take_turns, (turns, 0))
+            take_turns(turns, 1)
+            os.write(writing, b"!")
+            os.read(go, 1)
+            return 0
+        if select.select([reading], [], [], 5)[0]:
+            os.write(let_go, b"!")
+            return pid
+        os.kill(pid, 9)
+        os.waitpid(pid, 0)
+
+go, let_go = os.pipe()
 engine = sync.LazyEngine(sys.argv[1])
 engine.create_topic("t")
 for publishes in (False, True):
-    if not (pid := ctypes.PyDLL(None).fork()):
+    if not (pid := fork()):
         sys.exit(publishes and engine.publish("t", 1).offset)
     assert os.waitpid(pid, 0)[1] == 0
 reading, writing = os.pipe()
-if not ctypes.PyDLL(None).fork():  # it has the descriptors of all locks
+if not fork():  # it has the descriptors of all locks
     os.close(writing), os.read(reading, 1), os._exit(0)
 engine.close()
 print(len(engine.history("t", 9)))
