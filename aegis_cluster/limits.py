@@ -235,9 +235,9 @@ RAFT_APPEND_BYTES_MAX: Final = 4 * MIB
 RAFT_RESEND_DOUBLINGS_MAX: Final = 4
 RAFT_IN_FLIGHT_APPENDS_MAX: Final = 64
 RAFT_IN_FLIGHT_BYTES_MAX: Final = 16 * MIB
-RAFT_THRIFT_ENTRIES: Final = 32
+RAFT_LAZY_ENTRIES: Final = 32
 """A replica that no majority needs gets small entries together, up to this number."""
-RAFT_THRIFT_BYTES: Final = 64 * KIB
+RAFT_LAZY_BYTES: Final = 64 * KIB
 
 # Storage
 FILE_NAME_BYTES_MAX: Final = 255

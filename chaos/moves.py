@@ -163,6 +163,6 @@ class Moving(Simulation):
         if table.move_rate:
             return "the limit outlives the moves"
         for log_id, partition in self._drained.partitions():
-            if partition.leads and not partition.is_alone:
+            if partition.leads and not partition.integrity.is_alone:
                 return f"the drained node leads log {log_id}"
         return ""

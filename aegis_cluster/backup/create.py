@@ -31,7 +31,7 @@ from aegis_cluster.backup.manifest import (
 from aegis_cluster.backup.presence import CREATING, REMOVING, Presence
 from aegis_cluster.backup.reader import backup_names, read_manifest
 from aegis_cluster.basics.concurrency.tasks import meanwhile
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import (
     AegisError,
@@ -262,7 +262,7 @@ class _Copying:
                     self._cluster, shard, request, self._cluster.now() + REPLY_S
                 )
             except AegisError as error:
-                if not is_passing(error):
+                if not is_transient(error):
                     raise
                 raise CutLost("its leader did not keep its state") from error
             slices, is_last = (

@@ -97,7 +97,7 @@ class Environment:
         """Return the local replica if it leads its partition. Raises `NotLeader`, `CorruptLog`."""
         partition = self.replica(log_id)
         if not partition.serving:
-            raise partition.unable()
+            raise partition.integrity.unable()
         return partition
 
     def settings_of(self, log_id: LogId) -> TopicSettings:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, Self
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.client.connection.acl_advice import advising
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import BlockTask
 from aegis_cluster.errors import AegisError, Misuse
@@ -97,7 +97,7 @@ class FeedFollower(BlockTask):
                 async with self._advising():
                     await self._follow()
             except AegisError as error:
-                if not is_passing(error) and not isinstance(error, self._passing):
+                if not is_transient(error) and not isinstance(error, self._passing):
                     raise
                 log.info("%s of feed %s begins again: %s", type(self).__name__, self._feed, error)
                 self._trouble = f"{self._failure.name} waits: {error}"

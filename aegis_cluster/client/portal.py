@@ -1,7 +1,7 @@
 """Calls from blocking code to objects that belong to an event loop.
 
 The loop runs in a separate thread. A `Portal` runs a coroutine there and waits for its end;
-`blocking`, `made` and the others turn a method of such an object into one that blocks.
+`blocking`, `returning` and the others turn a method of such an object into one that blocks.
 
 Whatever needs an object refers to its portal, so the end of the portal closes the object. A forked
 process has no such thread: there each object is made again, by the call that has made it.
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.health import Health
 
 Inner = TypeVar("Inner")
-Lasting = TypeVar("Lasting", bound="Blocking[Any]")
+ForkSafe = TypeVar("ForkSafe", bound="Blocking[Any]")
 P = ParamSpec("P")
 T = TypeVar("T")
 Method = Callable[Concatenate[Any, P], T]
@@ -304,7 +304,7 @@ class Job(Entered[Inner]):
         return self
 
 
-def made(
+def returning(
     kind: Callable[[Portal, Any], T], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, T]:
     """Turn a method into one that blocks and returns the blocking form of its result."""
@@ -317,14 +317,14 @@ def made(
     return call
 
 
-def lasting(
-    kind: Callable[[Portal, Any], Lasting], method: Callable[Concatenate[Any, P], Any]
-) -> Method[P, Lasting]:
-    """Like `made`, for an object that a forked process can go on to use."""
-    make = made(kind, method)
+def returning_fork_safe(
+    kind: Callable[[Portal, Any], ForkSafe], method: Callable[Concatenate[Any, P], Any]
+) -> Method[P, ForkSafe]:
+    """Like `returning`, for an object that a forked process can go on to use."""
+    make = returning(kind, method)
 
     @functools.wraps(method)
-    def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> Lasting:
+    def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> ForkSafe:
         blocking_form = make(self, *args, **kwargs)
         blocking_form._again = lambda: make(self, *args, **kwargs)
         return blocking_form
@@ -332,21 +332,21 @@ def lasting(
     return call
 
 
-def each(
+def returning_list(
     kind: Callable[[Portal, Any], T], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, list[T]]:
     """Turn a method into one that blocks and returns the blocking forms of several objects."""
-    return made(lambda portal, results: [kind(portal, inner) for inner in results], method)
+    return returning(lambda portal, results: [kind(portal, inner) for inner in results], method)
 
 
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Method[P, T]:
     """Turn a coroutine method into one that waits for its result."""
-    return made(lambda _, result: result, method)
+    return returning(lambda _, result: result, method)
 
 
 def plain(method: Callable[Concatenate[Any, P], T]) -> Method[P, T]:
     """Turn a plain method into one that runs on the loop of its object."""
-    return made(lambda _, result: result, method)
+    return returning(lambda _, result: result, method)
 
 
 def closing(

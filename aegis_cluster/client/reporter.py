@@ -25,7 +25,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.client.connection.coordinators import ask_coordinator
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.outputs import Outputs
 from aegis_cluster.errors import AegisError, Forbidden, UnsupportedVersion
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, REPORT_NAMES_MAX, REPORT_TEXT_CHARS_MAX
@@ -175,7 +175,7 @@ class Reporter:
         try:
             await ask_coordinator(cluster, request, cluster.deadline_in(SEND_S))
         except AegisError as error:
-            self._is_unheard = is_passing(error)
+            self._is_unheard = is_transient(error)
             if not self._is_unheard:
                 is_usual = isinstance(error, Forbidden | UnsupportedVersion)
                 is_news = not is_usual and consumer.refused_until < 0

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.connection.background import Background
+from aegis_cluster.client.connection.background import BackgroundThread
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
@@ -156,7 +156,7 @@ class Session:
         """By topic, the queue that all `EventStore` objects of this engine share."""
         self._cluster: ClusterClient | None = None
         self._connect: Callable[[], ClusterClient] | None = None
-        self._background: Background | None = None
+        self._background: BackgroundThread | None = None
         self._reporter: Reporter | None = None
 
     def use(self, cluster: ClusterClient, connect: Callable[[], ClusterClient]) -> None:
@@ -228,12 +228,12 @@ class Session:
         return self.cluster.deadline_in(self.request_timeout if default is None else default)
 
     @property
-    def background(self) -> Background:
+    def background(self) -> BackgroundThread:
         """The thread that sends heartbeats while handlers work."""
         if self._background is None:
             if self._connect is None:
                 raise Misuse("The engine is not open.")
-            self._background = Background(self._connect)
+            self._background = BackgroundThread(self._connect)
         return self._background
 
     @property

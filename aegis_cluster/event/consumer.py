@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import end_block
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
@@ -202,10 +202,10 @@ class EventConsumer:
                 with contextlib.suppress(AegisError):  # the next consumer that gets them retries
                     await self.subscription.ack(others)
         except BaseException as error:
-            if isinstance(error, asyncio.CancelledError) or is_passing(error):
+            if isinstance(error, asyncio.CancelledError) or is_transient(error):
                 unreadable = None
             self.subscription._put_back(other for other in messages if other is not unreadable)
-            if not is_passing(error):
+            if not is_transient(error):
                 raise
             await asyncio.sleep(RESTART.pause_s(0, error))
             return []

@@ -326,4 +326,4 @@ def _catch_up(loop: ShardLoop, directory: str) -> None:
 def _damage(shard: Shard) -> str | None:
     """Describe the damage to the metadata's log, if there is any."""
     metadata = shard.manager.partitions.get(METADATA_LOG)
-    return None if metadata is None else metadata.damage
+    return None if metadata is None else metadata.integrity.damage

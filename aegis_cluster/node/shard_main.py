@@ -172,7 +172,7 @@ def _lead_what_is_alone(loop: ShardLoop) -> None:
     """Let replicas that are their log's only voter stand for election without a timeout."""
     manager = loop.shard.manager
     for partition in list(manager.partitions.values()):
-        if partition.is_alone:
+        if partition.integrity.is_alone:
             manager.campaigns.want(partition)
             manager.due(partition)
 

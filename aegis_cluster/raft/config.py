@@ -43,13 +43,13 @@ class RaftConfig:
     in_flight_appends_max: int = limits.RAFT_IN_FLIGHT_APPENDS_MAX
     in_flight_bytes_max: int = limits.RAFT_IN_FLIGHT_BYTES_MAX
     """Unacknowledged bytes per follower, which limit its throughput per round trip."""
-    thrift_entries: int = 0
+    lazy_entries: int = 0
     """A member that no majority needs gets new entries when it lacks this many, or at the next
     tick; 0 = at once, like all others.
     """
-    thrift_bytes: int = limits.RAFT_THRIFT_BYTES
+    lazy_bytes: int = limits.RAFT_LAZY_BYTES
     """The same limit in bytes."""
-    thrift_heartbeats: bool = False
+    lazy_heartbeats: bool = False
     """While the log grows in every tick, appends stand in for heartbeats. Members may then learn
     of the last commit only at the next heartbeat."""
     uncommitted_bytes_max: int = limits.SHARD_IN_FLIGHT_BYTES_MAX

@@ -139,7 +139,7 @@ class Core:
     # -- terms and roles ------------------------------------------------------------------------
 
     @property
-    def is_bygone(self) -> bool:
+    def predates_recovery(self) -> bool:
         """Whether it has heard of a recovery, and has no entry from since then. Its log may differ
         from the recovered one even where it is committed."""
         return self.log.last_term != self.term and is_leap(self.log.last_term, self.term)

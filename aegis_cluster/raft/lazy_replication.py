@@ -29,7 +29,7 @@ SLOW_MAX: Final = 2
 """More slow commits than this, close together, suspend lazy replication for a while."""
 ASK_ALL_ENTRIES_MIN: Final = 100
 ASK_ALL_ENTRIES_MAX: Final = 12_800
-"""The number of entries without thrift after slow commits. Each failure doubles it."""
+"""How many entries go to all members at once after slow commits. Each failure doubles it."""
 _RANK: Final = attrgetter("matched", "is_needed")
 
 
@@ -85,9 +85,9 @@ class LazyReplication:
             return False
         log, config, held = self._log, self._config, LogIndex(progress.next_index - 1)
         waits = (
-            self.slow_commits.ask_all_until <= log.last_index < held + config.thrift_entries
+            self.slow_commits.ask_all_until <= log.last_index < held + config.lazy_entries
             and progress.next_index >= log.tail_first
-            and log.bytes_between(held, log.last_index) < config.thrift_bytes
+            and log.bytes_between(held, log.last_index) < config.lazy_bytes
         )
         self.holds_back |= waits
         return waits

@@ -57,7 +57,7 @@ class Leadership:
         self._voters: tuple[MemberProgress, ...] = ()
         """The progress of the other voters."""
         self.reads = Reads()
-        self.thrift = LazyReplication(config, log)
+        self.lazy_replication = LazyReplication(config, log)
         self.successor: Member | None = None
         """The voter that leadership is being transferred to."""
         self._transfer_deadline = 0
@@ -160,16 +160,16 @@ class Leadership:
         """Send all that has become due since the last effects."""
         if self._replicate_due:
             self._replicate_due = False
-            if self._config.thrift_entries:
-                self.thrift.choose(self._voters, self._core.quorum - self._core.is_voter)
+            if self._config.lazy_entries:
+                self.lazy_replication.choose(self._voters, self._core.quorum - self._core.is_voter)
             last_index = self._log.last_index
             for progress in self.progress.values():
                 lacks = progress.next_index <= last_index
                 if (lacks or progress.state is not REPLICATE) and (
-                    self.successor is not None or not self.thrift.may_wait(progress)
+                    self.successor is not None or not self.lazy_replication.may_wait(progress)
                 ):
                     self._replicate(progress)
-        self.thrift.asks_all = False
+        self.lazy_replication.asks_all = False
         if self.reads.waiting and self._is_established():  # before, the commit index may be too low
             self.reads.begin_round(self._core.commit_index)
             for progress in self._voters:
@@ -511,7 +511,7 @@ class Leadership:
     def tick(self) -> None:
         """Send heartbeats and delayed entries. Step down if no majority replies."""
         core = self._core
-        if self.thrift.holds_back:
+        if self.lazy_replication.holds_back:
             self.ask_all()
         if core.now >= self._quorum_due and not self._check_quorum():
             self.has_lost_majority = True
@@ -533,7 +533,7 @@ class Leadership:
         """Whether a member has just acknowledged new entries, and gets more."""
         older, old = self._ends
         return (
-            self._config.thrift_heartbeats
+            self._config.lazy_heartbeats
             and older < old < self._log.last_index
             and progress.matched >= old
             and not self.reads
@@ -541,7 +541,7 @@ class Leadership:
 
     def ask_all(self) -> None:
         """Send the newest entries to all members, even if no majority needs them."""
-        self.thrift.asks_all = True
+        self.lazy_replication.asks_all = True
         self._replicate_soon()
 
     def _check_quorum(self) -> bool:

@@ -231,7 +231,7 @@ class Replica(Core):
         A replica whose own removal is not yet committed may have the newest log, so it still
         campaigns, without counting itself (thesis §4.2.2).
         """
-        if self.damaged or self.is_bygone or self.conflict is not None:
+        if self.damaged or self.predates_recovery or self.conflict is not None:
             return False
         return self.is_voter or self.me in self.membership_at(self.commit_index).voters
 
@@ -338,7 +338,7 @@ class Replica(Core):
         The replica is rebuilt if an operator has accepted such a loss, by a recovery or by
         `may_lose_tail`. Otherwise a disk has gone back in time, and only this one may be right.
         """
-        if self.config.may_lose_tail or self.is_bygone:
+        if self.config.may_lose_tail or self.predates_recovery:
             self.mark_damaged()
         else:
             self.conflict = index
@@ -557,12 +557,12 @@ class Replica(Core):
         self._hear_leader(sender)
         if self.damaged:
             return
-        if not self.is_bygone and self.contradicts(snapshot):
+        if not self.predates_recovery and self.contradicts(snapshot):
             self.contradicted(min(snapshot.index, self.commit_index))
             return
         if snapshot.index > self.commit_index:
             self.install(snapshot.index, snapshot.index_term, snapshot.membership)
-        elif self.is_bygone:
+        elif self.predates_recovery:
             if self.log.matches(snapshot.index, snapshot.index_term):
                 self._acknowledge(sender, snapshot.index)
             else:
@@ -704,14 +704,14 @@ class Replica(Core):
         leadership = self.leadership
         return (
             leadership is not None
-            and leadership.thrift.holds_back
+            and leadership.lazy_replication.holds_back
             and self.commit_index < self.log.last_index
         )
 
     def hurry(self) -> None:
         """Send the entries to all members, because a bare majority commits too slowly."""
         if self.leadership is not None and self.relies_on_few:
-            self.leadership.thrift.slow_commits.note(self.log.last_index)
+            self.leadership.lazy_replication.slow_commits.note(self.log.last_index)
             self.leadership.ask_all()
 
 

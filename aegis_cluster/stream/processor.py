@@ -842,7 +842,7 @@ def _repartitioned(*streams: Stream) -> list[Stream]:
     processor = streams[0].processor
     ports = tuple(stream.port for stream in streams)
     # The number counts repartitions only, so other steps do not change the topic's name. A
-    # deployment may choose another one: see `plan.with_stored_topics`.
+    # deployment may choose another one: see `stored_names`.
     number = 1 + sum(isinstance(node.spec, spec.Repartition) for node in processor.builder.nodes)
     port = processor.builder.add("keys", spec.Repartition(), ports, f"keys-{number}")
     topic = processor.topology.repartition_topic(processor.builder.nodes[port.node])

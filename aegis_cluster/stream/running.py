@@ -14,7 +14,7 @@ from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
 from aegis_cluster.stream.deployments.deploy import deployed
 from aegis_cluster.stream.runtime.pool import check_program
 from aegis_cluster.stream.runtime.reporting import report_of, subject_of
-from aegis_cluster.stream.runtime.worker import Worker
+from aegis_cluster.stream.runtime.worker import StreamWorker
 from aegis_cluster.stream.stores.sqlite_store import StateFolder
 from aegis_cluster.stream.stores.state import key_order
 from aegis_cluster.stream.stores.state_queries import Query
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Topology
 
 
-class Running(Worker):
+class Running(StreamWorker):
     """A processor that runs until `stop`. Used as an async context manager, it stops at the end of
     the block."""
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster import cdc
-from aegis_cluster.client.portal import Job, Steps, blocking, closing, lasting, probing
+from aegis_cluster.client.portal import Job, Steps, blocking, closing, probing, returning_fork_safe
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 if TYPE_CHECKING:
@@ -87,10 +87,10 @@ class CDCEngine(Job[cdc.CDCEngine]):
     wait = blocking(cdc.CDCEngine.wait)
     healthy = probing(cdc.CDCEngine.healthy)
     close = closing(cdc.CDCEngine.close)
-    subscribe = lasting(ChangeSubscription, cdc.CDCEngine.subscribe)
-    apply_to = lasting(Mirror, cdc.CDCEngine.apply_to)
-    outbox = lasting(OutboxRouter, cdc.CDCEngine.outbox)
-    debezium = lasting(DebeziumPublisher, cdc.CDCEngine.debezium)
+    subscribe = returning_fork_safe(ChangeSubscription, cdc.CDCEngine.subscribe)
+    apply_to = returning_fork_safe(Mirror, cdc.CDCEngine.apply_to)
+    outbox = returning_fork_safe(OutboxRouter, cdc.CDCEngine.outbox)
+    debezium = returning_fork_safe(DebeziumPublisher, cdc.CDCEngine.debezium)
 
     def __init__(
         self,

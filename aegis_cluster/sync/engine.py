@@ -15,11 +15,11 @@ from aegis_cluster.client.portal import (
     Blocking,
     Portal,
     blocking,
-    each,
     health_through,
-    lasting,
-    made,
     reads,
+    returning,
+    returning_fork_safe,
+    returning_list,
 )
 from aegis_cluster.errors import Misuse
 
@@ -102,10 +102,10 @@ def _group(portal: Portal, inner: Any) -> ConsumerGroup:
 class Channel(Blocking[engine.Channel], Generic[PayloadT]):
     """See `aegis_cluster.Channel`."""
 
-    publish = made(_receipt, engine.Channel.publish)
+    publish = returning(_receipt, engine.Channel.publish)
     list_waiting = blocking(engine.Channel.list_waiting)
     publish_many = blocking(engine.Channel.publish_many)
-    find = each(_as_it_is, engine.Channel.find)
+    find = returning_list(_as_it_is, engine.Channel.find)
     to_arrow = blocking(engine.Channel.to_arrow)
     offsets = blocking(engine.Channel.offsets)
     alter = blocking(engine.Channel.alter)
@@ -173,10 +173,12 @@ class Channel(Blocking[engine.Channel], Generic[PayloadT]):
         def history_after(self, *args: Any, **options: Any) -> Any: ...
 
     else:
-        history = each(_of_history, engine.Channel.history)
-        history_after = each(_of_history, engine.Channel.history_after)
-        subscribe = lasting(_subscriber, engine.Channel.subscribe)
-        persistent_subscription = lasting(_queue, engine.Channel.persistent_subscription)
+        history = returning_list(_of_history, engine.Channel.history)
+        history_after = returning_list(_of_history, engine.Channel.history_after)
+        subscribe = returning_fork_safe(_subscriber, engine.Channel.subscribe)
+        persistent_subscription = returning_fork_safe(
+            _queue, engine.Channel.persistent_subscription
+        )
 
     @property
     def topic(self) -> str:
@@ -207,18 +209,18 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     offsets = blocking(engine.StreamingEngine.offsets)
     check_checkpoint = blocking(engine.StreamingEngine.check_checkpoint)
     stats = blocking(engine.StreamingEngine.stats)
-    publish = made(_receipt, engine.StreamingEngine.publish)
+    publish = returning(_receipt, engine.StreamingEngine.publish)
     publish_many = blocking(engine.StreamingEngine.publish_many)
-    publish_to_many = each(_receipt, engine.StreamingEngine.publish_to_many)
+    publish_to_many = returning_list(_receipt, engine.StreamingEngine.publish_to_many)
     cancel = blocking(engine.StreamingEngine.cancel)
     count_waiting = blocking(engine.StreamingEngine.count_waiting)
     list_waiting = blocking(engine.StreamingEngine.list_waiting)
-    find = each(_as_it_is, engine.StreamingEngine.find)
+    find = returning_list(_as_it_is, engine.StreamingEngine.find)
     sql = blocking(engine.StreamingEngine.sql)
     to_arrow = blocking(engine.StreamingEngine.to_arrow)
-    producer = lasting(_producer, engine.StreamingEngine.producer)
-    group = lasting(_group, engine.StreamingEngine.group)
-    lease = made(_lease, engine.StreamingEngine.lease)
+    producer = returning_fork_safe(_producer, engine.StreamingEngine.producer)
+    group = returning_fork_safe(_group, engine.StreamingEngine.group)
+    lease = returning(_lease, engine.StreamingEngine.lease)
     register_schema = blocking(engine.StreamingEngine.register_schema)
     backup = blocking(engine.StreamingEngine.backup)
     list_groups = blocking(engine.StreamingEngine.list_groups)
@@ -261,11 +263,13 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         def channel(self, topic: str, *, type: TypeOf[ModelT] = NO_TYPE) -> Channel[ModelT]: ...
 
     else:
-        subscribe = lasting(_subscriber, engine.StreamingEngine.subscribe)
-        persistent_subscription = lasting(_queue, engine.StreamingEngine.persistent_subscription)
-        history = each(_of_history, engine.StreamingEngine.history)
-        history_after = each(_of_history, engine.StreamingEngine.history_after)
-        channel = lasting(Channel, engine.StreamingEngine.channel)
+        subscribe = returning_fork_safe(_subscriber, engine.StreamingEngine.subscribe)
+        persistent_subscription = returning_fork_safe(
+            _queue, engine.StreamingEngine.persistent_subscription
+        )
+        history = returning_list(_of_history, engine.StreamingEngine.history)
+        history_after = returning_list(_of_history, engine.StreamingEngine.history_after)
+        channel = returning_fork_safe(Channel, engine.StreamingEngine.channel)
 
     def __init__(self, inner: engine.StreamingEngine) -> None:
         super().__init__(NO_PORTAL, inner)

@@ -15,12 +15,12 @@ from aegis_cluster.client.portal import (
     Steps,
     blocking,
     closing,
-    each,
-    lasting,
     one_of,
     plain,
     probing,
     reads,
+    returning_fork_safe,
+    returning_list,
     stepping,
 )
 from aegis_cluster.event.log import PARTITIONS
@@ -66,7 +66,7 @@ class EventConsumer(Entered[event.EventConsumer]):
     """See `aegis_cluster.event.EventConsumer`; a step of the iterator blocks until there is an
     event."""
 
-    poll = each(LeasedEvent.on, event.EventConsumer.poll)
+    poll = returning_list(LeasedEvent.on, event.EventConsumer.poll)
     ack = blocking(event.EventConsumer.ack)
     nack = blocking(event.EventConsumer.nack)
     park = blocking(event.EventConsumer.park)
@@ -106,8 +106,10 @@ class EventStore(Blocking[event.EventStore]):
     save = blocking(event.EventStore.save)
     snapshot = blocking(event.EventStore.snapshot)
     partition_of = blocking(event.EventStore.partition_of)
-    subscribe = lasting(EventSubscription, event.EventStore.subscribe)
-    persistent_subscription = lasting(EventConsumer, event.EventStore.persistent_subscription)
+    subscribe = returning_fork_safe(EventSubscription, event.EventStore.subscribe)
+    persistent_subscription = returning_fork_safe(
+        EventConsumer, event.EventStore.persistent_subscription
+    )
 
     def __init__(
         self,

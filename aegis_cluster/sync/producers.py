@@ -10,9 +10,9 @@ from aegis_cluster.client.portal import (
     Portal,
     blocking,
     closing,
-    made,
     reads,
     result_of,
+    returning,
 )
 from aegis_cluster.client.publish import pending, producer, transaction
 from aegis_cluster.client.publish.posting import LoopPosting, Posting
@@ -30,7 +30,7 @@ Sender = TypeVar("Sender", bound=LoopPosting)
 class Pending(Blocking[pending.Pending]):
     """A message that is being sent; see `aegis_cluster.Pending`."""
 
-    result = made(Receipt._of, pending.Pending.receipt)
+    result = returning(Receipt._of, pending.Pending.receipt)
 
     def __init__(self, portal: Portal, pending: pending.Pending) -> None:
         super().__init__(portal, pending)
@@ -57,7 +57,7 @@ class Transaction(ThreadPosting[transaction.Transaction]):
     """See `aegis_cluster.Transaction`: a `with` block that commits at its end, and aborts if it
     ends with an exception."""
 
-    send = made(Pending, transaction.Transaction.send)
+    send = returning(Pending, transaction.Transaction.send)
     send_many = blocking(transaction.Transaction.send_many)
     drain = blocking(transaction.Transaction.drain)
     outcome = blocking(transaction.Transaction.outcome)
@@ -74,12 +74,12 @@ class Transaction(ThreadPosting[transaction.Transaction]):
 class Producer(ThreadPosting[producer.Producer]):
     """See `aegis_cluster.Producer`. `post` waits while the buffer is full."""
 
-    send = made(Pending, producer.Producer.send)
+    send = returning(Pending, producer.Producer.send)
     drain = blocking(producer.Producer.drain)
     flush = blocking(producer.Producer.flush)
     close = closing(producer.Producer.close)
     buffered_bytes = reads(producer.Producer.buffered_bytes)
-    _transaction = made(Transaction, producer.Producer.transaction)
+    _transaction = returning(Transaction, producer.Producer.transaction)
 
     def _become(self, twin: Blocking[producer.Producer]) -> None:
         self._is_entered = False  # it connects by itself, within the timeout of each call

@@ -176,7 +176,7 @@ class _Run:
         else:
             await self.until(
                 "the old replicas are deleted",
-                lambda: all(each.damage == LEFT for _, each in leaver.partitions()),
+                lambda: all(each.integrity.damage == LEFT for _, each in leaver.partitions()),
             )
         return leaver
 

@@ -213,7 +213,10 @@ def start_from(world: World, disk: SimulatedDisk, after_us: int = MONTH_US) -> N
     world.run(asyncio.sleep(5))  # retention and compaction have their turn
     for node in world.nodes:
         for _, replica in node.partitions():
-            require(replica.damage is None, f"{replica.name} is damaged: {replica.damage}")
+            require(
+                replica.integrity.damage is None,
+                f"{replica.name} is damaged: {replica.integrity.damage}",
+            )
 
 
 # ---- in the restored cluster

@@ -33,9 +33,12 @@ MOVED: Final = {("0.1.0", "broker.network.transport"): "broker.transport"}
 RENAMED: Final = {
     b"GroupId": b"LogId",
     b"METADATA_GROUP": b"METADATA_LOG",
+    b"thrift_": b"lazy_",
+    b".stands": b".is_usable",
+    b"def stands(self": b"def is_usable(self",
     b"direct_group": b"direct_log",
 }
-"""Words of a release's source that shared modules and `StoreLimits` spell differently today."""
+"""Words of a release that shared modules, settings and the simulator spell differently today."""
 
 
 def load(release: str, module: str) -> Any:

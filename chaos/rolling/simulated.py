@@ -216,7 +216,9 @@ def _assign_replicas(table: Any, **wanted: Any) -> Any:
 
 
 def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
-    """Replace the same constants in the older program."""
+    """Replace the same constants in the older program, and let the checks read its replicas."""
+    # That release has the attributes of `integrity` in the partition itself.
+    module(OLD, "broker.replica.partition").Partition.integrity = property(lambda self: self)
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "assign_replicas", _assign_replicas)]
     for place, name, value in knobs(plan):
         old = module(OLD, place.__name__.removeprefix("aegis_cluster."))

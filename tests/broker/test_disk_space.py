@@ -127,7 +127,8 @@ def test_a_full_cluster_can_still_delete_a_topic_and_then_continues() -> None:
 
     cluster.until(has_room, "the topic's files are gone", 2_000)
     cluster.until(
-        lambda: not cluster.elect(log_id).partition(log_id).others_are_full, "it has heard"
+        lambda: not cluster.elect(log_id).partition(log_id).admission.others_are_full,
+        "it has heard",
     )
     client = Client(cluster, cluster.elect(log_id))
     assert client.stored(log_id, batch(b"more")) == 1

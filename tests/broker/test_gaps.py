@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.broker.reconcile.repair import Repairs
-from aegis_cluster.broker.replica.partition import JOINING
+from aegis_cluster.broker.replica.integrity import JOINING
 from aegis_cluster.storage.files.snapshot import snapshot_path
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.frame import FrameKind, iter_frames
@@ -129,7 +129,7 @@ def test_terms_are_forgotten_and_a_new_member_copies_what_is_left(feed):
 
     def has_joined():
         if partition := new.alive.manager.partitions.get(log_id):
-            states.add(partition.damage)
+            states.add(partition.integrity.damage)
             assert not new.alive.repairs.report()
         return partition and partition.replica.is_voter and holds_there(new, cluster, log_id)
 
@@ -151,7 +151,7 @@ def test_a_replica_that_was_not_asked_copies_its_log_anew(feed):
     partition.append_position(
         partition.settled._replace(held=partition.applied, nodes=nodes).encode()
     )
-    cluster.until(lambda: former.partition(log_id).damage == JOINING, "it notices")
+    cluster.until(lambda: former.partition(log_id).integrity.damage == JOINING, "it notices")
     cluster.until(settled(cluster, log_id), "it is back", 1_000)
     assert [host.store.logs.get(log_id).installs for host in (leader, other, former)] == [0, 0, 1]
 
@@ -165,7 +165,9 @@ def test_a_replica_with_gaps_and_without_its_snapshot_is_rebuilt(feed):
     cluster.kill(host)
     host.disk.remove(path)
     host.start()
-    cluster.until(lambda: "snapshot is missing" in str(host.partition(log_id).damage), "it notices")
+    cluster.until(
+        lambda: "snapshot is missing" in str(host.partition(log_id).integrity.damage), "it notices"
+    )
     cluster.until(settled(cluster, log_id), "it is rebuilt", 1_000)
 
 

@@ -39,7 +39,11 @@ def segments(host: Host, log_id: int) -> list[str]:
 
 def is_whole(host: Host, log_id: int) -> bool:
     partition = host.partition(log_id)
-    return not partition.replica.damaged and partition.damage is None and not host.alive.damaged
+    return (
+        not partition.replica.damaged
+        and partition.integrity.damage is None
+        and not host.alive.damaged
+    )
 
 
 def holds_all(host: Host, cluster: Cluster, log_id: int) -> bool:
@@ -227,7 +231,7 @@ def test_a_write_during_the_end_of_a_damaged_leader_does_not_stop_the_shard() ->
     log_id, _ = filled(cluster, replicas=1)
     host = cluster.elect(log_id)
     partition = host.partition(log_id)
-    partition.damage_met(CorruptLog("a bad place was read"))
+    partition.integrity.damage_met(CorruptLog("a bad place was read"))
     client = Client(cluster, host)
     number = client.produce(log_id, batch(b"late"))
     host.alive.env.now_ms += 5_000
@@ -259,7 +263,7 @@ def test_a_snapshot_offered_before_the_damage_does_not_end_the_repair() -> None:
         patch.setattr(SnapshotCopies, "start", start_slowly)
         host.start()
         cluster.until(lambda: len(came) == 1, "the leader's offer is on its way")
-        host.partition(log_id).damage_met(CorruptLog("rot"))
+        host.partition(log_id).integrity.damage_met(CorruptLog("rot"))
         cluster.until(lambda: len(came) == 2, "so is what the repair begins with")
     for arrive in reversed(came):
         arrive()

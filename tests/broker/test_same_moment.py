@@ -65,7 +65,7 @@ def check_whole(cluster: Cluster) -> None:
         cluster.tick(10)
     for host in cluster.alive:
         for partition in host.alive.manager.partitions.values():
-            assert partition.damage is None, partition.damage
+            assert partition.integrity.damage is None, partition.integrity.damage
 
 
 def come_and_check(moment: Moment) -> None:

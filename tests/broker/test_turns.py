@@ -20,7 +20,7 @@ class FakePartition:
     def __init__(self, log_id: int, step: Callable[[], object]) -> None:
         self.log_id = LogId(log_id)
         self.step = step
-        self.damage = None
+        self.integrity = SimpleNamespace(damage=None)
         self.replica = SimpleNamespace(quiet=True, leadership=None, damaged=False)
 
 

@@ -399,7 +399,7 @@ def test_pieces_keep_to_the_rate(monkeypatch):
         pauses.append(seconds)
 
     async def work():
-        worker = probe.Worker("test", lambda _: None)
+        worker = probe.ProbeThread("test", lambda _: None)
         pieces = ([0] * 100 for _ in range(3))
         assert len([piece async for piece in worker.paced(pieces, 1)]) == 3
         await worker.aclose()

@@ -20,6 +20,7 @@ from aegis_cluster.broker.replica.frames import Frames
 from aegis_cluster.broker.replica.log_time import LogTime
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.producers import ProducerTable
+from aegis_cluster.broker.replica.sending import Sending
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.errors import NotLeader
@@ -255,17 +256,17 @@ def a_whole_append_is_acknowledged_when_a_part_came(patch: pytest.MonkeyPatch) -
         if request.entries:
             self._acknowledge(sender, request.last_index)
 
-    def send_append(self: Partition, to: Member, message: AppendRequest) -> None:
+    def send_append(self: Sending, to: Member, message: AppendRequest) -> None:
         first = LogIndex(message.prev_index + 1)
-        found = self.log.read(first, message.last_index, 1_000)
-        self._send(self.log_id, to, message, found.data)
+        found = self._log.read(first, message.last_index, 1_000)
+        self._send(self._log_id, to, message, found.data)
 
     def with_entries(self: Frames, message: AppendRequest, frames: memoryview) -> AppendRequest:
         return whole(self, message, frames)._replace(last_index=message.last_index)
 
     whole = Frames.with_entries
     patch.setattr(Replica, "_accept", accept)
-    patch.setattr(Partition, "_send_append", send_append)
+    patch.setattr(Sending, "_send_append", send_append)
     patch.setattr(Frames, "with_entries", with_entries)
 
 
@@ -392,25 +393,25 @@ def emptied_frames_are_not_folded(patch: pytest.MonkeyPatch) -> None:
 def old_frames_are_restamped_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
     """A new leader must send frames of older terms byte for byte, but changes their times."""
 
-    def send_append(self: Partition, to: Member, message: AppendRequest) -> None:
+    def send_append(self: Sending, to: Member, message: AppendRequest) -> None:
         first = LogIndex(message.prev_index + 1)
-        found = self.log.read(first, message.last_index, RAFT_APPEND_BYTES_MAX)
-        frames = _restamped(self, found.data, self.log.point_at(message.prev_index).chain)
-        self._send(self.log_id, to, message._replace(last_index=found.last), frames)
+        found = self._log.read(first, message.last_index, RAFT_APPEND_BYTES_MAX)
+        frames = _restamped(self, found.data, self._log.point_at(message.prev_index).chain)
+        self._send(self._log_id, to, message._replace(last_index=found.last), frames)
 
-    patch.setattr(Partition, "_send_append", send_append)
+    patch.setattr(Sending, "_send_append", send_append)
 
 
-def _restamped(partition: Partition, frames: bytes, chain: bytes) -> bytes:
+def _restamped(sending: Sending, frames: bytes, chain: bytes) -> bytes:
     """Return the same frames, with a later time in those of earlier terms."""
     made = []
     for position, header in iter_frames(frames):
         frame = encode_frame(
-            log_id=partition.log_id,
+            log_id=sending._log_id,
             index=header.index,
             term=header.term,
             kind=header.kind,
-            time_ms=header.time_ms + (header.term < partition.replica.term),
+            time_ms=header.time_ms + (header.term < sending._replica.term),
             previous_chain=chain,
             payload=frame_payload(frames, header, position),
         )

@@ -58,7 +58,7 @@ def test_a_client_forgets_the_partitions_of_deleted_topics():
                 await engine.publish("last", 1)
                 await anext(messages)
                 member = messages.consumer.membership
-                assert {place.topic for place in member._logs} == {"stays", "last"}
+                assert {place.topic for place in member.positions.logs} == {"stays", "last"}
                 assert not member._revoked
             metadata = engine.cluster.metadata
             log_ids = {one.log_id for info in metadata.topics.values() for one in info.partitions}

@@ -22,7 +22,7 @@ from aegis_cluster.storage.files.disk import RealLock
 from tests.waiting import PATIENCE_S
 
 IMPORTED_LATER = (
-    "shared_directory",
+    "engine.shared_directory",
     "client.publish.producer",
     "client.publish.transaction",
     "client.publish.transactional_ids",

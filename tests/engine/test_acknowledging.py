@@ -393,7 +393,7 @@ def test_a_failed_last_commit_logs_which_messages_are_delivered_again(
             async def refuse(*_: Any, **__: Any) -> None:
                 raise RequestTimeout("Nobody answers.")
 
-            monkeypatch.setattr("aegis_cluster.client.read.membership.commit_positions", refuse)
+            monkeypatch.setattr("aegis_cluster.client.read.member_commits.commit_positions", refuse)
             for message in messages[1:4]:
                 await message.ack()
         monkeypatch.undo()

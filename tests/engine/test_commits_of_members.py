@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from aegis_cluster.client.message import Offset
-from aegis_cluster.client.read import membership as module
+from aegis_cluster.client.read import member_commits as module
 from aegis_cluster.client.read.heartbeats import Assigned, MemberConfig
 from aegis_cluster.client.read.membership import Membership
 from aegis_cluster.client.read.progress import Handled
@@ -50,19 +50,19 @@ def member(*, in_transactions: bool) -> Membership:
         on_assigned=nothing,
         on_revoked=nothing,
     )
-    made._news = Assigned("first", 1, 1, frozenset({PLACE}))
-    made._logs[PLACE] = 1
-    made._handled[PLACE] = Handled(0)
+    made.commits.assignment = Assigned("first", 1, 1, frozenset({PLACE}))
+    made.positions.logs[PLACE] = 1
+    made.positions.current[PLACE] = Handled(0)
     for offset in range(10):
-        made.handed_out(PLACE, offset)
+        made.positions.handed_out(PLACE, offset)
     return made
 
 
 def comes_back(made: Membership) -> None:
     """Let the member lose its partition and get it again. Others have committed offset 20 since."""
-    made._news = Assigned("second", 5, 1, frozenset({PLACE}))
-    made._handled[PLACE] = Handled(20)
-    made._committed[PLACE] = 20
+    made.commits.assignment = Assigned("second", 5, 1, frozenset({PLACE}))
+    made.positions.current[PLACE] = Handled(20)
+    made.positions.committed[PLACE] = 20
 
 
 @pytest.fixture
@@ -86,10 +86,12 @@ def test_a_transaction_cannot_commit_positions_of_a_lost_partition(
 ) -> None:
     async def run() -> None:
         made = member(in_transactions=True)
-        positions = made.moved_since_commit({PLACE: 10})
+        positions = made.transactions.moved_since_commit({PLACE: 10})
         comes_back(made)  # while the group joins the transaction
         with pytest.raises(MemberFenced, match="are delivered again"):
-            await made.commit_within(PRODUCER, positions, asyncio.get_running_loop().time() + 5)
+            await made.transactions.commit_within(
+                PRODUCER, positions, asyncio.get_running_loop().time() + 5
+            )
 
     run_simulated(run())
     assert sent == []
@@ -103,11 +105,11 @@ def test_a_waiting_commit_does_not_continue_in_another_session(
         made = member(in_transactions=commit == "within")
         loop = asyncio.get_running_loop()
         if commit == "within":
-            positions = made.moved_since_commit({PLACE: 10})
-            work = made.commit_within(PRODUCER, positions, loop.time() + 5)
+            positions = made.transactions.moved_since_commit({PLACE: 10})
+            work = made.transactions.commit_within(PRODUCER, positions, loop.time() + 5)
         else:
-            made.all_handled()
-            work = made.commit(loop.time() + 5)
+            made.positions.all_handled()
+            work = made.commits.commit(loop.time() + 5)
         task = loop.create_task(work)
         while not (sent or task.done()):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0)
@@ -124,9 +126,11 @@ def test_a_commit_uses_a_newer_epoch_of_the_same_assignment(
 ) -> None:
     async def run() -> None:
         made = member(in_transactions=True)
-        positions = made.moved_since_commit({PLACE: 10})
-        made._news = Assigned("same life, newer word", 2, 2, frozenset({PLACE}))
-        await made.commit_within(PRODUCER, positions, asyncio.get_running_loop().time() + 5)
+        positions = made.transactions.moved_since_commit({PLACE: 10})
+        made.commits.assignment = Assigned("same life, newer word", 2, 2, frozenset({PLACE}))
+        await made.transactions.commit_within(
+            PRODUCER, positions, asyncio.get_running_loop().time() + 5
+        )
 
     run_simulated(run())
     assert sent == [("same life, newer word", {PLACE: 10})]
@@ -137,10 +141,12 @@ def test_a_transaction_can_commit_positions_after_a_seek(
 ) -> None:
     async def run() -> None:
         made = member(in_transactions=True)
-        positions = made.moved_since_commit({PLACE: 10})
-        made.moved_to(PLACE, 3)
-        made._news = Assigned("second", 2, 2, frozenset({PLACE}))
-        await made.commit_within(PRODUCER, positions, asyncio.get_running_loop().time() + 5)
+        positions = made.transactions.moved_since_commit({PLACE: 10})
+        made.positions.moved_to(PLACE, 3)
+        made.commits.assignment = Assigned("second", 2, 2, frozenset({PLACE}))
+        await made.transactions.commit_within(
+            PRODUCER, positions, asyncio.get_running_loop().time() + 5
+        )
 
     run_simulated(run())
     assert len(sent) == 1
@@ -160,12 +166,12 @@ def test_a_commit_waits_for_another_one_only_until_its_deadline(
 
         monkeypatch.setattr(module, "commit_positions", commit_positions)
         made, loop = member(in_transactions=False), asyncio.get_running_loop()
-        made.all_handled()
-        first = loop.create_task(made.commit(loop.time() + 30))
+        made.positions.all_handled()
+        first = loop.create_task(made.commits.commit(loop.time() + 30))
         await sent.wait()
         async with asyncio.timeout(100):
             with pytest.raises(RequestTimeout):
-                await made.commit(loop.time() + 0.01)
+                await made.commits.commit(loop.time() + 0.01)
         first.cancel()
 
     run_simulated(run())

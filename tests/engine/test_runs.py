@@ -49,8 +49,8 @@ def test_positions_are_committed_while_slow_handlers_work(engine_run: Run, topic
             def is_committed() -> bool:
                 """Whether the position is that of the message in hand, and no commit is due."""
                 membership = subscriber.consumer.membership
-                committed = list(membership._committed.values())
-                return committed == [message.offset] and not membership._dirty.is_set()
+                committed = list(membership.positions.committed.values())
+                return committed == [message.offset] and not membership.positions.dirty.is_set()
 
             async for message in subscriber:
                 await until(is_committed)

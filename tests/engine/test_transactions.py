@@ -22,7 +22,7 @@ from aegis_cluster import (
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.publish.transaction import TransactionalProducer, TransactionOutcome
-from aegis_cluster.client.read import membership
+from aegis_cluster.client.read import member_commits
 from aegis_cluster.errors import (
     ConfigError,
     GroupNotFound,
@@ -355,7 +355,7 @@ def test_a_revoked_partition_does_not_leave_the_others_behind_their_markers(
             raise refusals.pop()
         await commit(*args, **more)
 
-    monkeypatch.setattr(membership, "commit_positions", unless_refused)
+    monkeypatch.setattr(member_commits, "commit_positions", unless_refused)
 
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
@@ -381,7 +381,7 @@ def test_a_failed_commit_of_the_start_position_is_retried(
             raise RequestTimeout("The coordinator could not be reached.")
         await commit(*args, **more)
 
-    monkeypatch.setattr(membership, "commit_positions", after_a_while)
+    monkeypatch.setattr(member_commits, "commit_positions", after_a_while)
 
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
@@ -591,7 +591,7 @@ def test_a_transaction_is_not_committed_without_its_positions(
                 async with producer.transaction() as tx:
                     await tx.send_many(made, [one.payload for one in await subscriber.poll(3)])
                     with monkeypatch.context() as patch, suppress(OutcomeUnknown):
-                        patch.setattr(membership, "commit_positions", unanswered)
+                        patch.setattr(member_commits, "commit_positions", unanswered)
                         await tx.send_offsets(subscriber)
                     if again:
                         await tx.send_offsets(subscriber)

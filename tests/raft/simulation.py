@@ -41,8 +41,8 @@ class World:
             in_flight_bytes_max=rng.choice([5_000, 100_000]),
             in_flight_appends_max=rng.choice([1, 3, 64]),
             probe_bytes_max=rng.choice([0, 200, 10_000]),
-            thrift_entries=random.Random(f"thrift {seed}").choice([0, 3, 16]),
-            thrift_heartbeats=seed % 2 == 1,
+            lazy_entries=random.Random(f"thrift {seed}").choice([0, 3, 16]),
+            lazy_heartbeats=seed % 2 == 1,
         )
         group = membership(*range(1, count + 1))
         spares = rng.choice([0, 0, 2])

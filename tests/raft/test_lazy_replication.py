@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.ids import LogIndex, Member
-from aegis_cluster.limits import RAFT_THRIFT_BYTES
+from aegis_cluster.limits import RAFT_LAZY_BYTES
 from aegis_cluster.raft.config import RaftConfig
 from aegis_cluster.raft.core import Role
 from aegis_cluster.raft.lazy_replication import (
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from aegis_cluster.raft.replica import Replica
 
 TWO, THREE = member(2), member(3)
-THRIFTY = RaftConfig(thrift_entries=4)
+LAZY = RaftConfig(lazy_entries=4)
 
 
-def established(*, voters: int = 3, config: RaftConfig = THRIFTY) -> tuple[Cluster, Replica]:
+def established(*, voters: int = 3, config: RaftConfig = LAZY) -> tuple[Cluster, Replica]:
     """Return a cluster and its leader, with up-to-date followers."""
     cluster = Cluster(*range(1, voters + 1), config=config)
     leader = cluster.elect(1)
@@ -89,7 +89,7 @@ def test_the_other_followers_get_waiting_entries_at_the_next_tick() -> None:
 
 def test_large_entries_go_to_all_followers_at_once() -> None:
     _, leader = established()
-    propose(leader, size=RAFT_THRIFT_BYTES)
+    propose(leader, size=RAFT_LAZY_BYTES)
     assert asked(leader) == {2: (2, 2), 3: (2, 2)}
 
 
@@ -161,13 +161,13 @@ def test_entries_go_to_all_followers_after_several_slow_commits() -> None:
 
 
 def fail(slow: SlowCommits, last_index: int) -> int:
-    """Report slow commits until thrift is suspended; return for how many entries."""
+    """Report slow commits until laziness is suspended; return for how many entries."""
     for _ in range(SLOW_MAX + 1):
         slow.note(LogIndex(last_index))
     return slow.ask_all_until - last_index
 
 
-def test_each_failure_suspends_thrift_for_longer_until_it_works_again() -> None:
+def test_each_failure_suspends_laziness_for_longer_until_it_works_again() -> None:
     slow, index, lengths = SlowCommits(), 1, []
     for _ in range(10):
         lengths.append(fail(slow, index))
@@ -178,7 +178,7 @@ def test_each_failure_suspends_thrift_for_longer_until_it_works_again() -> None:
     assert fail(slow, index) == ASK_ALL_ENTRIES_MIN
 
 
-def test_occasional_slow_commits_do_not_suspend_thrift() -> None:
+def test_occasional_slow_commits_do_not_suspend_laziness() -> None:
     slow = SlowCommits()
     for index in range(1, 10_000, 20):
         slow.note(LogIndex(index))
@@ -208,7 +208,7 @@ def test_a_follower_with_a_full_disk_does_not_keep_up() -> None:
 
 
 def test_appends_stand_in_for_heartbeats_only_while_they_come_and_are_acknowledged() -> None:
-    _, leader = established(config=RaftConfig(thrift_heartbeats=True))
+    _, leader = established(config=RaftConfig(lazy_heartbeats=True))
 
     def beaten(*, writes: bool) -> set[Member]:
         found = set()

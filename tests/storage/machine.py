@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Sequence
 
-    from aegis_cluster.storage.journal.tickets import Checkpoint, Round
+    from aegis_cluster.storage.journal.tickets import JournalCheckpoint, Round
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.recovery.shard import RecoveredLog
     from aegis_cluster.storage.types import StoreLimits
@@ -113,7 +113,7 @@ class Machine:
         self.staging = 0
         self.rounds: list[tuple[Round, int, frozenset[LogId]]] = []
         """(round, staging number at its begin, logs with work left for later rounds)."""
-        self.checkpoint: Checkpoint | None = None
+        self.checkpoint: JournalCheckpoint | None = None
         self.now_ms = 0
         self.creating: LogId | None = None
         self.removing: LogId | None = None

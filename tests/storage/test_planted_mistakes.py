@@ -13,7 +13,7 @@ from aegis_cluster.errors import InvariantBroken, StorageFailed
 from aegis_cluster.storage.files.shard_disk import ShardDisk
 from aegis_cluster.storage.journal import checkpoint
 from aegis_cluster.storage.journal.sync_plan import LogWork
-from aegis_cluster.storage.journal.tickets import Checkpoint, Round
+from aegis_cluster.storage.journal.tickets import JournalCheckpoint, Round
 from aegis_cluster.storage.log.partition_log import FramesOp
 from aegis_cluster.storage.recovery import shard as recovery
 from aegis_cluster.storage.recovery.log import LogRecovery
@@ -80,7 +80,7 @@ def skips_the_journal_after_a_truncation(patch: pytest.MonkeyPatch) -> None:
 def writes_the_checkpoint_before_its_segments(patch: pytest.MonkeyPatch) -> None:
     right = Checkpoints._sync
 
-    def sync(self: Checkpoints, ticket: Checkpoint) -> None:
+    def sync(self: Checkpoints, ticket: JournalCheckpoint) -> None:
         ticket.slot.pwrite(ticket.data, 0)
         ticket.slot.fdatasync()
         right(self, ticket)
@@ -93,7 +93,7 @@ def writes_checkpoints_into_one_slot(patch: pytest.MonkeyPatch) -> None:
 
 
 def lets_no_checkpoint_sync(patch: pytest.MonkeyPatch) -> None:
-    def capture(stored: StoredLog, ticket: Checkpoint) -> None:
+    def capture(stored: StoredLog, ticket: JournalCheckpoint) -> None:
         stored.checkpointing = stored.log.take_everything()
 
     patch.setattr(checkpoints, "_take_files", capture)
@@ -135,7 +135,7 @@ def ignores_truncations_in_rounds_under_way(patch: pytest.MonkeyPatch) -> None:
 def frees_the_journal_before_frames_are_in_segments(patch: pytest.MonkeyPatch) -> None:
     right = Checkpoints.begin
 
-    def begin(self: Checkpoints) -> Checkpoint:
+    def begin(self: Checkpoints) -> JournalCheckpoint:
         with patch.context() as meanwhile:
             meanwhile.setattr(Rounds, "write_behind", lambda self: None)
             return right(self)

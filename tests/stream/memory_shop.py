@@ -11,9 +11,10 @@ from types import SimpleNamespace
 
 from aegis_cluster import Message
 from aegis_cluster.stream import StreamProcessor
+from aegis_cluster.stream.deployments.decisions import Facts
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.deployments.fill import FillTask
-from aegis_cluster.stream.deployments.plan import Comparison, Facts
+from aegis_cluster.stream.deployments.plan import Comparison
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore

@@ -12,9 +12,7 @@ from itertools import combinations
 import pytest
 from msgspec import structs
 
-from aegis_cluster.stream.deployments import migration
-from aegis_cluster.stream.deployments.deployment import Fill
-from aegis_cluster.stream.deployments.plan import Comparison
+from aegis_cluster.stream.deployments import migration, plan
 from tests.stream.deploying import opened_shop
 from tests.stream.edits import SOURCES, Trial
 from tests.stream.memory_shop import MemoryShop
@@ -140,15 +138,13 @@ def test_pairs_of_edits_on_a_node(tmp_path, pair):
 
 
 def fills_only_the_sources_of_the_last_new_step(patch):
-    right = Comparison._add
+    right = plan._fill
 
-    def add(self, name):
-        before, self._fill = self._fill, structs.replace(self._fill, topics=())
-        step = right(self, name)
-        self._fill = Fill(self._fill.steps, self._fill.topics or before.topics, self._fill.sinks)
-        return step
+    def fill(diff, decisions):
+        topics = [(), *(decision.fill.topics for decision in decisions if decision.fill.topics)]
+        return structs.replace(right(diff, decisions), topics=topics[-1])
 
-    patch.setattr(Comparison, "_add", add)
+    patch.setattr(plan, "_fill", fill)
 
 
 def deletes_the_next_step_with_a_dropped_one(patch):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.stream.deployments import plan
+from aegis_cluster.stream.deployments import decisions
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime import task
 from tests.stream.deploying import opened_shop
@@ -66,8 +66,8 @@ def test_an_edited_topology_does_what_its_plan_says(tmp_path, seed):
 
 
 MISTAKES = {
-    "a fill reaches kept steps": (plan.Comparison, "_obstacle", lambda *_: None),
-    "a moved step is kept": (plan, "_mismatch", lambda *_: None),
+    "a fill reaches kept steps": (decisions, "_obstacle", lambda *_: None),
+    "a moved step is kept": (decisions, "mismatch", lambda *_: None),
     "a fill runs all steps": (FillTask, "_wired", task.Task._wired),
 }
 

@@ -34,7 +34,7 @@ from aegis_cluster.basics.options import (
 )
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.client.connection.acl_advice import advising
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
 from aegis_cluster.client.service import Part, Service
@@ -231,7 +231,7 @@ class _Ticker(Work):
                 await _sleep_until(await self.publish_due(), self.now_ms)
                 pauses.reset()
             except AegisError as error:
-                if not is_passing(error):
+                if not is_transient(error):
                     raise
                 self._warn(f"tries again. {error}")
                 self._session.reporter.error(self._subject, error)

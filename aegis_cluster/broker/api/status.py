@@ -75,7 +75,9 @@ class Status:
             "states": [[node, state.value] for node, state in sorted(env.table.states.items())],
         }
         asked = map(env.partitions.get, sorted(env.partitions if logs is None else set(logs)))
-        replicas = list(self._reports(p for p in asked if p is not None and p.damage != LEFT))
+        replicas = list(
+            self._reports(p for p in asked if p is not None and p.integrity.damage != LEFT)
+        )
         linked = sorted({key.node for key in env.links.ups()})
         troubles = env.parts.report() if logs is None or env.store.space.is_full else []
         exchange.reply([identity, linked, replicas, troubles, [] if logs is None else None])

@@ -59,7 +59,11 @@ class Follower:
     @property
     def _is_intact(self) -> bool:
         partition = self.partition
-        return self._env.has(partition) and partition.stands and not partition.log.resetting
+        return (
+            self._env.has(partition)
+            and partition.integrity.is_usable
+            and not partition.log.resetting
+        )
 
     @property
     def _should_check(self) -> bool:
@@ -130,7 +134,7 @@ class Follower:
     def _failed(self, error: Exception) -> AegisError:
         name = self.partition.name
         if isinstance(error, Corruption) and self._is_intact:
-            return self.partition.unreadable(error)
+            return self.partition.integrity.unreadable(error)
         if isinstance(error, IndexDamaged):
             log.info("The timetable of %s is built again from its log: %s.", name, error)
             self.reached = 0

@@ -39,7 +39,8 @@ from aegis_cluster.wire.frame import (
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT, batch_header
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.partition import Partition, ReadLater
+    from aegis_cluster.broker.replica.integrity import ReadLater
+    from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
 INDEX_BYTES: Final = 1 * MIB
@@ -207,7 +208,7 @@ class Indexer:
 
     def _lacks(self, partition: Partition) -> bool:
         """Whether a partition has events, and frames that are not indexed."""
-        if partition.is_internal or partition.damage is not None:
+        if partition.is_internal or partition.integrity.damage is not None:
             return False
         if self._partitions.get(partition.log_id) is not partition:
             return False
@@ -309,7 +310,7 @@ def _gone() -> NotReady:
 def _failed(partition: Partition, error: Exception) -> AegisError:
     """Record damage of the log, and return the error for a reader."""
     if isinstance(error, Corruption):
-        return partition.unreadable(error)
+        return partition.integrity.unreadable(error)
     if isinstance(error, AegisError):
         return error
     return NotReady(f"The index of streams cannot be used now: {error}. Try again.")

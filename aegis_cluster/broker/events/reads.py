@@ -143,7 +143,7 @@ def list_streams(
     try:
         kept_from = log.index_of_offset(start) if start > log.begin.offset else log.first_index
     except Corruption as error:
-        exchange.refuse(partition.unreadable(error))
+        exchange.refuse(partition.integrity.unreadable(error))
         return
 
     def find(index: StreamIndex) -> list[str]:

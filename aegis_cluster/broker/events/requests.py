@@ -144,7 +144,7 @@ class EventRequests:
 
     def _lead(self, partition: Partition) -> _Led:
         if not partition.serving:
-            raise partition.unable()
+            raise partition.integrity.unable()
         led = self._led.get(partition.log_id)
         if led is not None and led.sequencer.is_current:
             return led

@@ -131,7 +131,7 @@ class Sequencer:
             return not may_wait
         try:
             if not self.is_current:
-                raise self.partition.unable()
+                raise self.partition.integrity.unable()
             turn.work()
         except AegisError as error:
             if may_wait and isinstance(error, StreamHeld):

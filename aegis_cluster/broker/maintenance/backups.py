@@ -196,7 +196,7 @@ class Backups:
         # Without settling, a leader removes tombstones whose older values its followers still have.
         are_alike = versions.may_write(versions.SETTLED, table.release)
         for log_id, partition in env.partitions.items():
-            if not partition.stands or partition.log.resetting:
+            if not partition.integrity.is_usable or partition.log.resetting:
                 continue
             # Followers report their terms too: a majority of them proves who the leader is.
             cut.terms[log_id] = partition.replica.term
@@ -207,7 +207,7 @@ class Backups:
                     cut.led.append(_cut_of(partition, is_settled=are_alike))
                     pin.states[log_id] = _State(*partition.capture())
                 except Corruption as error:
-                    partition.damage_met(error)
+                    partition.integrity.damage_met(error)
         if METADATA_LOG in pin.states:
             cut.all_logs = [p.log_id for topic in table.topics.values() for p in topic.partitions]
         return cut
@@ -237,13 +237,15 @@ class Backups:
             self._clients.set_aside(exchange.client, -FRAMES_BYTES)
             if result is not None:
                 exchange.reply([self._trusted_to(request, partition)], [result.data])
-            elif partition.damage is not None:
-                exchange.refuse(partition.unable())
+            elif partition.integrity.damage is not None:
+                exchange.refuse(partition.integrity.unable())
             else:
                 exchange.refuse(partition.log.out_of_range(first, last))
 
         self._clients.set_aside(exchange.client, FRAMES_BYTES)
-        partition.read_later(partial(partition.log.read_range, first, last, FRAMES_BYTES), done)
+        partition.integrity.read_later(
+            partial(partition.log.read_range, first, last, FRAMES_BYTES), done
+        )
 
     def _trusted_to(self, request: ReadFrames, partition: Partition) -> int:
         """Return the index up to which the replica has had its frames, and a pin, since the cut."""

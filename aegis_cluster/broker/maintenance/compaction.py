@@ -241,7 +241,11 @@ class Compaction:
     def _settings(self, partition: Partition) -> TopicSettings | None:
         """Return the partition's settings if it can be compacted now, or else None."""
         log_ = partition.log
-        if partition.is_internal or partition.replica.damaged or partition.damage is not None:
+        if (
+            partition.is_internal
+            or partition.replica.damaged
+            or partition.integrity.damage is not None
+        ):
             return None
         is_empty = not log_.segments or (len(log_.segments) == 1 and log_.end_offset == 0)
         if log_.resetting or log_.damage is not None or is_empty:

@@ -180,7 +180,7 @@ class Disks:
                 if partition.leads and not partition.is_internal:
                     self._hold(partition)
                 else:
-                    partition.others_are_full = False
+                    partition.admission.others_are_full = False
         self._holds_back = is_full
 
     def _hold(self, partition: Partition) -> None:
@@ -190,7 +190,7 @@ class Disks:
         voters = replica.membership.voters
         with_room = [member for member in voters if member not in full and member not in lost]
         are_needed = 2 * len(with_room) <= len(voters) and any(voter in full for voter in voters)
-        partition.others_are_full = are_needed
+        partition.admission.others_are_full = are_needed
         for member, progress in replica.progress.items():
             held = member in full and not are_needed
             if progress.held != held:
@@ -202,7 +202,9 @@ class Disks:
         lacking: dict[NodeId, list[str]] = {}
         for partition in self._env.partitions.values() if self._holds_back else ():
             for member, progress in partition.replica.progress.items():
-                if progress.held or (partition.others_are_full and self.is_full(member, partition)):
+                if progress.held or (
+                    partition.admission.others_are_full and self.is_full(member, partition)
+                ):
                     lacking.setdefault(member.node, []).append(str(partition.name))
         problems = [("disk", self._why_full())] if self._env.store.space.is_full else []
         if self.is_stuck_here:

@@ -80,7 +80,7 @@ class Leadership:
         for partition in self._rotation.due(everyone=everyone, also=also):
             if not partition.serving:
                 self._steady_since_ms.pop(partition.log_id, None)
-            elif partition.lacks_room:
+            elif partition.admission.lacks_room:
                 self._leave_full_disk(partition)
             elif left and (successor := self._successor(partition, is_slow=is_slow)) is not None:
                 left -= 1

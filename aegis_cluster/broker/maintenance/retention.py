@@ -86,7 +86,7 @@ class Retention:
                 partition.keep_time()
                 self._look_at(partition)
             except Corruption as error:
-                partition.damage_met(error)
+                partition.integrity.damage_met(error)
         self._keep_room()
 
     def _keep_room(self) -> None:
@@ -127,7 +127,7 @@ class Retention:
                 self._decide(partition, settings)
         if len(partition.log.segments) > 1:
             self._carry_out(partition, partition.log_start_offset)
-            if partition.lacks_room and not partition.leads:
+            if partition.admission.lacks_room and not partition.leads:
                 self._ask_leader(partition)
 
     # ---- on the leader
@@ -197,7 +197,11 @@ class Retention:
         env, leader = self._env, partition.replica.linked_leader
 
         def answered(reply: Reply | AegisError) -> None:
-            if isinstance(reply, AegisError) or not partition.stands or partition.log.resetting:
+            if (
+                isinstance(reply, AegisError)
+                or not partition.integrity.is_usable
+                or partition.log.resetting
+            ):
                 return
             with suppress(Refused, PeerViolation, Corruption):  # the next check asks again
                 for result in read(Results, reply.fields).results:

@@ -116,14 +116,14 @@ class Scrub:
             self._next = LogIndex(last + 1)
             return
         self._busy = True
-        partition.read_later(ticket.read, partial(self._done, partition, last))
+        partition.integrity.read_later(ticket.read, partial(self._done, partition, last))
 
     def _done(self, partition: Partition, last: LogIndex, result: ReadResult | None) -> None:
         self._busy = False
         if result is not None:
             self._checked_bytes += len(result.data)
             last = result.last
-        elif partition.damage is not None and self._env.has(partition):
+        elif partition.integrity.damage is not None and self._env.has(partition):
             self._damages += 1
             log.error("Reading the stored frames again found damage in %s.", partition.name)
         self._next = LogIndex(last + 1)  # what follows damage will be rebuilt or is lost
@@ -132,6 +132,6 @@ class Scrub:
 def _last(partition: Partition) -> LogIndex:
     """Return the last durable, committed frame that is in a file, or 0 for a damaged replica."""
     log_ = partition.log
-    if partition.replica.damaged or partition.damage is not None or log_.resetting:
+    if partition.replica.damaged or partition.integrity.damage is not None or log_.resetting:
         return LogIndex(0)
     return LogIndex(min(log_.durable_index, partition.applied, log_.written.index))

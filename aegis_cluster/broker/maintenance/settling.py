@@ -120,7 +120,10 @@ class Settling:
         """Say how far the local replica is, and let it compact as far as its leader."""
         partition = self._env.replica(request.log)
         is_meant = request.incarnation == self._env.context.me.incarnation
-        if not (is_meant and partition.stands) or partition.damage is not None:
+        if (
+            not (is_meant and partition.integrity.is_usable)
+            or partition.integrity.damage is not None
+        ):
             raise NotLeader("This node has no intact replica of the partition.")
         clean_to = self._compaction.wanted(partition, RecordOffset(request.clean_to))
         exchange.reply([min(partition.applied, partition.log.durable_index), clean_to])

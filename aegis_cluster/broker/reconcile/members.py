@@ -288,7 +288,7 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
         return _about_conflict(partition)
     if partition.replica.leader is not None:
         return None
-    if partition.replica.is_bygone:
+    if partition.replica.predates_recovery:
         return (
             f"{partition.name} waits for the replica that a recovery has chosen. If that is lost"
             " too, or the command has died, run `aegis cluster recover` again."
@@ -299,7 +299,7 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
         for voter in voters
         if voter.node in answering and voter.incarnation not in answering[voter.node]
     ]
-    if len(voters) - len(gone) >= quorum_size(len(voters)) or partition.is_alone:
+    if len(voters) - len(gone) >= quorum_size(len(voters)) or partition.integrity.is_alone:
         return None
     return (
         f"{partition.name} has no leader and cannot get one: {len(gone)} of its {len(voters)}"

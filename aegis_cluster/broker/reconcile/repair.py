@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.reconcile.members import is_elsewhere
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
-from aegis_cluster.broker.replica.partition import JOINING
+from aegis_cluster.broker.replica.integrity import JOINING
 from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
 from aegis_cluster.errors import AegisError, Corruption
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, Member, NodeId
@@ -78,7 +78,7 @@ def copy_log(
     partition, first = env.leader(request.log), LogIndex(request.first)
     last, hello = partition.applied, exchange.client.hello
     asker = None if hello is None else Member(NodeId(hello.node), hello.incarnation)
-    is_paced = first <= last and asker is not None and partition.is_paced(asker, first)
+    is_paced = first <= last and asker is not None and partition.sending.is_paced(asker, first)
     if is_paced and asker is not None:
         partition.copying[asker] = first
     piece = pace.take() if is_paced else RAFT_APPEND_BYTES_MAX
@@ -92,7 +92,7 @@ def copy_log(
         if result is not None:
             exchange.reply([last], [result.data])
 
-    partition.read_later(partial(partition.log.read_range, first, last, piece), done)
+    partition.integrity.read_later(partial(partition.log.read_range, first, last, piece), done)
 
 
 # The damaged replica's part
@@ -156,7 +156,7 @@ class Repairs:
             self._damaged = [
                 partition.log_id
                 for partition in self._rotation.due(also=[*self._damaged, *noted])
-                if partition.damage is not None or partition.replica.damaged
+                if partition.integrity.damage is not None or partition.replica.damaged
             ]
         for log_id in self._damaged:
             partition = partitions.get(log_id)
@@ -164,23 +164,23 @@ class Repairs:
                 continue
             if partition.replica.damaged:
                 self._move_on(log_id, partition)
-            elif partition.damage is not None:
+            elif partition.integrity.damage is not None:
                 self._stop_promising(partition)
 
     def report(self) -> list[dict[str, Any]]:
         """Return the damaged replicas, for a status answer."""
         problems = []
         for log_id, partition in sorted(self._env.partitions.items()):
-            if partition.damage is None and not partition.replica.damaged:
+            if partition.integrity.damage is None and not partition.replica.damaged:
                 continue
             if is_elsewhere(self._env, log_id) or _is_planned(self._env, partition):
                 continue  # no longer needed here, or not yet
-            if partition.is_alone:
-                why = str(partition.unable())
+            if partition.integrity.is_alone:
+                why = str(partition.integrity.unable())
             else:
                 repair = self._repairs.get(log_id)
                 why = (
-                    f"{partition.damage or 'it lost what it had acknowledged'};"
+                    f"{partition.integrity.damage or 'it lost what it had acknowledged'};"
                     f" {_progress(partition, repair)}"
                 )
             problems.append({"group": log_id, "topic": partition.name.topic, "why": why})
@@ -188,7 +188,7 @@ class Repairs:
 
     def _stop_promising(self, partition: Partition) -> None:
         """Hand over leadership after damage was found, then mark the replica for rebuilding."""
-        if partition.leads and not partition.is_alone and self._may_hand_over(partition):
+        if partition.leads and not partition.integrity.is_alone and self._may_hand_over(partition):
             partition.step_aside(why="its replica is damaged")
             return
         self._handing_over.pop(partition.log_id, None)
@@ -210,17 +210,19 @@ class Repairs:
         return now_ms < until_ms
 
     def _move_on(self, log_id: LogId, partition: Partition) -> None:
-        if partition.damage == LEFT and is_elsewhere(self._env, log_id):
+        if partition.integrity.damage == LEFT and is_elsewhere(self._env, log_id):
             return  # a late message has named a leader, but nobody wants this replica back
-        if partition.damage is None and partition.replica.is_bygone:
-            partition.damage = "it has frames that were given up when the partition was recovered"
-            log.warning("%s is copied anew: %s.", partition.name, partition.damage)
-        elif partition.damage is None:
-            partition.damage = "frames that it had acknowledged are missing"
+        if partition.integrity.damage is None and partition.replica.predates_recovery:
+            partition.integrity.damage = (
+                "it has frames that were given up when the partition was recovered"
+            )
+            log.warning("%s is copied anew: %s.", partition.name, partition.integrity.damage)
+        elif partition.integrity.damage is None:
+            partition.integrity.damage = "frames that it had acknowledged are missing"
             log.error("The replica of %s on this node lost acknowledged frames.", partition.name)
         repair = self._repairs.setdefault(log_id, Repair())
         leader = partition.replica.leader
-        if repair.busy or partition.is_alone or leader is None:
+        if repair.busy or partition.integrity.is_alone or leader is None:
             return
         if self._copies.lacks_room(log_id):
             return
@@ -387,8 +389,10 @@ def _last_gap(frames: list[bytes]) -> int:
 def _is_planned(env: Environment, partition: Partition) -> bool:
     """Whether the replica copies its log because it is new here, and has lost nothing."""
     origin = env.table.moves.get(partition.log_id)
-    return partition.damage in (JOINING, LEFT) or (
-        partition.damage == INTERRUPTED and origin is not None and env.context.me not in origin
+    return partition.integrity.damage in (JOINING, LEFT) or (
+        partition.integrity.damage == INTERRUPTED
+        and origin is not None
+        and env.context.me not in origin
     )
 
 

@@ -122,7 +122,7 @@ class SnapshotServer:
             self._answer(request.log, request.capture, request.piece, exchange)
             return
         partition = self._env.replica(request.log)
-        if partition.replica.damaged or partition.damage is not None:
+        if partition.replica.damaged or partition.integrity.damage is not None:
             raise NotLeader("The replica of the partition on this node is damaged.")
         if len(self._captures) >= SNAPSHOT_CAPTURES_MAX:
             raise Throttled("Too many snapshots are being taken from here.")
@@ -339,7 +339,7 @@ class SnapshotCopies:
             is_busy = partition.has_unfinished or partition.replica.has_effects
             if (
                 has_room
-                and partition.stands
+                and partition.integrity.is_usable
                 and not is_busy
                 and partition.log.end == end
                 and has_left(env, partition, members)
@@ -389,7 +389,7 @@ class SnapshotCopies:
             self._installing.discard(log_id)
             if isinstance(copied, AegisError):
                 log.info("No snapshot of %s came: %s", partition.name, copied)
-            elif partition.stands:
+            elif partition.integrity.is_usable:
                 partition.take_state(copied)
 
         self.start(self._env.shard_of(leader.node, log_id), log_id, partition.state.loader(), done)
@@ -408,13 +408,13 @@ class SnapshotCopies:
             if isinstance(copied, AegisError):
                 self._installing.discard(log_id)
                 log.info("No snapshot of %s came: %s", partition.name, copied)
-            elif not partition.stands:  # a repair may be writing the same file
+            elif not partition.integrity.is_usable:  # a repair may be writing the same file
                 self._installing.discard(log_id)
             elif copied.package.index < offer.index:  # the frames between them are compacted
                 self._installing.discard(log_id)
                 has_them = partition.replica.log.matches(offer.index, offer.index_term)
                 if partition.is_news(offer) and not has_them:
-                    partition.start_over()
+                    partition.integrity.start_over()
             else:
                 self.write(log_id, copied, partial(written, copied), rebuilding=False)
 

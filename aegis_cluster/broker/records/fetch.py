@@ -400,7 +400,7 @@ class Fetches:
             if end < partition.high_watermark:
                 last = LogIndex(partition.log.index_of_offset(end) - 1)
         except Corruption as error:
-            raise partition.unreadable(error) from error
+            raise partition.integrity.unreadable(error) from error
         hot = partition.log.read_cached(first, last, bytes_max)
         return _Answer(
             fields, _for_clients(item.log_id, hot).data if hot else None, first, last, bytes_max
@@ -467,7 +467,7 @@ class Fetches:
                 if isinstance(result, OffsetOutOfRange) and self._env.has(partitions[slot]):
                     continue  # just deleted; the next fetch gets the new log start
                 if isinstance(result, Corruption):
-                    fields[slot] = refusal(partitions[slot].unreadable(result))
+                    fields[slot] = refusal(partitions[slot].integrity.unreadable(result))
                 elif isinstance(result, AegisError):
                     fields[slot] = refusal(result)
                 else:

@@ -63,13 +63,17 @@ class Offsets:
         self, call: Results, slot: int, partition: Partition, find: Callable[[], list[Any]]
     ) -> None:
         """Read on the shard's own thread, because the index leads to one short part of a file."""
-        if not self._env.has(partition) or not partition.stands or partition.log.resetting:
+        if (
+            not self._env.has(partition)
+            or not partition.integrity.is_usable
+            or partition.log.resetting
+        ):
             call.refuse(slot, NotLeader("This shard no longer has a replica of the partition."))
             return
         try:
             call.settle(slot, [*_ends(partition), *find()])
         except Corruption as error:
-            call.refuse(slot, partition.unreadable(error))
+            call.refuse(slot, partition.integrity.unreadable(error))
 
 
 def _at_time(partition: Partition, time_ms: int) -> list[Any]:

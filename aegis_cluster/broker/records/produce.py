@@ -103,7 +103,7 @@ class ProduceCall(Results):
         stamps: its records get the time of the append.
         """
         if not partition.serving:
-            raise partition.unable()
+            raise partition.integrity.unable()
         if self.place is not None:
             self.place.check(slot, partition)
         decision = partition.state.producers.decide(header)

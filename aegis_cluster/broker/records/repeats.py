@@ -48,7 +48,7 @@ def confirm_repeat(
         else:
             then()
 
-    partition.read_later(compare, answer)
+    partition.integrity.read_later(compare, answer)
 
 
 def is_same(sent: bytes, stored: bytes) -> bool:

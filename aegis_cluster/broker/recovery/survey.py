@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.broker.groups.table import GroupFold
 from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.broker.replica.applier import READ_BYTES
-from aegis_cluster.broker.replica.partition import JOINING
+from aegis_cluster.broker.replica.integrity import JOINING
 from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
@@ -72,12 +72,12 @@ def is_intact(partition: Partition) -> bool:
     """Whether a log can go on from this replica. New frames would not change a state that is ahead
     of its log."""
     is_ahead = partition.applier.loaded > partition.log.last_index
-    return partition.stands and partition.damage is None and not is_ahead
+    return partition.integrity.is_usable and partition.integrity.damage is None and not is_ahead
 
 
 def is_incomplete(partition: Partition) -> bool:
     """Whether a replica lacks its log because that has moved away, or has not fully arrived."""
-    return partition.damage in (LEFT, JOINING, INTERRUPTED)
+    return partition.integrity.damage in (LEFT, JOINING, INTERRUPTED)
 
 
 def whole_table(env: Environment) -> MetadataTable:

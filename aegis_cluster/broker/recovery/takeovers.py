@@ -68,7 +68,7 @@ class Takeovers:
         if recovery.member != replica.me or is_leap(recovery.term, replica.term):
             return False  # the latter: a later recovery, which this table does not have yet
         lacking = recovery.next_offset - partition.log.end_offset
-        was_cut_off = partition.is_alone and 0 < lacking <= RECOVERY_SKIP_MAX
+        was_cut_off = partition.integrity.is_alone and 0 < lacking <= RECOVERY_SKIP_MAX
         return (replica.log.last_term < recovery.term or was_cut_off) and is_intact(partition)
 
 

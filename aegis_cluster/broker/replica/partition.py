@@ -6,8 +6,9 @@ disk. It keeps the order that the core requires. `durable` values are written be
 depend on them are sent, promises (`reply`) are sent after their round is synced, and effects are
 finished in order.
 
-Its parts are `frames` (the bytes of entries), `applier` (the state), `waiters`, `offers` (snapshots
-for other members) and `last_snapshot`.
+Its parts are `frames` (the bytes of entries), `applier` (the state), `waiters`, `sending`,
+`offers` (snapshots for other members), `last_snapshot`, `admission` (full disks) and `integrity`
+(damage and rebuilding).
 
 The rule it protects: a producer gets an acknowledgement only once its index is committed and
 applied here. If this replica stops leading before that, the producer is told that the outcome is
@@ -20,13 +21,15 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
+from aegis_cluster.broker.replica.admission import Admission
 from aegis_cluster.broker.replica.applier import Applier
 from aegis_cluster.broker.replica.frames import Annotated, Frames, Stamp
+from aegis_cluster.broker.replica.integrity import Integrity, ReadLater, not_leader
 from aegis_cluster.broker.replica.last_snapshot import LastSnapshot
 from aegis_cluster.broker.replica.log_time import LogTime
+from aegis_cluster.broker.replica.sending import Sending
 from aegis_cluster.broker.replica.snapshot_offers import Offers, Sender
 from aegis_cluster.broker.replica.snapshots import Package
 from aegis_cluster.broker.replica.waiters import Waiter, Waiters
@@ -35,18 +38,15 @@ from aegis_cluster.errors import (
     Corruption,
     CorruptLog,
     CorruptRecord,
-    DiskFull,
     InvariantBroken,
     NotLeader,
     OffsetOutOfRange,
     OutcomeUnknown,
     PeerViolation,
     Refused,
-    Throttled,
     invariant,
 )
 from aegis_cluster.ids import (
-    METADATA_LOG,
     LogIndex,
     Member,
     RecordOffset,
@@ -56,7 +56,7 @@ from aegis_cluster.ids import (
     is_leap,
     is_table_topic,
 )
-from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX, RECOVERY_SKIP_MAX
+from aegis_cluster.limits import RECOVERY_SKIP_MAX
 from aegis_cluster.raft.codec import membership_to_fields
 from aegis_cluster.raft.messages import (
     AppendRequest,
@@ -68,7 +68,6 @@ from aegis_cluster.raft.messages import (
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.storage.files.snapshot import decode_slice
-from aegis_cluster.storage.types import ReadResult
 from aegis_cluster.wire.fingerprint import fits
 from aegis_cluster.wire.frame import DATA, FRAME_HEADER_BYTES, Framed, FrameKind
 from aegis_cluster.wire.protocol import Part, encode_fields
@@ -82,7 +81,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.effects import Effects, SnapshotInstall
     from aegis_cluster.raft.leading import Leadership
-    from aegis_cluster.raft.messages import Envelope
     from aegis_cluster.raft.messages import Message as RaftMessage
     from aegis_cluster.raft.replica import Replica
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
@@ -91,15 +89,10 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.batch import BatchHeader
 
 FOLLOWER_APPLIES_FRAMES: Final = 16
-_NEED_ROOM: Final = frozenset({DATA, FrameKind.POSITION})
-"""The frames of users' writes, which are not accepted while the disk is full."""
 _SCREENED: Final = frozenset({InstallSnapshot, TimeoutNow, PreVoteRequest})
 _GAP: Final = FrameKind.GAP
-JOINING: Final = "it joins a partition that was compacted without it"
-"""The damage text of a replica that copies its log anew, although nothing is wrong with it."""
 
 log_ = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class Manager(Protocol):
@@ -135,12 +128,6 @@ class Manager(Protocol):
         """Request the leader's state. `take_state` follows if it arrives."""
 
 
-class ReadLater(Protocol):
-    """Runs a blocking job in a helper thread. `done` gets its result on the shard's thread."""
-
-    def __call__(self, job: Callable[[], T], done: Callable[[T], None]) -> None: ...
-
-
 class Partition:
     """One replica, which belongs to one shard. `step` processes its pending events."""
 
@@ -164,8 +151,6 @@ class Partition:
         """Whether this is one of the cluster's own logs. They accept writes on a full disk."""
         self.is_table = is_table_topic(name.topic)
         """Whether its frames are unnecessary once a snapshot has their state."""
-        self.others_are_full = False
-        """Whether the followers with room on their disks make no majority; see `disks`."""
         self.replica = replica
         self.log = log
         self.state = state
@@ -174,8 +159,9 @@ class Partition:
         self.snapshot = LastSnapshot(is_internal=self.is_table)
         self.rounds_done = 0
         """The newest round on disk that has writes of this replica."""
-        self.damage: str | None = None
-        """A description of the damage; None while the replica is intact."""
+        self.admission = Admission(name, log.log_id, store)
+        self.integrity = Integrity(name, replica, log, read_later, self.due)
+        self.sending = Sending(replica, log, self.integrity, manager.pace, send)
         self.copying: dict[Member, LogIndex] = {}
         """The next index of the new members that copy this log by themselves; see `repair`."""
         self.wanted_offset = 0
@@ -185,7 +171,6 @@ class Partition:
         self._store = store
         self._manager = manager
         self._send = send
-        self._read_later = read_later
         self._on_advance = on_advance
         self._unfinished: deque[tuple[Effects, int]] = deque()
         """Effects in their order, each with the round that it waits for, or 0."""
@@ -193,7 +178,6 @@ class Partition:
         """That of the core at the last step."""
         self._handover = ""
         """The reason for the last `step_aside`."""
-        self._closed = False
         self._copied: tuple[Copied, SnapshotTicket] | None = None
 
     # ---- queries
@@ -215,7 +199,7 @@ class Partition:
     @property
     def serving(self) -> bool:
         """Whether it leads and has applied a frame of its own term, as linearizable reads need."""
-        return self.replica.serving and not self._closed
+        return self.replica.serving and not self.integrity.is_closed
 
     @property
     def is_electing(self) -> bool:
@@ -224,7 +208,7 @@ class Partition:
         if replica.transferring:
             return True
         is_led = replica.serving or (not self.leads and replica.linked_leader is not None)
-        return not is_led and self.stands and self.damage is None
+        return not is_led and self.integrity.is_usable and self.integrity.damage is None
 
     @property
     def log_start_offset(self) -> RecordOffset:
@@ -251,39 +235,12 @@ class Partition:
         return self.last_stable_offset if committed else self.high_watermark
 
     def not_leader(self) -> NotLeader:
-        leader = self.replica.linked_leader
-        return NotLeader(
-            f"This node does not lead {self.name}; ask the leader.",
-            leader=None if leader is None or self.leads else leader.node,
-        )
-
-    @property
-    def is_alone(self) -> bool:
-        """Whether no other replica could repair this one."""
-        replica = self.replica
-        return set(replica.membership.voters) <= {replica.me} and not replica.is_bygone
-
-    @property
-    def stands(self) -> bool:
-        """Whether the replica is open and its log intact, so that pending jobs are still valid."""
-        return not self._closed and not self.replica.damaged
+        return not_leader(self.name, self.replica)
 
     @property
     def has_unfinished(self) -> bool:
         """Whether effects of the core are waiting for a round of writes."""
         return bool(self._unfinished)
-
-    def unable(self) -> AegisError:
-        """Return the error for a request that only a leader can handle."""
-        if self.damage is None or not self.is_alone:
-            return self.not_leader()
-        return CorruptLog(
-            f"The only replica of {self.name} is damaged, so the partition is stopped:"
-            f" {self.damage}. Offsets {self.log.log_start_offset} to {self.log.end_offset} stand"
-            " before the damage; restore the files from a backup, or delete the topic.",
-            log_start=self.log.log_start_offset,
-            readable_to=self.log.end_offset,
-        )
 
     def note_wanted(self, offset: int) -> None:
         """Note a reader's position while no leader is known, for a recovery to skip it."""
@@ -337,31 +294,6 @@ class Partition:
         self.applier.state_loaded(body)
         self.snapshot.move_to(index, offset, body.folded)
 
-    def damage_met(self, error: Corruption) -> None:
-        """Record damage in stored data. From now on this replica waits to be rebuilt."""
-        if self.damage is None:
-            self.damage = str(error)
-            log_.error("The replica of %s on this node is damaged: %s", self.name, error)
-            self._manager.due(self)
-
-    def start_over(self) -> None:
-        """Give up this log and have it rebuilt, because compaction was settled without it.
-
-        The others may have removed tombstones and markers that its records need.
-        """
-        log_.info("%s was compacted without this replica, which copies it anew.", self.name)
-        self.damage = self.damage or JOINING
-        self.replica.mark_damaged()
-        self._manager.due(self)
-
-    def unreadable(self, error: Corruption) -> AegisError:
-        """Record damage, and return the error for the reader.
-
-        If there are other replicas, the error is `NotLeader`, because one of them will lead soon.
-        """
-        self.damage_met(error)
-        return error if self.is_alone else self.not_leader()
-
     def due(self) -> None:
         """Process this replica in the current turn."""
         self._manager.due(self)
@@ -396,9 +328,10 @@ class Partition:
                 raise PeerViolation(why) from error
         if fork is not None:
             self._leave_fork(leader, request, fork)
-        elif not (self._lacks_room_for(request) or self._lacks_state_for(leader, request)):
-            if self.applier.loaded > self.replica.commit_index and self.replica.is_bygone:
-                self.start_over()  # its state may come from frames that a recovery has given up
+        elif not (self.admission.lacks_room_for(request) or self._lacks_state_for(leader, request)):
+            if self.applier.loaded > self.replica.commit_index and self.replica.predates_recovery:
+                # Its state may come from frames that a recovery has given up.
+                self.integrity.start_over()
             self.replica.receive(leader, request)
             self.step()
         self._frames.received.clear()
@@ -415,14 +348,16 @@ class Partition:
     def _passes(self, sender: Member, message: RaftMessage) -> bool:
         """Do the shard's part for a message, and return whether the core gets it."""
         if isinstance(message, InstallSnapshot):
-            is_refused = self.replica.contradicts(message) and not self.replica.is_bygone
+            is_refused = self.replica.contradicts(message) and not self.replica.predates_recovery
             return (
                 self.replica.damaged
                 or is_refused
                 or not self._manager.offered(self, sender, message)
             )
         if isinstance(message, TimeoutNow):
-            return not self.lacks_room  # as the leader, it would have to refuse every write
+            return (
+                not self.admission.lacks_room
+            )  # as the leader, it would have to refuse every write
         if self.leads:
             members = self.replica.membership_at(self.applied)
             if sender not in members.members:
@@ -454,27 +389,6 @@ class Partition:
         self.step()
         self._copied = None
 
-    @property
-    def lacks_room(self) -> bool:
-        """Whether the disk is too full for this log's data. Offsets and acknowledgements may use
-        half of the reserve, and the cluster's metadata all of it."""
-        space = self._store.space
-        if not space.is_full:
-            return False
-        return not self.is_internal or (space.is_exhausted and self.log_id != METADATA_LOG)
-
-    def _lacks_room_for(self, request: AppendRequest) -> bool:
-        """Whether a request has writes that the full disk can't take."""
-        if not self.lacks_room:
-            return False
-        size = sum(entry.size for entry in request.entries if entry.kind in _NEED_ROOM)
-        if not size:
-            return False
-        if self.is_internal and not self._store.space.takes_deletions:
-            return True
-        is_needed = request.entries[0].index > request.commit_index
-        return not (is_needed and self._store.space.takes_last_frames(size))
-
     def _lacks_state_for(self, leader: Member, request: AppendRequest) -> bool:
         """Whether a request has a gap that no snapshot here covers, and get one if so.
 
@@ -501,12 +415,8 @@ class Partition:
             return
         copied.loader.finish()
         self.applier.state_loaded(package.body(rebuilding=False))
-        self._check_settled(before)
+        self.integrity.check_settled(self.settled, before)
         self.want_snapshot()
-
-    def _check_settled(self, before: Settled) -> None:
-        if self.settled.passes_over(self.replica.me.node, before) and not self.is_alone:
-            self.start_over()
 
     def _forget_terms(self) -> None:
         """Cut Raft's log where all members have it. A new one is then offered a snapshot."""
@@ -563,18 +473,8 @@ class Partition:
 
     def _check_room(self) -> None:
         if not self.serving:
-            raise self.unable()
-        if self.lacks_room:
-            kind = Throttled if self.is_internal else DiskFull  # which coordinators' clients retry
-            raise kind(
-                f"The disk of the node that leads {self.name} is full; nothing was written. It"
-                " resumes automatically when there is room."
-            )
-        if self.others_are_full:
-            raise DiskFull(
-                f"Too many replicas of {self.name} have a full disk; nothing was written. It goes"
-                " on automatically when there is room."
-            )
+            raise self.integrity.unable()
+        self.admission.check()
 
     def _propose(self, kind: FrameKind, size: int) -> Entry:
         try:
@@ -623,7 +523,7 @@ class Partition:
         Raises `NotLeader`.
         """
         if not self.serving:
-            raise self.unable()
+            raise self.integrity.unable()
         self.replica.read_index(self._waiters.for_read(Waiter(then, otherwise, False)))
         self._manager.due(self)
 
@@ -717,7 +617,7 @@ class Partition:
 
     def close(self) -> None:
         """Close the replica, and fail everything that waits for it."""
-        self._closed = True
+        self.integrity.close()
         self._fail_waiters()
 
     # ---- the core's effects
@@ -733,10 +633,8 @@ class Partition:
     def _stage(self, effects: Effects) -> None:
         if effects.needs_disk:
             self._write(effects)
-        if (
-            effects.send and effects.durable is None
-        ):  # or they would show a term that a crash can undo
-            self._send_all(effects.send)
+        if effects.send and effects.durable is None:  # a crash could undo the term that they show
+            self.sending.send_all(effects.send)
         if effects.needs_disk:
             self._unfinished.append((effects, self._manager.wait_for_round(self)))
         elif self._unfinished:  # its replies may promise what earlier effects are still writing
@@ -771,9 +669,9 @@ class Partition:
         """Send the messages that waited for the disk, and tell the core what is durable."""
         replica, log = self.replica, self.log
         if effects.durable is not None:
-            self._send_all(effects.send)
+            self.sending.send_all(effects.send)
         if effects.reply:
-            self._send_all(effects.reply)
+            self.sending.send_all(effects.reply)
         replica.effects_done(effects)
         if log.commit_index < replica.commit_index and self._note_commit():
             is_read = replica.leadership is not None and not self.is_internal
@@ -800,7 +698,7 @@ class Partition:
             try:
                 self.applier.read_last_time()
             except Corruption as error:
-                self.damage_met(error)
+                self.integrity.damage_met(error)
         self.copying.clear()
         self.state.leadership_lost()
         self._frames.begin_term()
@@ -857,90 +755,12 @@ class Partition:
         try:
             self._store.truncate(self.log_id, from_index)
         except Corruption as error:
-            self.damage_met(error)
+            self.integrity.damage_met(error)
             self.replica.mark_damaged()
             return False
         self.applier.truncated(from_index)
         self._frames.follow_log(was_cut=True)
         return True
-
-    # ---- messages
-
-    def _send_all(self, envelopes: tuple[Envelope, ...]) -> None:
-        for envelope in envelopes:
-            to, message = envelope.to, envelope.message
-            if not isinstance(message, AppendRequest) or message.last_index <= message.prev_index:
-                self._send(self.log_id, to, message, None)
-            elif self.replica.membership.learners and self.is_paced(to, message.prev_index + 1):
-                self._manager.pace.wait(self.log_id, to, partial(self._send_piece, to, message))
-            else:
-                self._send_append(to, message)
-
-    def is_paced(self, to: Member, first: int) -> bool:
-        """Whether the frames from `first` on are a part of a move; see `pace`."""
-        replica = self.replica
-        is_old = to in replica.membership.learners and first < replica.membership_index
-        return is_old and self._manager.pace.moves(self.log_id)
-
-    def _send_piece(self, to: Member, message: AppendRequest, piece: int) -> None:
-        """Send the beginning of an append that has waited for its turn."""
-        first, pace = LogIndex(message.prev_index + 1), self._manager.pace
-
-        def is_current() -> bool:
-            return self.stands and self.leads and self.replica.term == message.term
-
-        def done(result: ReadResult | None) -> None:
-            pace.used(piece, 0 if result is None else len(result.data))
-            if result is not None and is_current():
-                self._send(self.log_id, to, message._replace(last_index=result.last), result.data)
-
-        if not is_current() or first < self.log.first_index:
-            done(None)
-        elif (cached := self.log.read_cached(first, message.last_index, piece)) is not None:
-            done(cached)
-        else:
-            self.read_later(partial(self.log.read_range, first, message.last_index, piece), done)
-
-    def _send_append(self, to: Member, message: AppendRequest) -> None:
-        """Send an append request with its frames, from memory or, later, from disk."""
-        first, last = LogIndex(message.prev_index + 1), message.last_index
-        if first <= self.log.begin.index:
-            return  # just deleted after a snapshot; the core asks again
-        cached = self.log.read_cached(first, last, RAFT_APPEND_BYTES_MAX)
-        if cached is not None:
-            if cached.last != last:
-                message = message._replace(last_index=cached.last)
-            self._send(self.log_id, to, message, cached.data)
-        else:
-            self._send_from_disk(to, message)
-
-    def _send_from_disk(self, to: Member, message: AppendRequest) -> None:
-        first, last = LogIndex(message.prev_index + 1), message.last_index
-
-        def done(result: ReadResult | None) -> None:
-            # After a change of term, the log may have been cut while the thread was reading it.
-            if result is not None and self.leads and self.replica.term == message.term:
-                self._send(self.log_id, to, message._replace(last_index=result.last), result.data)
-
-        self.read_later(partial(self.log.read_range, first, last, RAFT_APPEND_BYTES_MAX), done)
-
-    def read_later(
-        self, read: Callable[[], ReadResult], done: Callable[[ReadResult | None], None]
-    ) -> None:
-        """Read frames in a helper thread. `done` gets None if they are damaged or were deleted."""
-
-        def attempt() -> ReadResult | AegisError:
-            try:
-                return read()
-            except (Corruption, OffsetOutOfRange) as error:
-                return error
-
-        def finish(result: ReadResult | AegisError) -> None:
-            if isinstance(result, Corruption):
-                self.damage_met(result)
-            done(result if isinstance(result, ReadResult) else None)
-
-        self._read_later(attempt, finish)
 
     # ---- applying frames
 
@@ -967,7 +787,7 @@ class Partition:
     def apply_committed(self) -> None:
         """Apply the frames that were deferred."""
         self.step()
-        if self.stands and self.replica.commit_index > self.applied:
+        if self.integrity.is_usable and self.replica.commit_index > self.applied:
             self._apply_to(self.replica.commit_index)
             self.due()
 
@@ -977,7 +797,7 @@ class Partition:
             try:
                 framed = applier.take_next(commit_index)
             except Corruption as error:
-                self.damage_met(error)
+                self.integrity.damage_met(error)
                 break
             if framed is None or not self._apply(framed):
                 break
@@ -997,14 +817,14 @@ class Partition:
             self.applier.apply(framed)
         except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
             why = f"its frame {header.index} cannot be applied: {type(error).__name__}: {error}"
-            self.damage_met(CorruptLog(why, index=header.index))
+            self.integrity.damage_met(CorruptLog(why, index=header.index))
             self.replica.mark_damaged()  # the frame may be partly applied
             return False
         self.snapshot.bytes_since += header.size
         if header.kind is DATA:
             return True
         if header.kind is FrameKind.POSITION:
-            self._check_settled(settled)
+            self.integrity.check_settled(self.settled, settled)
         elif header.kind is FrameKind.MEMBERSHIP and self.leads:
             self.copying.clear()
             self._offers.membership_applied(header.index)

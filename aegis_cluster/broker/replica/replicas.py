@@ -21,7 +21,7 @@ from aegis_cluster.broker.replica.snapshot_maker import SnapshotMaker
 from aegis_cluster.broker.replica.snapshots import body_from_values, recovered_membership
 from aegis_cluster.errors import Corruption, invariant
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, TopicPartition, is_internal_topic
-from aegis_cluster.limits import RAFT_ELECTION_TICKS_MIN, RAFT_THRIFT_ENTRIES
+from aegis_cluster.limits import RAFT_ELECTION_TICKS_MIN, RAFT_LAZY_ENTRIES
 from aegis_cluster.raft.config import RaftConfig
 from aegis_cluster.raft.log import RaftLog
 from aegis_cluster.raft.replica import Replica
@@ -33,7 +33,7 @@ from aegis_cluster.storage.types import NO_HARD_STATE
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.replica.campaigns import Campaigns
-    from aegis_cluster.broker.replica.partition import ReadLater
+    from aegis_cluster.broker.replica.integrity import ReadLater
     from aegis_cluster.broker.replica.snapshot_offers import Sender
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.messages import InstallSnapshot
@@ -162,17 +162,19 @@ class ReplicaManager:
         self.partitions[entry.log_id] = partition
         self._due[entry.log_id] = self._awake[entry.log_id] = partition
         if damage is not None:
-            partition.damage = str(damage)
+            partition.integrity.damage = str(damage)
         elif is_rebuilding:
-            partition.damage = INTERRUPTED if self.me in start.members else LEFT
+            partition.integrity.damage = INTERRUPTED if self.me in start.members else LEFT
         elif snapshot is not None and body is not None:
             try:
                 partition.load_snapshot(snapshot.at, body, snapshot.slices)
             except Corruption as error:
-                partition.damage_met(error)
+                partition.integrity.damage_met(error)
                 partition.replica.mark_damaged()
-        if partition.damage not in (None, LEFT):
-            log.error("The replica of %s is damaged: %s", partition.name, partition.damage)
+        if partition.integrity.damage not in (None, LEFT):
+            log.error(
+                "The replica of %s is damaged: %s", partition.name, partition.integrity.damage
+            )
         return partition
 
     def _core(
@@ -187,8 +189,8 @@ class ReplicaManager:
         return Replica(
             new_config(
                 may_lose_tail=self.in_memory and is_users,
-                thrift_entries=RAFT_THRIFT_ENTRIES,
-                thrift_heartbeats=is_users,
+                lazy_entries=RAFT_LAZY_ENTRIES,
+                lazy_heartbeats=is_users,
             )
             .with_election_timeout(self.election_ticks)
             .with_memory_share(self.memory_share),
@@ -280,7 +282,7 @@ class ReplicaManager:
                     replica = partition.replica
                     if not replica.quiet:
                         self._awake[log_id] = partition
-                    if partition.damage is not None or replica.damaged:
+                    if partition.integrity.damage is not None or replica.damaged:
                         self.damaged.add(log_id)
                     if replica.leadership is not None:
                         self.hurry.follow(partition, now_ms)

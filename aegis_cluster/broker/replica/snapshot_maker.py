@@ -18,7 +18,8 @@ from aegis_cluster.errors import Corruption
 from aegis_cluster.storage.files.snapshot import encode_slice
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.partition import Partition, ReadLater
+    from aegis_cluster.broker.replica.integrity import ReadLater
+    from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.store import ShardStore
@@ -84,7 +85,7 @@ class SnapshotMaker:
         try:
             ticket = self._store.snapshots.begin(partition.log_id, partition.applied, body)
         except Corruption as error:
-            partition.damage_met(error)
+            partition.integrity.damage_met(error)
             return
         self._making = _Making(partition, partition.applied, package.folded, ticket, slices)
 
@@ -113,7 +114,7 @@ class SnapshotMaker:
     def _saved(self, making: _Making) -> None:
         self._making = None
         partition, last = making.partition, making.partition.snapshot
-        if not partition.stands:
+        if not partition.integrity.is_usable:
             return  # its log was removed or replaced in the meantime
         last.size_bytes = sum(map(len, making.blocks))
         last.folded = max(last.folded, making.folded)
@@ -127,6 +128,6 @@ def _may_snapshot(partition: Partition) -> bool:
     return (
         partition.applier.folded > 0
         and log.begin.index <= partition.applied <= min(durable, log.durable_index)
-        and partition.stands
+        and partition.integrity.is_usable
         and not log.resetting
     )

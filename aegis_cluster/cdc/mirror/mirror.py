@@ -31,7 +31,7 @@ from aegis_cluster.cdc.mirror.owners import NOBODY, WRITTEN, other_owner, schema
 from aegis_cluster.cdc.mirror.postgres import PostgresTarget
 from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
-from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
+from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
@@ -534,7 +534,7 @@ class Mirror(FeedFollower):
         name, column = self._target.named(table), quoted(column)
         self._target.execute(
             f"UPDATE {name} SET {column} = (SELECT max({column}) + 1 FROM {name})"
-            f" WHERE {column} = {HOLE}",
+            f" WHERE {column} = {PLACEHOLDER}",
             (rowid,),
         )
 

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import msgspec
 
-from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
+from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.types import FORMS
 from aegis_cluster.cdc.source import CHUNK_BYTES
@@ -31,7 +31,7 @@ STATEMENT_BYTES_MAX: Final = 1 << 16
 _COLUMNS: Final = f"""
 WITH RECURSIVE types AS (
     SELECT attname, atttypid AS type, false AS is_array FROM pg_attribute
-        WHERE attrelid = to_regclass({HOLE}) AND attnum > 0 AND NOT attisdropped
+        WHERE attrelid = to_regclass({PLACEHOLDER}) AND attnum > 0 AND NOT attisdropped
     UNION ALL
     SELECT attname, CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END,
         is_array OR typtype <> 'd'
@@ -46,43 +46,45 @@ SELECT attname, coalesce(name, format_type(atttypid, atttypmod)), attidentity = 
         WHERE indrelid = attrelid AND indisunique AND attnum = ANY (indkey)),
     pg_attribute.xmin::text::int8
     FROM pg_attribute LEFT JOIN texts USING (attname)
-    WHERE attrelid = to_regclass({HOLE}) AND attnum > 0 AND NOT attisdropped
+    WHERE attrelid = to_regclass({PLACEHOLDER}) AND attnum > 0 AND NOT attisdropped
 """
 """Selects the type to which each column's values are cast. Types of texts and bit strings have no
 length here, since a cast would cut longer values, which an insert refuses."""
 _VERSIONS: Final = f"""
 SELECT (SELECT sum(xmin::text::int8) FROM pg_attribute
     WHERE attrelid = to_regclass(name) AND attnum > 0 AND NOT attisdropped)
-FROM unnest({HOLE}::text[]) name
+FROM unnest({PLACEHOLDER}::text[]) name
 """
 _KEY: Final = f"""
 SELECT ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid,
         unnest(indkey) WITH ORDINALITY AS part (number, place)
     WHERE indrelid = c.oid AND indisprimary AND attnum = number AND place <= indnkeyatts
-    ORDER BY place) FROM pg_class c WHERE oid = to_regclass({HOLE})
+    ORDER BY place) FROM pg_class c WHERE oid = to_regclass({PLACEHOLDER})
 """
 _UNIQUE: Final = f"""
 SELECT ARRAY(SELECT attname::text FROM pg_attribute, unnest(indkey) WITH ORDINALITY part (number, n)
         WHERE attrelid = indrelid AND attnum = number AND n <= indnkeyatts)
-    FROM pg_index WHERE indrelid = to_regclass({HOLE}) AND indisunique ORDER BY NOT indisprimary
+    FROM pg_index WHERE indrelid = to_regclass({PLACEHOLDER}) AND indisunique
+    ORDER BY NOT indisprimary
 """
 _WRITABLE: Final = f"""
 SELECT attname FROM pg_attribute
-    WHERE attrelid = to_regclass({HOLE}) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+    WHERE attrelid = to_regclass({PLACEHOLDER}) AND attnum > 0 AND NOT attisdropped
+    AND attgenerated = ''
 """
 _REFERENCES: Final = f"""
-SELECT 1 FROM pg_constraint WHERE confrelid = to_regclass({HOLE})
+SELECT 1 FROM pg_constraint WHERE confrelid = to_regclass({PLACEHOLDER})
     AND current_setting('session_replication_role') <> 'replica'
 """
 _SCHEMA_OF: Final = f"""
 SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-    WHERE c.oid = to_regclass({HOLE})
+    WHERE c.oid = to_regclass({PLACEHOLDER})
 """
 _FULL_TYPES: Final = f"""
 SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute
-    WHERE attrelid = to_regclass({HOLE}) AND attnum > 0 AND NOT attisdropped
+    WHERE attrelid = to_regclass({PLACEHOLDER}) AND attnum > 0 AND NOT attisdropped
 """
-_LOCK: Final = f"SELECT pg_advisory_xact_lock(hashtext({HOLE}))"
+_LOCK: Final = f"SELECT pg_advisory_xact_lock(hashtext({PLACEHOLDER}))"
 _FOREIGN_KEYS: Final = (
     "Rows come table by table, so a mirror needs foreign keys that are not checked: let it be a"
     " superuser, or 'GRANT SET ON PARAMETER session_replication_role' to it (PostgreSQL 15), or"
@@ -92,7 +94,8 @@ _FOLLOWS_PATH: Final = "search_path:"
 """Begins the key of a row in `public`'s offsets, which says that a writer is there by choice.
 Releases up to 0.4 wrote to `public`, whatever the search path was."""
 _WRITERS_ROWS: Final = f"""
-SELECT DISTINCT feed = '{_FOLLOWS_PATH}' || writer FROM {{}}, (SELECT {HOLE}::text) g (writer)
+SELECT DISTINCT feed = '{_FOLLOWS_PATH}' || writer
+FROM {{}}, (SELECT {PLACEHOLDER}::text) g (writer)
     WHERE writer IN (split_part(feed, '/', 1), 'sink:' || split_part(feed, '/', 2))
         OR feed = '{_FOLLOWS_PATH}' || writer
 """
@@ -104,7 +107,7 @@ class _Columns(NamedTuple):
 
     types: dict[str, str]
     unique: frozenset[str]
-    counted: frozenset[str]
+    identity_columns: frozenset[str]
     version: int
 
 
@@ -123,7 +126,7 @@ class PostgresTarget(Addressed, Target):
     """
 
     overriding = " OVERRIDING SYSTEM VALUE"
-    place = "ctid"
+    row_id = "ctid"
     equal = "{}::text IS NOT DISTINCT FROM ({})::text"
     same_text = '{}::text = ({})::text COLLATE "C"'
 
@@ -189,7 +192,7 @@ class PostgresTarget(Addressed, Target):
         """Return whether a writer's rows of offsets are its mark, once for each answer."""
         readable = (
             f"SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname ="
-            f" {HOLE} AND relname = '{OFFSETS}' AND has_schema_privilege(n.oid, 'USAGE')"
+            f" {PLACEHOLDER} AND relname = '{OFFSETS}' AND has_schema_privilege(n.oid, 'USAGE')"
             " AND has_table_privilege(c.oid, 'SELECT')"
         )
         rows = _WRITERS_ROWS.format(f"{quoted(schema)}.{OFFSETS}")
@@ -224,11 +227,11 @@ class PostgresTarget(Addressed, Target):
         path = self._database.settings.get("search_path") if chosen(self._given) is None else None
         return f"{self._database.name}.{path or self._given}"
 
-    def twin(self) -> PostgresTarget:
+    def clone(self) -> PostgresTarget:
         """See `Target`. It may keep a transaction open while it waits for the feed."""
-        twin = PostgresTarget(self._address.place, schema=self._given, triggers=self._triggers)
-        twin._database.settings["idle_in_transaction_session_timeout"] = "0"
-        return twin
+        clone = PostgresTarget(self._address.place, schema=self._given, triggers=self._triggers)
+        clone._database.settings["idle_in_transaction_session_timeout"] = "0"
+        return clone
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
@@ -265,9 +268,9 @@ class PostgresTarget(Addressed, Target):
             count = max(1, min(rows_max, 4 * count, CHUNK_BYTES * count // (size + 1)))
         self.execute("CLOSE aegis_cdc_verify", ())
 
-    def counted(self, table: str) -> frozenset[str]:
+    def identity_columns(self, table: str) -> frozenset[str]:
         """See `Target`."""
-        return self._known[table].counted
+        return self._known[table].identity_columns
 
     def named(self, table: str) -> str:
         """See `Target`."""
@@ -282,7 +285,7 @@ class PostgresTarget(Addressed, Target):
 
     def _run(self, sql: str, values: Sequence[Any]) -> Any:
         """Send a statement behind those that wait, and return its cursor."""
-        text = sql.replace("%", "%%").replace(HOLE, "%s")
+        text = sql.replace("%", "%%").replace(PLACEHOLDER, "%s")
         self._waiting.append(
             self._database.cursor().mogrify(text, values) if values else sql.encode()
         )
@@ -372,7 +375,7 @@ class PostgresTarget(Addressed, Target):
             self._known[table] = _Columns(
                 {name: kind for name, kind, *_ in rows},
                 frozenset(name for name, _, _, is_unique, _ in rows if is_unique),
-                frozenset(name for name, _, is_counted, *_ in rows if is_counted),
+                frozenset(name for name, _, is_identity, *_ in rows if is_identity),
                 sum(version for *_, version in rows),
             )
         return self._known[table].types
@@ -401,7 +404,7 @@ class PostgresTarget(Addressed, Target):
         """See `Target`. References are checked at the end of this single statement."""
         names = [self.named(table) for table in tables]
         there = self.ask(
-            f"SELECT n FROM unnest({HOLE}::text[]) n WHERE to_regclass(n) IS NOT NULL", names
+            f"SELECT n FROM unnest({PLACEHOLDER}::text[]) n WHERE to_regclass(n) IS NOT NULL", names
         )
         deletes = [f"_{index} AS (DELETE FROM {name})" for index, (name,) in enumerate(there)]
         if deletes:
@@ -413,11 +416,13 @@ class PostgresTarget(Addressed, Target):
         values = [_for_postgres(value, types[name]) for name, value in row.items()]
         # `-1::smallint` means -(1::smallint), and the smallest number has no positive counterpart.
         values = [str(value) if isinstance(value, int) and value < 0 else value for value in values]
-        return [f"{HOLE}::{types[name]}" for name in row], values
+        return [f"{PLACEHOLDER}::{types[name]}" for name in row], values
 
     def write(self, sql: str, values: Sequence[Any]) -> None:
         """See `Target`."""
-        statement = self._formatter.mogrify(sql.replace("%", "%%").replace(HOLE, "%s"), values)
+        statement = self._formatter.mogrify(
+            sql.replace("%", "%%").replace(PLACEHOLDER, "%s"), values
+        )
         self._waiting.append(statement)
         if len(self._waiting) >= STATEMENTS_MAX or len(statement) >= STATEMENT_BYTES_MAX:
             self._send()

@@ -12,7 +12,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
-from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
+from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.names import quoted, without_case
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES, describe, holes, unique_constraints
 from aegis_cluster.cdc.sqlite.table_rows import pieces_of, text_of
@@ -188,7 +188,7 @@ class SQLiteTarget(Addressed, Target):
         """See `Target`."""
         return str(self._path)
 
-    def twin(self) -> SQLiteTarget:
+    def clone(self) -> SQLiteTarget:
         """See `Target`."""
         if not os.path.isfile(self._path):
             raise SourceError(f"There is no mirror at {self._path}.")
@@ -222,7 +222,7 @@ class SQLiteTarget(Addressed, Target):
         self, table: str, columns: Sequence[str], rows_max: int
     ) -> Iterator[Sequence[Sequence[Any]] | None]:
         """See `Target`."""
-        ((name,),) = self.ask(f"SELECT name FROM pragma_table_list({HOLE})", table)
+        ((name,),) = self.ask(f"SELECT name FROM pragma_table_list({PLACEHOLDER})", table)
         described = describe(self._connection, name)
         indexes = {without_case(column): 1 + n for n, column in enumerate(described.columns)}
         wanted = [indexes.get(without_case(column), 0) for column in columns]  # 0: the rowid
@@ -241,15 +241,15 @@ class SQLiteTarget(Addressed, Target):
 
     def bound(self, table: str, row: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
         """See `Target`."""
-        return holes([_for_sqlite(value) for value in row.values()], HOLE)
+        return holes([_for_sqlite(value) for value in row.values()], PLACEHOLDER)
 
     def ask(self, sql: str, *values: Any) -> list[Any]:
         """See `Target`."""
-        return list(self._connection.execute(sql.replace(HOLE, "?"), values))
+        return list(self._connection.execute(sql.replace(PLACEHOLDER, "?"), values))
 
     def execute(self, sql: str, values: Sequence[Any]) -> int:
         """See `Target`."""
-        return int(self._connection.execute(sql.replace(HOLE, "?"), values).rowcount)
+        return int(self._connection.execute(sql.replace(PLACEHOLDER, "?"), values).rowcount)
 
 
 def _for_sqlite(value: Any) -> Any:

@@ -10,10 +10,12 @@ from aegis_cluster.cdc.names import quoted
 if TYPE_CHECKING:
     import contextlib
 
-HOLE: Final = "\0"
+PLACEHOLDER: Final = "\0"
 """The placeholder for a value in a statement. No identifier contains it."""
 OFFSETS: Final = "aegis_cdc_offsets"
 """The target's table of offsets, which stores the progress of each feed."""
+_EARLIER_NAMES: Final = {"counted": "identity_columns", "place": "row_id", "twin": "clone"}
+"""The names that members of `Target` have up to release 0.4."""
 
 
 class Target(Protocol):
@@ -22,12 +24,22 @@ class Target(Protocol):
 
     overriding: str = ""
     """A clause that lets an insert set columns which the database numbers itself."""
-    place: str = "rowid"
+    row_id: str = "rowid"
     """The column by which the database itself identifies rows."""
     equal: str = "{} IS {}"
     """A template that compares a column with a value, either of which may be NULL."""
     same_text: str = "{} = {} COLLATE BINARY"
     """A template that compares a column with a value, whatever the column takes for equal."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let a member have both of its names, whichever a subclass gives it."""
+        super().__init_subclass__(**options)
+        own = dict(vars(cls))
+        for earlier, now in _EARLIER_NAMES.items():
+            if earlier in own and now not in own:
+                setattr(cls, now, own[earlier])
+            elif earlier not in own:
+                setattr(cls, earlier, getattr(cls, now))
 
     def open(self) -> None:
         """Prepare for transactions, the first of which finds a table of offsets."""
@@ -56,10 +68,10 @@ class Target(Protocol):
         """Return the placeholder of each value in SQL, and the values in the target's types."""
 
     def ask(self, sql: str, *values: Any) -> list[Any]:
-        """Return the rows of a query. `HOLE` is the placeholder for a value."""
+        """Return the rows of a query. `PLACEHOLDER` stands for a value."""
 
     def execute(self, sql: str, values: Sequence[Any]) -> int:
-        """Run a statement. `HOLE` is the placeholder for a value. Returns the number of affected
+        """Run a statement. `PLACEHOLDER` stands for a value. Returns the number of affected
         rows."""
 
     def write(self, sql: str, values: Sequence[Any]) -> None:
@@ -76,7 +88,7 @@ class Target(Protocol):
     def name(self) -> str:
         """The target's name for people, without a password."""
 
-    def twin(self) -> Target:
+    def clone(self) -> Target:
         """Return another target for the same database. Raises `SourceError` if there is none."""
 
     def reading(self) -> contextlib.AbstractContextManager[object]:
@@ -99,7 +111,7 @@ class Target(Protocol):
         """Return a form of the name that is equal for names which the target treats as equal."""
         return name
 
-    def counted(self, table: str) -> frozenset[str]:
+    def identity_columns(self, table: str) -> frozenset[str]:
         """Return the columns that an insert may set, and an update may not."""
         return frozenset()
 
@@ -111,8 +123,8 @@ class Target(Protocol):
         """Return the next offset to apply, by key and partition. Keys are the feed's name, or begin
         with it and a slash."""
         rows = self.ask(
-            f"SELECT feed, partition, next FROM {self.named(OFFSETS)} WHERE feed = {HOLE} OR"
-            f" substr(feed, 1, {HOLE}) = {HOLE}",
+            f"SELECT feed, partition, next FROM {self.named(OFFSETS)} WHERE feed = {PLACEHOLDER} OR"
+            f" substr(feed, 1, {PLACEHOLDER}) = {PLACEHOLDER}",
             feed, len(feed) + 1, f"{feed}/",
         )  # fmt: skip
         return {(key, partition): offset for key, partition, offset in rows}
@@ -120,20 +132,27 @@ class Target(Protocol):
     def move_offset(self, key: str, partition: int, offset: int) -> None:
         """Set an offset."""
         self.write(
-            f"INSERT INTO {self.named(OFFSETS)} VALUES ({HOLE}, {HOLE}, {HOLE}) ON CONFLICT (feed,"
-            " partition) DO UPDATE SET next = excluded.next",
+            f"INSERT INTO {self.named(OFFSETS)}"
+            f" VALUES ({PLACEHOLDER}, {PLACEHOLDER}, {PLACEHOLDER})"
+            " ON CONFLICT (feed, partition) DO UPDATE SET next = excluded.next",
             (key, partition, offset),
         )
 
     def delete_equal(self, table: str, row: Mapping[str, Any]) -> None:
         """Delete one row that is equal in all columns."""
-        holes, values = self.bound(table, row)
+        marks, values = self.bound(table, row)
         where = " AND ".join(
-            self.equal.format(quoted(name), hole) for name, hole in zip(row, holes, strict=True)
+            self.equal.format(quoted(name), mark) for name, mark in zip(row, marks, strict=True)
         )
-        name, row_id = self.named(table), self.place
+        name = self.named(table)
+        row_id = self.row_id
         self.execute(
             f"DELETE FROM {name} WHERE {row_id} IN (SELECT {row_id} FROM {name} WHERE {where}"
             " LIMIT 1)",
             values,
         )
+
+
+HOLE: Final = PLACEHOLDER  # its name up to release 0.4
+for _earlier, _now in _EARLIER_NAMES.items():
+    setattr(Target, _earlier, getattr(Target, _now))

@@ -33,7 +33,7 @@ WARNINGS_MAX: Final = 100
 _INTERRUPTED: Final = "The connector starts again."
 
 
-class Checkpoint(NamedTuple):
+class VerifyCheckpoint(NamedTuple):
     """A point in a feed. offsets: the end of each partition. given, passes: see `Room`.
     copies: the full names of the tables that the connector leaves out as copies of masked ones.
     warnings: those of the source, such as about tables that it cannot capture."""
@@ -55,7 +55,7 @@ class Watch:
 
 @dataclass(eq=False)
 class _Request:
-    answer: asyncio.Future[Checkpoint]
+    answer: asyncio.Future[VerifyCheckpoint]
     rows: Sequence[Change]
     watch: Watch | None
     end: Any = None
@@ -81,7 +81,9 @@ class Checkpoints:
     """The newest one that the source has reported."""
     _own: _Request | None = None
 
-    async def reach(self, rows: Sequence[Change] = (), watch: Watch | None = None) -> Checkpoint:
+    async def reach(
+        self, rows: Sequence[Change] = (), watch: Watch | None = None
+    ) -> VerifyCheckpoint:
         """Wait until the feed has all that is committed now. rows: are sent then, if `watch` has
         seen no change of their keys. Raises `SourceUnavailable` if the connector starts again."""
         if not self.is_sending:
@@ -180,7 +182,7 @@ class Checkpoints:
             warnings = [*getattr(self._source, "warnings", {}).copy().values()][:WARNINGS_MAX]
             if not request.answer.done():
                 request.answer.set_result(
-                    Checkpoint(offsets, room.given, room.passes, copies, warnings)
+                    VerifyCheckpoint(offsets, room.given, room.passes, copies, warnings)
                 )
 
     def interrupt(self) -> None:

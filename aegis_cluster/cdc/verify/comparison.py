@@ -14,10 +14,10 @@ import msgspec
 from aegis_cluster.cdc.feed_follower import LOOK_S
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.cdc.verify import spill
-from aegis_cluster.cdc.verify.checkpoints import Checkpoint, feed_ends
+from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint, feed_ends
 from aegis_cluster.cdc.verify.feed_rows import FeedRows
 from aegis_cluster.cdc.verify.mirror_rows import MirrorRows
-from aegis_cluster.cdc.verify.probe import ALTERED, LiveTables, Unreadable, Worker, piece_rows
+from aegis_cluster.cdc.verify.probe import ALTERED, LiveTables, ProbeThread, Unreadable, piece_rows
 from aegis_cluster.cdc.verify.report import (
     TableComparison,
     VerifyProgress,
@@ -62,7 +62,7 @@ class Comparison:
         self._engine, self.feed, self._tracker = engine, source.name, tracker
         self.link, self.config, self.on_progress = link, config, on_progress
         self.live = LiveTables(source, config.rows_per_second)
-        self.worker = Worker(source.name, spill.explained)
+        self.worker = ProbeThread(source.name, spill.explained)
         """The thread that uses the temporary file and the mirrors."""
         self.feed_rows: FeedRows
         self.mirrors: list[MirrorRows] = []
@@ -84,9 +84,9 @@ class Comparison:
             cut = [partition for partition, offset in enumerate(self._next) if offset]
             self.feed_rows = FeedRows(file, tables, cut)
             for number, (target, copied) in enumerate(targets):
-                twin = enter(contextlib.closing(target.twin()))
-                twin.open()
-                self.mirrors.append(MirrorRows(file, number, twin, self.feed, copied))
+                clone = enter(contextlib.closing(target.clone()))
+                clone.open()
+                self.mirrors.append(MirrorRows(file, number, clone, self.feed, copied))
 
         await self.worker.run(open_all)
 
@@ -94,7 +94,7 @@ class Comparison:
         """Return the end of each partition."""
         return await feed_ends(self._engine, self.feed)
 
-    async def checkpoint(self) -> Checkpoint:
+    async def checkpoint(self) -> VerifyCheckpoint:
         """Return a checkpoint, or else the feed's end."""
         if self._unanswered is None:
             self.on_progress(VerifyProgress("waiting for the connector"))
@@ -102,10 +102,10 @@ class Comparison:
                 return await self.link.checkpoint()
             except Unanswered as error:
                 self._unanswered = str(error)
-        return Checkpoint(await self.feed_ends())
+        return VerifyCheckpoint(await self.feed_ends())
 
     async def compare(
-        self, tables: Sequence[Compared], start: Checkpoint
+        self, tables: Sequence[Compared], start: VerifyCheckpoint
     ) -> dict[int, list[TableComparison]]:
         """Return the results of each table by its number, that of the feed first."""
         results, again = await self._round(tables, start, is_last=False)
@@ -114,7 +114,7 @@ class Comparison:
         return results
 
     async def _round(
-        self, tables: Sequence[Compared], start: Checkpoint, *, is_last: bool
+        self, tables: Sequence[Compared], start: VerifyCheckpoint, *, is_last: bool
     ) -> tuple[dict[int, list[TableComparison]], list[Compared]]:
         """Read tables between two checkpoints. Also returns those that need another round."""
         run, feed_rows = self.worker.run, self.feed_rows
@@ -177,7 +177,7 @@ class Comparison:
                         await self.worker.run(mirror.apply, records)
                 self.on_progress(VerifyProgress("reading the feed", done, total))
 
-    async def _read(self, table: Compared, start: Checkpoint) -> list[TableComparison]:
+    async def _read(self, table: Compared, start: VerifyCheckpoint) -> list[TableComparison]:
         """Read a table and its mirrors. A result has a reason if its rows were not compared."""
         run, name = self.worker.run, table.live.source.full_name
         results = [TableComparison(name)]
@@ -223,7 +223,7 @@ class Comparison:
             self.on_progress(VerifyProgress(step, done, total))
 
     async def _await_mirror(
-        self, mirror: MirrorRows, table: Compared, start: Checkpoint
+        self, mirror: MirrorRows, table: Compared, start: VerifyCheckpoint
     ) -> TableComparison | None:
         """Wait until a mirror has passed a checkpoint. Returns None if it does not copy the
         table."""

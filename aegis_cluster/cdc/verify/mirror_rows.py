@@ -187,7 +187,7 @@ class MirrorRows:
         return self._differing(table, " AND live IS NULL LIMIT 1").fetchone() is not None
 
     def delete_extra(self, table: Compared, target: Target) -> None:
-        """Delete the rows that only the mirror has. target: a twin in its transaction. All
+        """Delete the rows that only the mirror has. target: a clone in its transaction. All
         changes that it has were noted."""
         name = table.live.name[1]
         if table.number in self.emptied or not target.present(name, table.live.key):

@@ -63,7 +63,7 @@ class Probe(Protocol):
         A table without a key is read as of one moment. Raises `Unreadable`."""
 
 
-class Worker:
+class ProbeThread:
     """A thread for calls that block, and the things that it has opened."""
 
     def __init__(self, name: str, explained: Callable[[Exception], AegisError | None]) -> None:
@@ -127,7 +127,7 @@ class LiveTables:
         if not hasattr(source, "probe"):
             raise Misuse(f"A {type(source).__name__} cannot be verified.")
         self._source, self._rate = source, rows_per_second
-        self._worker = Worker(source.name, source._explained)
+        self._worker = ProbeThread(source.name, source._explained)
         self._probe: Probe
 
     async def __aenter__(self) -> LiveTables:

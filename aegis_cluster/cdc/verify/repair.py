@@ -102,7 +102,7 @@ async def _delete_extra(comparison: Comparison, mirror: MirrorRows, table: Compa
     if EXTRA not in table.kinds or not await run(mirror.has_extra, table):
         return
     await comparison.replay(await comparison.feed_ends())
-    transaction, writer = contextlib.ExitStack(), mirror.target.twin()
+    transaction, writer = contextlib.ExitStack(), mirror.target.clone()
 
     def begin() -> None:
         comparison.worker.opened.push(transaction)

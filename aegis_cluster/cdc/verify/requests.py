@@ -19,7 +19,7 @@ import msgspec
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cdc.control_topic import POLL_S, known_topic_of, make_topic
-from aegis_cluster.cdc.verify.checkpoints import Checkpoint
+from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint
 from aegis_cluster.cdc.verify.resend import BEHIND, resend
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
@@ -46,7 +46,7 @@ class Unanswered(Exception):
 
 
 class Reach(msgspec.Struct, tag="checkpoint"):
-    """Asks for a `Checkpoint`."""
+    """Asks for a `VerifyCheckpoint`."""
 
 
 class Resend(msgspec.Struct, tag="resend"):
@@ -112,12 +112,12 @@ class ConnectorLink:
     _is_silent: bool = False
     """Whether no connector has replied to the current request so far."""
 
-    async def checkpoint(self) -> Checkpoint:
+    async def checkpoint(self) -> VerifyCheckpoint:
         """Return a point at which the feed has all that is committed now. Raises `Unanswered`, and
         `ConfigError` if the connector has other settings for tables."""
         try:
             async with self._engine.cluster.delays.timeout(self._wait_s) as waiting:
-                return Checkpoint(*await self.ask(Reach()))
+                return VerifyCheckpoint(*await self.ask(Reach()))
         except TimeoutError:
             if not waiting.expired():
                 raise

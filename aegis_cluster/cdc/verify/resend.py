@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.connector import Connector
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.cdc.source import Source
-    from aegis_cluster.cdc.verify.checkpoints import Checkpoint
+    from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint
     from aegis_cluster.cdc.verify.probe import LiveTable
 
 BEHIND: Final = "The connector is behind or reads tables, for longer than `wait`."
@@ -47,7 +47,7 @@ async def resend(
     async with LiveTables(source, rows_per_second) as live:
         with checkpoints.watching(name, set(absent)) as watch:
 
-            async def send(rows: Sequence[Change]) -> Checkpoint:
+            async def send(rows: Sequence[Change]) -> VerifyCheckpoint:
                 try:
                     async with asyncio.timeout(wait_s):  # 3.11's `wait_for` can drop a Ctrl-C
                         return await checkpoints.reach(rows, watch)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Background:
+class BackgroundThread:
     """Runs coroutines in the background thread until `close`, which ends its tasks and links."""
 
     def __init__(self, make_cluster: Callable[[], ClusterClient]) -> None:

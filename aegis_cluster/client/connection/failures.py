@@ -19,7 +19,7 @@ from aegis_cluster.errors import (
 )
 
 
-def is_passing(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Whether a request that may be repeated can succeed later."""
     return isinstance(error, OutcomeUnknown) or (isinstance(error, AegisError) and error.retriable)
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from aegis_cluster.client.connection.cluster import CONNECT_S, ClusterClient
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import Failures, ask_until
 from aegis_cluster.errors import (
     AegisError,
@@ -67,7 +67,7 @@ async def ask_leader(
                 raise Unavailable("The cluster's nodes are not known yet.")
             return await ask(leader, log, min(deadline, cluster.now() + try_s))
         except AegisError as error:
-            if not is_passing(error):
+            if not is_transient(error):
                 raise
             if isinstance(error, NotLeader):
                 metadata.note_leader(log, error.details.get("leader"))

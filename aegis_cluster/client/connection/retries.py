@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.client.connection.failures import better, is_passing
+from aegis_cluster.client.connection.failures import better, is_transient
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT
 from aegis_cluster.errors import AegisError, OutcomeUnknown, StreamHeld
 
@@ -42,7 +42,7 @@ async def ask_until(
     ask: Callable[[Failures], Awaitable[T]],
     late: Callable[[Failures], AegisError],
     *,
-    passes: Callable[[AegisError], bool] = is_passing,
+    passes: Callable[[AegisError], bool] = is_transient,
     is_read: bool = False,
     knows_repeats: bool = True,
     before_again: Callable[[Failures], Awaitable[None]] | None = None,
@@ -89,6 +89,6 @@ async def outlast(attempt: Callable[[], Awaitable[T]]) -> T:
         try:
             return await attempt()
         except AegisError as error:
-            if not is_passing(error):
+            if not is_transient(error):
                 raise
             await asyncio.sleep(RESTART.pause_s(0, error))

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from aegis_cluster.basics.concurrency.backoff import Backoff, asked_s
 from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks
 from aegis_cluster.basics.concurrency.waiting import held
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.publish.batches import PartitionBuffer
 from aegis_cluster.client.publish.buffer import Buffer
 from aegis_cluster.client.publish.partition_queue import PartitionQueue, PendingBatch
@@ -427,7 +427,7 @@ class Sender:
                 target.queue.acknowledged(batch, (produced.offset, produced.time_ms))
 
     def _refused(self, target: PartitionBuffer, batch: PendingBatch, error: AegisError) -> None:
-        if not is_passing(error):
+        if not is_transient(error):
             target.queue.refused(batch, error)
             return
         if isinstance(error, NotLeader):

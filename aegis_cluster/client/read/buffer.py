@@ -165,7 +165,7 @@ class ReadBuffer:
                 block.at -= 1  # it was not delivered
                 raise
             if self.membership is not None:
-                self.membership.handed_out(block.partition, message.offset, wanted=wanted)
+                self.membership.positions.handed_out(block.partition, message.offset, wanted=wanted)
             if wanted:
                 return message
         return None
@@ -192,7 +192,7 @@ class ReadBuffer:
         start, messages = block.at, block.more_messages(min(limit, len(block.columns)))
         if messages and self.membership is not None:
             offsets = block.columns.offsets[start : block.at]
-            self.membership.each_handed_out(block.partition, offsets)
+            self.membership.positions.each_handed_out(block.partition, offsets)
         return messages
 
     def take_batch(self) -> MessageBatch | None:
@@ -218,7 +218,8 @@ class ReadBuffer:
         if self.membership is not None:
             if self.membership.has_failed:
                 return False
-            self.membership.all_handled()  # so that it commits soon, however long the run is
+            # So that it commits soon, however long the run is.
+            self.membership.positions.all_handled()
         run.messages, self._run = block.messages, (run, block, block.at)
         return True
 
@@ -237,7 +238,7 @@ class ReadBuffer:
         run.messages = ()
         if self.membership is not None and block.at > start:
             offsets = block.columns.offsets[start : block.at]
-            self.membership.run_handed_out(block.partition, offsets)
+            self.membership.positions.run_handed_out(block.partition, offsets)
 
     def _is_claimed(self, block: Block) -> bool:
         return block.next_offset < self._claimed.get(block.partition, 0)
@@ -253,7 +254,7 @@ class ReadBuffer:
         mine = takewhile(lambda block: block.partition == partition, self._blocks)
         offsets = (block.columns.offsets[block.at : block.at + most] for block in mine)
         upto = max(islice(chain.from_iterable(offsets), most)) + 1
-        await membership.claim(partition, upto, asyncio.get_running_loop().time() + timeout)
+        await membership.commits.claim(partition, upto, asyncio.get_running_loop().time() + timeout)
         if first in self._blocks:  # else the partition was lost meanwhile
             self._claimed[partition] = upto
 
@@ -285,7 +286,7 @@ class ReadBuffer:
         partition = TopicPartition(message.topic, message.partition)
         if self.fetcher is None or not self.fetcher.reads(partition):
             return
-        if self.membership and not self.membership.given_back(partition, message.offset):
+        if self.membership and not self.membership.positions.given_back(partition, message.offset):
             return
         self._put_first([Block.of(partition, message), *self._take_out(partition)])
         if delay is not None and delay > 0:
@@ -333,7 +334,7 @@ class ReadBuffer:
             if not block.is_empty and block.given_back is None
         ]
         if self.claims and new and self.membership is not None:
-            self.membership.not_handed_out(partition, min(new))
+            self.membership.positions.not_handed_out(partition, min(new))
 
     # ---- filling
 
@@ -386,7 +387,7 @@ class ReadBuffer:
             return
         position = self.position(partition)
         if position:
-            self.membership.passed(partition, position - 1)
+            self.membership.positions.passed(partition, position - 1)
 
     def _end_delays(self) -> None:
         now = asyncio.get_running_loop().time()

@@ -25,7 +25,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import Failure, end_block
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.acl_advice import advising
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import forgotten
@@ -171,7 +171,7 @@ class TopicConsumer:
             await self.topics.close()
             if self.membership is not None:
                 if self.buffer.claims:  # gives back what was committed and not delivered
-                    for partition in self.membership.partitions:
+                    for partition in self.membership.positions.partitions:
                         self.buffer.drop(partition)
                 await self.membership.close(has_begun=has_begun)
         finally:
@@ -236,7 +236,7 @@ class TopicConsumer:
         """Mark a message as handled; `message.ack()` calls this. In transactions it has no effect:
         only `send_offsets` counts."""
         if self.membership is not None and not self.transactional.is_on:
-            self.membership.handled(
+            self.membership.positions.handled(
                 TopicPartition(message.topic, message.partition), message.offset
             )
 
@@ -277,7 +277,7 @@ class TopicConsumer:
             target = Offset.at(offset).number
         self.buffer.seek(partition, target)
         if self.membership is not None:
-            self.membership.moved_to(partition, target)
+            self.membership.positions.moved_to(partition, target)
 
     async def seek_checkpoint(
         self, checkpoint: Checkpoint | str | Mapping[int, int] | None, timeout: Timeout
@@ -299,7 +299,7 @@ class TopicConsumer:
         for number, point in status.require(advice).points.items():
             self.buffer.seek_point(TopicPartition(topic, number), point)
             if self.membership is not None:
-                self.membership.moved_to(TopicPartition(topic, number), point.offset)
+                self.membership.positions.moved_to(TopicPartition(topic, number), point.offset)
 
     def chosen(self, partitions: Iterable[int | TopicPartition] | None) -> list[TopicPartition]:
         reader, coming = self.buffer.reader(), self.buffer.coming
@@ -339,7 +339,7 @@ class TopicConsumer:
         if self.config.ack_mode is AckMode.NONE and not self.buffer.claims:
             self._warn("commit() does nothing with AckMode.NONE, which stores no positions.")
             return
-        await self.membership.commit(self.session.deadline(timeout, self.timeout))
+        await self.membership.commits.commit(self.session.deadline(timeout, self.timeout))
 
     async def _asked(self, membership: Membership) -> bool:
         """Update the state of the group before the next message is delivered. Raises the error that
@@ -355,11 +355,11 @@ class TopicConsumer:
                     await self.transactional.go_back(membership, self._now() + self.timeout)
             if self.acks_by_asking:
                 self.buffer.asked_by = caller()
-                membership.all_handled()
+                membership.positions.all_handled()
             if self.buffer.claims:
                 await self.buffer.claim(membership, self.max_poll_records, self.timeout)
         except AegisError as error:
-            if not is_passing(error) and not isinstance(error, MemberFenced):
+            if not is_transient(error) and not isinstance(error, MemberFenced):
                 raise
             group = self.config.group_id
             self._warning.warn("waits", f"Messages of group {group} wait: {error}")
@@ -371,24 +371,24 @@ class TopicConsumer:
         if self.membership is not None:
             self.buffer.asked_by = caller()
             partition = TopicPartition(batch.topic, batch.partition)
-            self.membership.batch_handed_out(partition, batch.offsets)
+            self.membership.positions.batch_handed_out(partition, batch.offsets)
 
     def batch_done(self, batch: MessageBatch) -> None:
         partition = TopicPartition(batch.topic, batch.partition)
         if self.membership is not None and not self.transactional.is_on:
-            self.membership.batch_handled(partition, batch.offsets)
+            self.membership.positions.batch_handled(partition, batch.offsets)
 
     def _all_done(self, membership: Membership) -> None:
         """Mark as handled the messages and batches that the program does not acknowledge."""
         if self.acks_by_asking:
-            membership.all_handled()
+            membership.positions.all_handled()
         else:
-            membership.batches_handled()
+            membership.positions.batches_handled()
 
     def _end_well(self) -> None:
         """Mark the delivered messages as handled, because the program ends without an exception."""
         membership = self.membership
-        if membership is None or self.transactional.is_on or not membership.has_in_hand:
+        if membership is None or self.transactional.is_on or not membership.positions.has_in_hand:
             return
         if self._is_reader_done():
             self._all_done(membership)
@@ -414,7 +414,7 @@ class TopicConsumer:
     def _warn_of_missing_acks(self) -> None:
         """Log a warning if the program never calls `ack()`, because it then gets the same messages
         after every start."""
-        count = 0 if self.membership is None else self.membership.unacknowledged
+        count = 0 if self.membership is None else self.membership.positions.unacknowledged
         if count:
             what = "1 message was" if count == 1 else f"{count} messages were"
             self._warn(

@@ -29,7 +29,7 @@ from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.cluster import CONNECT_S
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.link import reply_to
 from aegis_cluster.client.read.sessions import FetchSessions
 from aegis_cluster.errors import (
@@ -579,7 +579,7 @@ class Fetcher:
 
     def _failed(self, cursor: _Cursor, error: AegisError) -> None:
         """Handle the failure of a whole request. The leader may have died or changed."""
-        if not is_passing(error):
+        if not is_transient(error):
             self._fail(error)
             return
         if isinstance(error, Throttled):

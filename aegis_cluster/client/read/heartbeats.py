@@ -24,7 +24,7 @@ from aegis_cluster.basics.concurrency.tasks import meanwhile, watch
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.coordinators import ask_coordinator
-from aegis_cluster.client.connection.failures import better, is_answer, is_passing
+from aegis_cluster.client.connection.failures import better, is_answer, is_transient
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.errors import AegisError, Misuse, NotLeader, OutcomeUnknown, Throttled
 from aegis_cluster.wire.messages.groups import (
@@ -36,7 +36,7 @@ from aegis_cluster.wire.messages.groups import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.connection.background import Background
+    from aegis_cluster.client.connection.background import BackgroundThread
     from aegis_cluster.ids import TopicPartition
 
 BEAT_SHARE: Final = 2 / 3
@@ -84,7 +84,7 @@ class GroupSession:
 
     def __init__(
         self,
-        background: Background,
+        background: BackgroundThread,
         config: MemberConfig,
         on_news: Callable[[News], None],
         unacknowledged: Callable[[], int] = lambda: 0,
@@ -173,7 +173,7 @@ class GroupSession:
             try:
                 reply: Assignment = beat.result()
             except AegisError as error:
-                return None if is_passing(error) else error
+                return None if is_transient(error) else error
             self.trouble = None
             return reply
 

@@ -5,6 +5,8 @@ delivering messages, waits for its handlers, commits the position, and then repo
 given the partition up. A new partition is read from the group's position on. The other partitions
 continue meanwhile.
 
+Its parts are `positions` (what was delivered and handled), `commits` and `transactions`.
+
 The rules it protects: only positions of handled messages are committed; a partition that was given
 up is not read; a member that its group has excluded drops its state and joins again.
 """
@@ -13,43 +15,38 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks, together
-from aegis_cluster.basics.concurrency.waiting import held, is_set_within
-from aegis_cluster.client.connection.coordinators import commit_positions, positions_of
+from aegis_cluster.basics.concurrency.waiting import is_set_within
+from aegis_cluster.client.connection.coordinators import positions_of
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.heartbeats import Assigned, GroupSession
-from aegis_cluster.client.read.offsets import offsets_of
-from aegis_cluster.client.read.progress import Handled
+from aegis_cluster.client.read.member_commits import MemberCommits
+from aegis_cluster.client.read.member_positions import MemberPositions
+from aegis_cluster.client.read.member_transactions import MemberTransactions
 from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.errors import (
     AegisError,
     MemberFenced,
     Misuse,
     NotReady,
-    OffsetOutOfRange,
-    OutcomeUnknown,
     RequestTimeout,
 )
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING
 
 if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
-
-    from aegis_cluster.client.connection.background import Background
+    from aegis_cluster.client.connection.background import BackgroundThread
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.read.heartbeats import MemberConfig, News
-    from aegis_cluster.ids import LogId, TopicPartition
+    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
 
     Callback = Callable[[list[TopicPartition]], Awaitable[None]]
 
-COMMIT_EVERY_S: Final = 0.2
-"""Seconds between two commits in the background, if positions have moved."""
 IDLE_S: Final = 1.0
 """If the program waits for new messages this long, it will not acknowledge the old ones."""
 RETRY: Final = Backoff(0.1, 0.1)
@@ -83,7 +80,7 @@ class Membership:
         self,
         *,
         cluster: ClusterClient,
-        background: Background,
+        background: BackgroundThread,
         config: MemberConfig,
         start: Offset,
         keeps_positions: bool,
@@ -94,7 +91,10 @@ class Membership:
         on_revoked: Callback,
         on_failure: Callable[[AegisError], None] = lambda _: None,
     ) -> None:
-        """on_failure: gets an error that ends the membership, unless `join` raises it."""
+        """Prepare to `join`.
+
+        on_failure: gets an error that ends the membership, unless `join` raises it.
+        """
         self._on_failure = on_failure
         self._on_assigned = on_assigned
         self._on_revoked = on_revoked
@@ -102,25 +102,19 @@ class Membership:
         self._config = config
         self._start = start
         self._keeps_positions = keeps_positions
-        self._commits = keeps_positions and not in_transactions
-        """Whether this object commits the positions, instead of transactions."""
         self._in_transactions = in_transactions
-        self._lost_in_hand: set[TopicPartition] = set()
-        """Partitions that were lost to other members while their messages were being handled here.
-        No transaction may commit these messages."""
-        self._in_hand: dict[TopicPartition, Handled] = {}
-        """The progress objects from which a transaction has its positions. They must be the same
-        ones when the positions are committed."""
         self._timeout = timeout
         self._reading = reading
-        self._session = GroupSession(background, config, self._hear, lambda: self.unacknowledged)
-        self._news: Assigned | None = None
+        self.positions = MemberPositions(
+            reading.end_run, are_kept=keeps_positions, in_transactions=in_transactions
+        )
+        self.commits = MemberCommits(cluster, config, self.positions, timeout, self._lost)
+        self.transactions = MemberTransactions(cluster, config.group, self.positions, self.commits)
+        self._session = GroupSession(
+            background, config, self._hear, lambda: self.positions.unacknowledged
+        )
         self._heard = asyncio.Event()
-        self._assigned = asyncio.Event()
-        """Set when `_news` changes."""
         self._joined = asyncio.Event()
-        self._progress = asyncio.Event()
-        self._dirty = asyncio.Event()
         self._fenced = False
         self._failure: AegisError | None = None
         self._trouble: AegisError | None = None
@@ -128,23 +122,6 @@ class Membership:
         self._closed = False
         self._revoked: set[TopicPartition] = set()
         """Partitions for which `on_revoked` was called already."""
-        self._partitions: dict[TopicPartition, Handled] = {}
-        """The progress in each partition, without the messages of the present run."""
-        self._touched: dict[TopicPartition, None] = {}
-        """Partitions that may have unhandled messages, or have moved since `_in_use` last ran."""
-        self._unsaved: dict[TopicPartition, None] = {}
-        """The others whose positions may not be committed. All the rest are never visited."""
-        self._logs: dict[TopicPartition, LogId] = {}
-        """The log of each partition. A topic that is deleted and created again has other logs."""
-        self._messages = 0
-        """The number of delivered messages, without those in batches."""
-        self._acknowledges = False
-        """Whether the program has acknowledged or given back any message."""
-        self._committed: dict[TopicPartition, int] = {}
-        self._sought: dict[TopicPartition, int] = {}
-        """Targets of the program's `seek`, which may be beyond the end of the partition."""
-        self._commit_number = 0
-        self._committing = asyncio.Lock()
         self._tasks = Tasks(self._broke_down)
 
     # ---- for the subscriber
@@ -163,7 +140,7 @@ class Membership:
         self._session.join()
         self._tasks.start(self._follow())
         if self._keeps_positions:
-            self._tasks.start(self._commit_now_and_then())
+            self._tasks.start(self.commits.commit_now_and_then())
         if not await is_set_within(self._joined, deadline - self._cluster.now()):
             trouble = self._session.trouble or self._trouble
             why = f" {trouble}" if trouble else f" Nobody answered.{self._cluster.absent()}"
@@ -173,8 +150,8 @@ class Membership:
     def _broke_down(self, error: BaseException) -> None:
         """End the membership if a task fails, so that the reader does not wait for ever."""
         self._fail(_broken(error))
-        self._progress.set()
-        self._reading.stop(sorted(self._handled))
+        self.positions.progress.set()
+        self._reading.stop(sorted(self.positions.current))
 
     def _fail(self, error: AegisError) -> None:
         if self._failure is None:
@@ -193,199 +170,6 @@ class Membership:
         if self._failure is not None:
             raise self._failure
 
-    @property
-    def _handled(self) -> dict[TopicPartition, Handled]:
-        """The progress in each partition."""
-        self._reading.end_run()
-        return self._partitions
-
-    def _in_use(self) -> dict[TopicPartition, Handled]:
-        """The progress in the partitions that have unhandled messages."""
-        progress = self._handled
-        self._unsaved |= self._touched
-        in_use = {p: progress[p] for p in self._touched if p in progress and progress[p].has_open}
-        self._touched = dict.fromkeys(in_use)
-        return in_use
-
-    def unsaved(self) -> list[TopicPartition]:
-        """The partitions that have unhandled messages, or whose positions may not be committed."""
-        self._in_use()
-        return [partition for partition in self._unsaved if partition in self._partitions]
-
-    def _restart(self, partition: TopicPartition, offset: int) -> None:
-        if partition in self._handled:
-            self._handled[partition].restart(offset)
-            self._touched[partition] = None
-
-    @property
-    def partitions(self) -> frozenset[TopicPartition]:
-        return frozenset(self._partitions)
-
-    @property
-    def has_in_hand(self) -> bool:
-        """Whether there are delivered messages that do not count as handled yet."""
-        return not all(handled.is_idle for handled in self._in_use().values())
-
-    @property
-    def unacknowledged(self) -> int:
-        """The number of delivered messages if none was ever acknowledged; else 0."""
-        return self._messages if self._commits and not self._acknowledges else 0
-
-    def handed_out(self, partition: TopicPartition, offset: int, *, wanted: bool = True) -> None:
-        """Note that a message was delivered. wanted: False if a filter has excluded it."""
-        handled = self._partitions.get(partition)
-        if not wanted:
-            self.passed(partition, offset)
-        elif handled is not None and self._keeps_positions:
-            handled.handed_out(offset)
-            self._touched[partition] = None
-            self._messages += 1
-
-    def each_handed_out(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
-        """Note that messages were delivered together, and may be handled one by one."""
-        handled = self._partitions.get(partition)
-        if handled is not None and self._keeps_positions:
-            handled.each_out(offsets)
-            self._touched[partition] = None
-            self._messages += len(offsets)
-
-    def run_handed_out(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
-        """Note that messages were delivered one after the other. The program has handled all of
-        them, and those before, except the last one."""
-        handled = self._partitions.get(partition)
-        if handled is not None and self._keeps_positions:
-            handled.all_handled()
-            handled.handed_out(offsets[-1])
-            self._touched[partition] = None
-            self._messages += len(offsets)
-            self._moved()
-
-    def batch_handed_out(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
-        """Note that messages were delivered as one batch."""
-        handled = self._handled.get(partition)
-        if handled is not None and self._keeps_positions:
-            handled.many_out(offsets)
-            self._touched[partition] = None
-
-    def batch_handled(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
-        """Mark the messages of a batch as handled."""
-        self._acknowledges = True
-        handled = self._handled.get(partition)
-        if handled is not None:
-            handled.many_handled(offsets)
-            self._moved()
-
-    def batches_handled(self) -> None:
-        """Mark all delivered batches as handled."""
-        for handled in self._in_use().values():
-            handled.batches_handled()
-        self._moved()
-
-    def passed(self, partition: TopicPartition, offset: int) -> None:
-        """Skip an offset, because a filter has excluded its message or it has none."""
-        handled = self._handled.get(partition)
-        if handled is not None and self._keeps_positions:
-            before = handled.position
-            handled.passed(offset)
-            if handled.position != before:
-                self._touched[partition] = None
-                self._moved()
-
-    def handled(self, partition: TopicPartition, offset: int) -> None:
-        self._acknowledges = True
-        handled = self._handled.get(partition)
-        if handled is not None:
-            handled.handled(offset)
-            self._moved()
-
-    def given_back(self, partition: TopicPartition, offset: int) -> bool:
-        """Note that a message has to be delivered again. Returns whether the subscriber has to do
-        that; if not, the message will be fetched again."""
-        self._acknowledges = True
-        handled = self._handled.get(partition)
-        return handled is None or handled.given_back(offset) or not self._keeps_positions
-
-    def all_handled(self) -> None:
-        """Mark all delivered messages as handled."""
-        self._acknowledges = True
-        for handled in self._in_use().values():
-            handled.all_handled()
-        self._moved()
-
-    def moved_to(self, partition: TopicPartition, offset: int) -> None:
-        """Move the group's position to the target of the program's `seek`."""
-        if partition in self._handled:
-            self._restart(partition, offset)
-            self._sought[partition] = offset
-            self._moved()
-
-    async def commit(self, deadline: float, *, asked: bool = True) -> None:
-        """Commit the positions. In transactions, these are only positions after offsets without a
-        message for the program, such as the markers of other transactions.
-
-        asked: whether the program has called `commit`; if not, positions beyond the end of their
-        partition are skipped. Raises `MemberFenced`, `OffsetOutOfRange`, `RequestTimeout`,
-        `OutcomeUnknown`.
-        """
-        async with self._alone(deadline):
-            progress = {partition: self._partitions[partition] for partition in self.unsaved()}
-            moved = {p: h for p, h in progress.items() if self._committed.get(p) != h.position}
-            self._unsaved = dict.fromkeys(moved)
-            # Where a transaction may hold messages, only that transaction moves the position.
-            positions = {p: h.position for p, h in moved.items() if self._commits or h.is_settled}
-            beyond = await self._beyond_the_end(positions, deadline)
-            if beyond and asked:
-                raise _out_of_range(*beyond.popitem())
-            positions = {p: o for p, o in positions.items() if p not in beyond}
-            if positions:
-                await self._commit(positions, deadline)
-                self._committed.update(positions)
-
-    def _alone(self, deadline: float) -> AbstractAsyncContextManager[None]:
-        """Wait for earlier commits, because only one may run at a time. Raises `RequestTimeout`."""
-        late = RequestTimeout(f"An earlier commit of group {self._config.group} has no reply yet.")
-        return held(self._committing, deadline, late)
-
-    async def _beyond_the_end(
-        self, positions: Mapping[TopicPartition, int], deadline: float
-    ) -> dict[TopicPartition, tuple[int, int]]:
-        """The targets of `seek` that are beyond the end of their partition, with that end."""
-        sought = [p for p, offset in positions.items() if self._sought.get(p) == offset]
-        beyond = {}
-        for partition, offsets in (await offsets_of(self._cluster, sought, deadline)).items():
-            if positions[partition] <= offsets.high_watermark:
-                del self._sought[partition]
-            else:
-                beyond[partition] = positions[partition], offsets.high_watermark
-        return beyond
-
-    async def claim(self, partition: TopicPartition, upto: int, deadline: float) -> None:
-        """With AT_MOST_ONCE, commit a position before the messages below it are delivered. Raises
-        the errors of `commit`."""
-        self._acknowledges = True
-        self._restart(partition, upto)
-        await self.commit(deadline)
-
-    async def move(self, partition: TopicPartition, offset: int, deadline: float) -> None:
-        """Commit another start for a partition, in `on_assigned`. Unlike a `seek`, this outlasts
-        an aborted transaction. Raises the errors of `commit`."""
-        async with self._alone(deadline):
-            await self._commit({partition: offset}, deadline)
-            self._handled[partition], self._committed[partition] = Handled(offset), offset
-
-    async def confirm(self, partition: TopicPartition, deadline: float) -> None:
-        """Have the coordinator confirm that a partition is still this member's, by committing its
-        position once more. Raises the errors of `commit`."""
-        async with self._alone(deadline):
-            if partition not in self._committed:
-                raise MemberFenced(f"{partition} was revoked.", partition=str(partition))
-            await self._commit({partition: self._committed[partition]}, deadline)
-
-    def not_handed_out(self, partition: TopicPartition, offset: int) -> None:
-        """Move the position back, because messages from this offset on were committed and not
-        delivered."""
-        self._restart(partition, offset)
-
     async def close(self, *, has_begun: bool = True) -> None:
         """Give up all partitions, commit, and leave the group. Errors of `on_revoked` are raised at
         the end.
@@ -396,27 +180,26 @@ class Membership:
         self._joined.set()
         try:
             await self._tasks.close()
-            await self._on_revoked(self._going(self._handled))
+            await self._on_revoked(self._going(self.positions.current))
         finally:
             await self._commit_and_leave(has_begun=has_begun)
 
     async def _commit_and_leave(self, *, has_begun: bool) -> None:
         try:
-            if has_begun and self._commits and self._news is not None:
-                await self._commit_last()
+            if has_begun and self.positions.commits_itself and self.commits.assignment is not None:
+                await self.commits.commit_last()
         except asyncio.CancelledError:
-            self._warn_of_repeats("The application did not wait for the last commit.")
+            self.commits.warn_of_repeats("The application did not wait for the last commit.")
             raise
         finally:
-            self._handled.clear()
+            self.positions.current.clear()
             await self._session.leave(is_awaited=has_begun)
 
     # ---- assignments by the coordinator
 
     def _hear(self, news: News) -> None:
         if isinstance(news, Assigned):
-            self._news = news
-            self._assigned.set()
+            self.commits.reassign(news)
         elif isinstance(news, MemberFenced):
             self._fenced = True
         else:
@@ -427,8 +210,8 @@ class Membership:
     def _lost(self, session: str) -> None:
         """Deliver no messages until this member has joined again, because the group has excluded
         it."""
-        if self._news is not None and self._news.session == session:
-            self._reading.stop(sorted(self._handled))
+        if self.commits.assignment is not None and self.commits.assignment.session == session:
+            self._reading.stop(sorted(self.positions.current))
             self._fenced = True
             self._heard.set()
 
@@ -440,8 +223,8 @@ class Membership:
             try:
                 if self._fenced:
                     await self._join_again()
-                elif self._news is not None:
-                    await self._reconcile(self._news)
+                elif self.commits.assignment is not None:
+                    await self._reconcile(self.commits.assignment)
                     self._joined.set()
             except AegisError as error:
                 self._trouble = error
@@ -454,16 +237,17 @@ class Membership:
                 self._heard.set()
 
     async def _join_again(self) -> None:
-        lost = sorted(self._handled)
-        self._warn_of_repeats("The group has excluded this member.")
+        lost = sorted(self.positions.current)
+        self.commits.warn_of_repeats("The group has excluded this member.")
         self._reading.stop(lost)
-        self._note_lost(lost)
-        self._handled.clear()
-        self._committed.clear()
-        self._news = None
-        self._assigned.set()
+        if self._in_transactions:
+            self.transactions.note_lost(lost)
+        self.positions.current.clear()
+        self.positions.committed.clear()
+        self.commits.reassign(None)
         await self._call(self._on_revoked, self._going(lost))
-        self._news, self._fenced = None, False  # also drop an assignment of the old session
+        self.commits.assignment = None  # also drop an assignment of the old session
+        self._fenced = False
         self._session.join()
 
     async def _call(self, callback: Callback, partitions: Iterable[TopicPartition]) -> None:
@@ -484,12 +268,13 @@ class Membership:
         return going
 
     async def _reconcile(self, news: Assigned) -> None:
-        gone, new = self.partitions - news.partitions, news.partitions - self.partitions
+        gone = self.positions.partitions - news.partitions
+        new = news.partitions - self.positions.partitions
         # Report new partitions before reading them. Otherwise another member could get them, too.
-        self._session.reads(self.partitions | new, news.version)
+        self._session.reads(self.positions.partitions | new, news.version)
         if gone:
             await self._give_up(gone)
-            self._session.reads(self.partitions | new, news.version)
+            self._session.reads(self.positions.partitions | new, news.version)
         if new:
             await self._take(new, news.logs)
 
@@ -497,23 +282,24 @@ class Membership:
         self._reading.stop(gone)
         await self._until_handled(gone)
         await self._call(self._on_revoked, self._going(gone))
-        self._note_lost(gone)
-        if self._commits:
-            await self._commit_last()
-        for partition in gone:
-            self._handled.pop(partition, None)
-            self._committed.pop(partition, None)
-        self._unsaved = dict.fromkeys(self.unsaved())
+        if self._in_transactions:
+            self.transactions.note_lost(gone)
+        if self.positions.commits_itself:
+            await self.commits.commit_last()
+        self.positions.remove(gone)
 
     async def _until_handled(self, partitions: frozenset[TopicPartition]) -> None:
         """Wait until the handlers of these partitions have finished."""
         while any(
-            not self._handled[partition].is_idle
+            not self.positions.current[partition].is_idle
             for partition in partitions
-            if partition in self._handled
+            if partition in self.positions.current
         ):
-            self._progress.clear()
-            if not await is_set_within(self._progress, IDLE_S) and self._reading.is_waiting:
+            self.positions.progress.clear()
+            if (
+                not await is_set_within(self.positions.progress, IDLE_S)
+                and self._reading.is_waiting
+            ):
                 return
 
     async def _take(self, new: frozenset[TopicPartition], logs: Mapping[str, int]) -> None:
@@ -530,35 +316,38 @@ class Membership:
         positions |= await self._starts_of(set(new) - set(positions) - later, self._start, deadline)
         positions |= await self._starts_of(later, Offset.EARLIEST, deadline)
         for partition, offset in positions.items():
-            self._handled[partition] = Handled(offset)
-            self._touched[partition] = None
+            self.positions.add(partition, offset)
             self._revoked.discard(partition)
         # Commit a start such as LATEST. Otherwise a restart would skip the messages since then.
-        self._committed |= committed
+        self.positions.committed |= committed
         new_starts = {p: offset for p, offset in positions.items() if p not in committed}
-        starts = {p: offset for p, offset in new_starts.items() if self._sought.get(p) != offset}
+        starts = {
+            p: offset for p, offset in new_starts.items() if self.positions.sought.get(p) != offset
+        }
         if self._in_transactions and starts:  # at once, without a transaction
             deadline = self._cluster.now() + self._timeout
             try:
-                async with self._alone(deadline):
-                    await self._commit(starts, deadline)
-                    self._committed.update(starts)
+                async with self.commits.alone(deadline):
+                    await self.commits.send(starts, deadline)
+                    self.positions.committed.update(starts)
             except AegisError:
                 for partition in new:  # they are not read yet, so that `_follow` tries them again
-                    self._handled.pop(partition, None)
+                    self.positions.current.pop(partition, None)
                 raise
-        self._moved()
+        self.positions.note_move()
         await self._call(self._on_assigned, new)
         here = [partition for partition in positions if self._is_still(partition)]
-        self._reading.begin({partition: self._handled[partition].position for partition in here})
+        self._reading.begin(
+            {partition: self.positions.current[partition].position for partition in here}
+        )
 
     def _forget_deleted(self) -> None:
         """Forget the partitions that were given up, and whose topic no longer exists."""
-        for partition in self._logs.keys() - self._handled.keys():
+        for partition in self.positions.logs.keys() - self.positions.current.keys():
             if self._cluster.metadata.is_deleted(partition.topic):
-                del self._logs[partition]
+                del self.positions.logs[partition]
                 self._revoked.discard(partition)
-                self._sought.pop(partition, None)
+                self.positions.sought.pop(partition, None)
 
     async def _look_up(
         self, partitions: Iterable[TopicPartition], logs: Mapping[str, int], deadline: float
@@ -574,14 +363,14 @@ class Membership:
                 info = await self._cluster.topic(partition.topic, deadline)
             if not _holds(info, partition, logs):
                 raise NotReady(f"{partition} is not known here yet.")
-            self._logs[partition] = info.partitions[partition.partition].log_id
+            self.positions.logs[partition] = info.partitions[partition.partition].log_id
 
     def _is_still(self, partition: TopicPartition) -> bool:
         """Whether the topic is still the one that was looked up. If it was deleted, the coordinator
         will change the assignment soon."""
         info = self._cluster.metadata.topics.get(partition.topic)
         now = () if info is None else info.partitions[partition.partition : partition.partition + 1]
-        return [described.log_id for described in now] == [self._logs[partition]]
+        return [described.log_id for described in now] == [self.positions.logs[partition]]
 
     async def _starts_of(
         self, partitions: set[TopicPartition], start: Offset, deadline: float
@@ -598,180 +387,8 @@ class Membership:
             # The messages of an open transaction are either all read or all skipped.
             starts[partition] = offset_in(offsets, start, offsets.last_stable_offset)
             if starts[partition] > offsets.high_watermark:
-                self._sought[partition] = starts[partition]
+                self.positions.sought[partition] = starts[partition]
         return starts
-
-    # ---- in transactions
-
-    def moved_since_commit(
-        self, positions: Mapping[TopicPartition, int], *, unmoved: bool = False
-    ) -> dict[TopicPartition, int]:
-        """The positions that are not committed yet. unmoved: include the others. Revoked partitions
-        are included if their messages are still being handled. Raises `MemberFenced`, `Misuse`."""
-        if self._lost_in_hand:
-            partition = min(self._lost_in_hand)
-            raise MemberFenced(
-                f"{partition} has moved to another member of the group. Abort the transaction.",
-                partition=str(partition),
-            )
-        leaving = {
-            partition: handled.end
-            for partition, handled in self._in_use().items()
-            if partition not in positions and not handled.is_idle
-        }
-        moved = {
-            partition: offset
-            for partition, offset in (leaving | dict(positions)).items()
-            if partition in self._handled and (unmoved or self._committed.get(partition) != offset)
-        }
-        self._in_hand = {partition: self._handled[partition] for partition in moved}
-        for partition, handled in self._in_hand.items():
-            if handled.has_gap:
-                raise Misuse(
-                    f"A message of {partition} was given back with nack(). Give back later ones"
-                    " too, or abort the transaction."
-                )
-        return moved
-
-    async def commit_within(
-        self, producer: Sequence[int], positions: Mapping[TopicPartition, int], deadline: float
-    ) -> None:
-        """Add positions to a transaction. producer: its producer id and epoch. Raises the errors of
-        `commit`, and `ProducerFenced`."""
-        async with self._alone(deadline):
-            beyond = await self._beyond_the_end(positions, deadline)
-            if beyond:
-                raise _out_of_range(*beyond.popitem())
-            held = {partition: self._in_hand.get(partition) for partition in positions}
-            await self._commit(positions, deadline, producer, held)
-
-    def committed_within(self, positions: Mapping[TopicPartition, int]) -> None:
-        """Note that the transaction with these positions is committed."""
-        for partition, offset in positions.items():
-            if partition in self._handled:
-                self._committed[partition] = offset
-                self._handled[partition].all_before(offset)
-                self._touched[partition] = None
-        self._moved()  # markers may have been read since the positions were added
-
-    async def go_back(self, deadline: float) -> dict[TopicPartition, int]:
-        """Return to the group's committed positions, after a transaction that may not be committed.
-        Waits until no open transaction can change them. Raises `RequestTimeout`, ….
-        """
-        group, partitions = self._config.group, self.partitions
-        stored = await positions_of(self._cluster, group, partitions, deadline, stable=True)
-        kept = sorted(self.partitions & partitions)  # so that a simulation repeats its fetches
-        back = {p: stored[p].offset for p in kept if stored[p].offset >= 0}
-        for partition, offset in back.items():
-            self._handled[partition] = Handled(offset)
-            self._committed[partition] = offset
-        self._lost_in_hand.clear()
-        self._progress.set()
-        return back
-
-    def _note_lost(self, partitions: Iterable[TopicPartition]) -> None:
-        if self._in_transactions:
-            self._lost_in_hand |= {
-                p for p in partitions if p in self._handled and not self._handled[p].is_idle
-            }
-
-    # ---- committing
-
-    async def _commit_last(self) -> None:
-        """Commit before partitions are given up. The next member gets uncommitted messages
-        again."""
-        try:
-            await self.commit(self._cluster.now() + self._timeout, asked=False)
-        except AegisError as error:
-            self._warn_of_repeats(f"The last commit has failed: {error}")
-
-    def _warn_of_repeats(self, why: str) -> None:
-        """Log which handled messages will be delivered again."""
-        again = [
-            f"offsets {self._committed.get(partition, handled.start)} to {handled.position - 1} of"
-            f" {partition}"
-            for partition, handled in sorted(self._handled.items())
-            if handled.position > self._committed.get(partition, handled.start)
-        ]
-        if again and self._commits:
-            group = self._config.group
-            log.warning(
-                "Group %s: %s Handled messages are delivered again: %s.",
-                group,
-                why,
-                ", ".join(again),
-            )
-
-    def _moved(self) -> None:
-        self._dirty.set()
-        self._progress.set()
-
-    async def _commit_now_and_then(self) -> None:
-        while True:
-            await self._dirty.wait()
-            await asyncio.sleep(COMMIT_EVERY_S)
-            self._dirty.clear()
-            try:
-                await self.commit(self._cluster.now() + self._timeout, asked=False)
-            except AegisError:  # also for one revoked partition: the others are not committed yet
-                self._dirty.set()
-
-    async def _commit(
-        self,
-        positions: Mapping[TopicPartition, int],
-        deadline: float,
-        producer: Sequence[int] = (),
-        held: Mapping[TopicPartition, Handled | None] | None = None,
-    ) -> None:
-        """Commit positions. held: the progress objects from which they are; None: the present ones.
-
-        While a commit waits, this member may lose a partition and get it back. Another member may
-        have handled its messages meanwhile, so the old position would move the group back.
-        """
-        self._commit_number += 1
-        if held is None:
-            held = {partition: self._handled.get(partition) for partition in positions}
-        while True:
-            for partition, handled in held.items():
-                if self._handled.get(partition) is not handled or partition not in self._logs:
-                    raise MemberFenced(
-                        f"{partition} was revoked. Uncommitted messages are delivered again.",
-                        partition=str(partition),
-                    )
-            news = self._news
-            if news is None:
-                raise MemberFenced(f"This member is not in group {self._config.group} any more.")
-            try:
-                await commit_positions(
-                    self._cluster,
-                    self._config.group,
-                    positions,
-                    self._logs,
-                    deadline,
-                    member=self._config.name,
-                    session=news.session,
-                    epoch=news.epoch,
-                    number=self._commit_number,
-                    producer=producer,
-                )
-            except (MemberFenced, OutcomeUnknown) as error:
-                refusal = error.__cause__ if isinstance(error, OutcomeUnknown) else error
-                if not isinstance(refusal, MemberFenced) or "partition" in refusal.details:
-                    raise  # this is still a member, but it has lost the partition
-                if not refusal.details.get("stale"):
-                    self._lost(news.session)
-                    raise
-                if self._cluster.now() >= deadline:
-                    raise
-                await self._newer_than(news, deadline)
-            else:
-                return
-
-    async def _newer_than(self, news: Assigned, deadline: float) -> None:
-        """Wait for a newer assignment from the coordinator."""
-        while self._news is news and (left_s := deadline - self._cluster.now()) > 0:
-            self._assigned.clear()
-            await is_set_within(self._assigned, left_s)
 
 
 def _broken(error: BaseException) -> AegisError:
@@ -782,13 +399,3 @@ def _holds(info: TopicInfo, partition: TopicPartition, logs: Mapping[str, int]) 
     """Whether the topic has this partition, and is the one that the coordinator has assigned."""
     first = info.identity
     return partition.partition < len(info.partitions) and logs.get(info.name, first) == first
-
-
-def _out_of_range(partition: TopicPartition, offset_and_end: tuple[int, int]) -> OffsetOutOfRange:
-    offset, end = offset_and_end
-    return OffsetOutOfRange(
-        f"{partition} ends at offset {end}, so the group's position cannot be {offset}. Nothing was"
-        " committed.",
-        have=offset,
-        high_watermark=end,
-    )

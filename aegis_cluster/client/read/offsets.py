@@ -16,7 +16,7 @@ from msgspec import UNSET
 from aegis_cluster.basics.concurrency.backoff import Pauses, asked_s
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.admin.survey import Bounds
-from aegis_cluster.client.connection.failures import better, is_passing
+from aegis_cluster.client.connection.failures import better, is_transient
 from aegis_cluster.client.connection.leaders import why_no_leader
 from aegis_cluster.client.connection.metadata import no_topic
 from aegis_cluster.client.connection.retries import RETRY
@@ -186,7 +186,7 @@ async def _ask(
         try:
             results = (await cluster.ask(leader.endpoint, request, until, connect_s=TRY_S)).results
         except AegisError as error:
-            if not is_passing(error):
+            if not is_transient(error):
                 raise
             for partition, log_id in left:
                 metadata.forget_leader(log_id)

@@ -65,9 +65,13 @@ class TransactionalPositions:
         if membership is None:
             return {}
         if unmoved:
-            return membership.moved_since_commit(buffer.positions(), unmoved=True)
-        read = ((partition, buffer.position(partition)) for partition in membership.unsaved())
-        moved = membership.moved_since_commit({p: at for p, at in read if at is not None})
+            return membership.transactions.moved_since_commit(buffer.positions(), unmoved=True)
+        read = (
+            (partition, buffer.position(partition)) for partition in membership.positions.unsaved()
+        )
+        moved = membership.transactions.moved_since_commit(
+            {p: at for p, at in read if at is not None}
+        )
         return {p: min(at, self.limits.get(p.partition, at)) for p, at in moved.items()}
 
     async def commit_within(
@@ -76,12 +80,12 @@ class TransactionalPositions:
         """Add positions to a transaction. producer: its producer id and epoch. Raises
         `MemberFenced`, `ProducerFenced`, `RequestTimeout`, `OutcomeUnknown`."""
         if self._buffer.membership is not None:
-            await self._buffer.membership.commit_within(producer, positions, deadline)
+            await self._buffer.membership.transactions.commit_within(producer, positions, deadline)
 
     def committed_within(self, positions: Mapping[TopicPartition, int]) -> None:
         """Note that the transaction with these positions is committed."""
         if self._buffer.membership is not None:
-            self._buffer.membership.committed_within(positions)
+            self._buffer.membership.transactions.committed_within(positions)
 
     def go_back_for(self, owner: Committer) -> None:
         """Continue at the committed positions if a transaction of this producer handled our
@@ -90,7 +94,10 @@ class TransactionalPositions:
             return
         if self._committer is None and self._buffer.asked_by is not caller():
             # Another task reads, and its producer is not known yet.
-            if self._buffer.membership is not None and self._buffer.membership.has_in_hand:
+            if (
+                self._buffer.membership is not None
+                and self._buffer.membership.positions.has_in_hand
+            ):
                 self._given_up.add(owner)
             return
         self.must_go_back = True
@@ -100,7 +107,7 @@ class TransactionalPositions:
         if self._committer is not None:
             await self._committer.ready(deadline)  # ends a transaction that is still open
         reader = self._buffer.reader()
-        for partition, offset in (await membership.go_back(deadline)).items():
+        for partition, offset in (await membership.transactions.go_back(deadline)).items():
             if reader.reads(partition):  # else it is being revoked, or not read yet
                 reader.seek(partition, offset)
                 self._buffer.drop(partition)

@@ -22,7 +22,7 @@ from aegis_cluster.wire.messages.subscriptions import SettleMessages
 from aegis_cluster.wire.protocol import NUMBER_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.connection.background import Background
+    from aegis_cluster.client.connection.background import BackgroundThread
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
 
@@ -34,7 +34,7 @@ EVERY_S_MAX: Final = 7.5
 
 
 async def keep_locks(
-    background: Background,
+    background: BackgroundThread,
     consumer: SubscriptionSession,
     locks_at: Callable[[float], list[MessageLock]],
 ) -> None:

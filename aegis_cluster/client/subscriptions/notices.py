@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.errors import AegisError, OffsetOutOfRange, Throttled
 from aegis_cluster.limits import (
     SUBSCRIPTION_CONSUMERS_MAX,
@@ -103,7 +103,7 @@ class Notices:
         cause = error.__cause__
         if isinstance(cause, Throttled) and "consumers" in cause.details:
             self._raise_soon(cause)
-        elif is_passing(error):
+        elif is_transient(error):
             self.waits(str(error))
         else:
             self._raise_soon(error)

@@ -52,7 +52,7 @@ class Round(Value):
 
 
 @dataclass(slots=True, eq=False)
-class Checkpoint:
+class JournalCheckpoint:
     """The work that one `Checkpoints.begin` collected."""
 
     sequence: int

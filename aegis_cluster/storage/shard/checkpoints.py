@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import Misuse, invariant
 from aegis_cluster.storage.journal.checkpoint import join_checkpoint, pack_log
-from aegis_cluster.storage.journal.tickets import Checkpoint
+from aegis_cluster.storage.journal.tickets import JournalCheckpoint
 from aegis_cluster.storage.recovery.shard import finish_removal
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class Checkpoints:
     """The number of this shard, and the number of shards."""
     _sequence: int = 0
     _ended_ms: int = 0
-    _current: Checkpoint | None = None
+    _current: JournalCheckpoint | None = None
     _taken: list[StoredLog] = field(default_factory=list)
     """The logs whose files the current checkpoint syncs."""
 
@@ -76,7 +76,7 @@ class Checkpoints:
         is_old = now_ms - self._ended_ms >= self._interval_ms
         return is_old and bool(logs.changed or rounds.claims or logs.removed)
 
-    def begin(self) -> Checkpoint:
+    def begin(self) -> JournalCheckpoint:
         """Collect what the segments contain, and continue in the other journal file."""
         self._health.check()
         if self._current is not None or self._rounds.held:
@@ -89,10 +89,12 @@ class Checkpoints:
         self._rounds.blocked = False
         return self._current
 
-    def _capture(self) -> Checkpoint:
+    def _capture(self) -> JournalCheckpoint:
         sequence, journal, logs = self._sequence + 1, self._rounds.journal, self._logs
         assert self._slots is not None, "they are opened with the journal"
-        ticket = Checkpoint(sequence, journal.last_round, self._slots.file(sequence), logs.removed)
+        ticket = JournalCheckpoint(
+            sequence, journal.last_round, self._slots.file(sequence), logs.removed
+        )
         self._taken = list(logs.changed.values())
         for stored in self._taken:
             _take_files(stored, ticket)
@@ -107,12 +109,12 @@ class Checkpoints:
         logs.removed, logs.changed = [], {}
         return ticket
 
-    def sync(self, ticket: Checkpoint) -> None:
+    def sync(self, ticket: JournalCheckpoint) -> None:
         """Make a checkpoint durable, then delete the files that it no longer needs. Blocks."""
         with self._health.guard("sync a checkpoint"):
             self._sync(ticket)
 
-    def _sync(self, ticket: Checkpoint) -> None:
+    def _sync(self, ticket: JournalCheckpoint) -> None:
         for entry in ticket.removed:  # first, because the rest may need their space
             finish_removal(self._disk, self._node_dir, entry)
             self._space.fill_reserve()
@@ -126,7 +128,7 @@ class Checkpoints:
             self._space.fill_reserve()
         ticket.synced = True
 
-    def end(self, ticket: Checkpoint) -> None:
+    def end(self, ticket: JournalCheckpoint) -> None:
         """End a durable checkpoint, which frees the other journal file."""
         self._health.check()
         invariant(ticket is self._current and ticket.synced, "a checkpoint ends after its sync")
@@ -142,7 +144,7 @@ class Checkpoints:
                 stored.checkpointing = None
 
 
-def _take_files(stored: StoredLog, ticket: Checkpoint) -> None:
+def _take_files(stored: StoredLog, ticket: JournalCheckpoint) -> None:
     taken = stored.checkpointing = stored.log.take_everything()
     ticket.files += taken.files.values()
     ticket.files += taken.indexes

@@ -25,9 +25,10 @@ from aegis_cluster.errors import (
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
+from aegis_cluster.stream.deployments.decisions import Facts
 from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
 from aegis_cluster.stream.deployments.layout import check_topics, laid_out, sources_of
-from aegis_cluster.stream.deployments.plan import Comparison, Facts, Plan, StepPlan
+from aegis_cluster.stream.deployments.plan import Comparison, Plan, StepPlan
 from aegis_cluster.stream.deployments.sink_checks import checked_sinks
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.own_offsets import losses, read_entries

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster import versions
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.errors import AegisError, ConfigError, TopicNotFound
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.schemas.catalog import POSTGRES, may_be_indirect
@@ -251,7 +251,7 @@ def _until_next_round() -> Iterator[None]:
     try:
         yield
     except AegisError as error:
-        if not (is_passing(error) or isinstance(error, TopicNotFound)):
+        if not (is_transient(error) or isinstance(error, TopicNotFound)):
             raise
 
 

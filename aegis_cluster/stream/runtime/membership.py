@@ -94,7 +94,9 @@ class Membership:
         """Ask the group whether this worker still has a partition. Raises `MemberFenced`."""
         if self.subscriber is None or self.subscriber.consumer.membership is None:
             raise MemberFenced("This worker is leaving its group.")
-        await self.subscriber.consumer.membership.confirm(partition, self._engine.deadline(None))
+        await self.subscriber.consumer.membership.commits.confirm(
+            partition, self._engine.deadline(None)
+        )
 
     def fail(self, error: BaseException) -> None:
         self.failure.report(error)

@@ -219,7 +219,7 @@ class OwnOffsets:
             await _require_continuity(self._app, partition, Point(offset))
         if offset != group.offset:
             assert subscriber.consumer.membership is not None
-            await subscriber.consumer.membership.move(
+            await subscriber.consumer.membership.commits.move(
                 partition, offset, self._app.engine.deadline(None)
             )
             LOG.warning(

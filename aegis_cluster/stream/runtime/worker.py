@@ -74,7 +74,7 @@ class WorkerStats:
     watermarks: dict[str, int]
 
 
-class Worker(Work):
+class StreamWorker(Work):
     """A member of the application's consumer group. It belongs to one event loop."""
 
     def __init__(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from aegis_cluster.cdc.mirror.postgres import PostgresTarget
-from aegis_cluster.cdc.mirror.target import HOLE
+from aegis_cluster.cdc.mirror.target import PLACEHOLDER
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.catalog import RELATIONS, Catalog, Lost
@@ -34,7 +34,7 @@ DECLARED: Final = "An Aegis TableSink has declared the type."
 _COMMENTS: Final = f"""
 SELECT coalesce(attname, ''), description FROM pg_description
     LEFT JOIN pg_attribute ON (attrelid, attnum) = (objoid, objsubid)
-    WHERE classoid = 'pg_class'::regclass AND objoid = to_regclass({HOLE})
+    WHERE classoid = 'pg_class'::regclass AND objoid = to_regclass({PLACEHOLDER})
 """
 _TYPES: Final[dict[type, str]] = {
     bool: "boolean", int: "bigint", float: "double precision", Decimal: "numeric", str: "text",
@@ -107,7 +107,7 @@ class _Table:
         # A primary key could not hold the group of NULL.
         self._run(f"CREATE TABLE {self._name} ({columns}, UNIQUE ({', '.join(map(quoted, key))}))")
         self._run(f"ALTER TABLE {self._name} REPLICA IDENTITY FULL")
-        self._target.execute(f"COMMENT ON TABLE {self._name} IS {HOLE}", [OWN])
+        self._target.execute(f"COMMENT ON TABLE {self._name} IS {PLACEHOLDER}", [OWN])
         for column, kind in types.items():
             self._mark(column, kind)
 
@@ -141,7 +141,7 @@ class _Table:
     def _holds_texts(self, column: str, kind: str) -> bool:
         """Whether a type has values for all texts, such as `infinity`, which Python lacks."""
         texts = [text for row in self._rows if isinstance(text := row.get(column), str)]
-        same = f"SELECT bool_and(t::{kind}::text = t) FROM unnest({HOLE}::text[]) t"
+        same = f"SELECT bool_and(t::{kind}::text = t) FROM unnest({PLACEHOLDER}::text[]) t"
         self._run("SAVEPOINT aegis_type")
         try:
             return bool(self._target.ask(same, texts)[0][0])
@@ -154,7 +154,7 @@ class _Table:
     def _change_type(self, column: str, old: str, new: str) -> None:
         """PostgreSQL alters no column that a view reads, so views are created again as they are."""
         catalog, name = Catalog(self._target._database.execute, "pg_catalog"), quoted(column)
-        ((table,),) = self._target.ask(f"SELECT to_regclass({HOLE})::oid", self._name)
+        ((table,),) = self._target.ask(f"SELECT to_regclass({PLACEHOLDER})::oid", self._name)
         views = catalog.views_on([(RELATIONS, table)], column)
         names, parts = ", ".join(catalog.named(views)), catalog.parts(views)
         try:
@@ -179,7 +179,7 @@ class _Table:
         if self._is_marked:
             comment = DECLARED if column in self._sink.columns else GUESSED + kind
             place = f"{self._name}.{quoted(column)}"
-            self._target.execute(f"COMMENT ON COLUMN {place} IS {HOLE}", [comment])
+            self._target.execute(f"COMMENT ON COLUMN {place} IS {PLACEHOLDER}", [comment])
 
     def _run(self, sql: str) -> None:
         self._target.execute(sql, ())

@@ -16,7 +16,7 @@ from urllib.parse import quote
 from aegis_cluster.cdc.mirror.postgres import PostgresTarget
 from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
-from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS
+from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER
 from aegis_cluster.databases.address import SEARCH_PATH, Address
 from aegis_cluster.databases.errors import Trouble, classify
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
@@ -207,7 +207,7 @@ class TableWriter:
         if before is not None:
             LOG.info("%s empties table %s, to compute it again.", self._application, table)
             target.empty([table])
-            delete = f"DELETE FROM {target.named(OFFSETS)} WHERE feed = {HOLE}"
+            delete = f"DELETE FROM {target.named(OFFSETS)} WHERE feed = {PLACEHOLDER}"
             target.execute(delete, [self._key(step.sink)])
         target.move_offset(self._key(step.sink), HISTORY, history)
 

@@ -25,8 +25,8 @@ from aegis_cluster.testing.load.worker import (
     GROUP,
     ORDERS,
     RESULTS,
+    OrderHandler,
     Teller,
-    Worker,
 )
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.testing.verdicts.checkers import settled
@@ -104,9 +104,9 @@ class TransactionRun:
         self._network = network
         self._new_client = client
         self._numbers = itertools.count(1)
-        self._movers: list[Worker | Teller] = []
+        self._movers: list[OrderHandler | Teller] = []
         """All workers and tellers that were ever started."""
-        self._now: dict[str, Worker | Teller] = {}
+        self._now: dict[str, OrderHandler | Teller] = {}
         """The newest one of each transactional id."""
         self._lives: dict[str, int] = {}
         self._active = False
@@ -167,11 +167,11 @@ class TransactionRun:
 
     def _new_life(self, name: str) -> None:
         self._lives[name] = self._lives.get(name, 0) + 1
-        made: Worker | Teller
+        made: OrderHandler | Teller
         if name.startswith("worker"):
             load = self.load
             own = {"think_us": load.think_us, "balance_bytes": load.balance_bytes}
-            made = Worker(name=name, **own, **self._mover())
+            made = OrderHandler(name=name, **own, **self._mover())
         else:
             made = Teller(name=name, **self._mover())
         self._network.repeat_requests_of(made.program.port.machine)

@@ -42,7 +42,7 @@ MEMBERSHIP: Final = SubscribeConfig(
 )
 
 
-class Worker(Mover):
+class OrderHandler(Mover):
     """Handles orders exactly once."""
 
     def __init__(self, *, think_us: int, balance_bytes: int, **rest: Any) -> None:

@@ -119,7 +119,7 @@ class Operations:
         return (
             node.member == voter
             and partition is not None
-            and partition.damage is None
+            and partition.integrity.damage is None
             and not partition.replica.damaged
         )
 

@@ -29,7 +29,7 @@ from aegis_cluster.testing.simulator.scheduler import MS
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
-    from aegis_cluster.storage.journal.tickets import Checkpoint, Round
+    from aegis_cluster.storage.journal.tickets import JournalCheckpoint, Round
     from aegis_cluster.testing.simulator.machine import Machine
     from aegis_cluster.testing.simulator.network import Connection
     from aegis_cluster.wire.protocol import Part
@@ -294,13 +294,13 @@ class SimulatedProcess:
             self._sync_time(), self._in_thread, self.boot, self._sync_checkpoint, begun, stored
         )
 
-    def _sync_checkpoint(self, begun: Checkpoint, stored: dict[str, bytes] | None) -> None:
+    def _sync_checkpoint(self, begun: JournalCheckpoint, stored: dict[str, bytes] | None) -> None:
         if self._hangs(self._sync_checkpoint, begun, stored):
             return
         self._opened.checkpoints.sync(begun)
         self._later(self._checkpointed, begun, stored)
 
-    def _checkpointed(self, begun: Checkpoint, stored: dict[str, bytes] | None) -> None:
+    def _checkpointed(self, begun: JournalCheckpoint, stored: dict[str, bytes] | None) -> None:
         self._opened.checkpoints.end(begun)
         self._checkpointing = False
         if stored is not None:

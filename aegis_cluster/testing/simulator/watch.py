@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from aegis_cluster.broker.replica.partition import JOINING
+from aegis_cluster.broker.replica.integrity import JOINING
 from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex
@@ -217,10 +217,10 @@ class ReplicaWatch:
 
     def _check_damage(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that a replica is rebuilt only if its disk has damaged something."""
-        is_damaged = partition.damage not in (None, LEFT, INTERRUPTED, JOINING)
-        if is_damaged and not node.has_cause_for(str(partition.damage)):
+        is_damaged = partition.integrity.damage not in (None, LEFT, INTERRUPTED, JOINING)
+        if is_damaged and not node.has_cause_for(str(partition.integrity.damage)):
             self._violated(
-                log_id, f"node {node.number} has no damage, and says: {partition.damage}"
+                log_id, f"node {node.number} has no damage, and says: {partition.integrity.damage}"
             )
 
     def _check_promise(
@@ -356,7 +356,7 @@ class ReplicaWatch:
         committed = [bytes(known.data)]
         for node in nodes if log_id in self.tables else ():
             partition = node.partition(log_id)
-            if partition is None or not partition.stands or node.keeps_settled:
+            if partition is None or not partition.integrity.is_usable or node.keeps_settled:
                 continue  # a disk that damages data may hide the end of a log
             if partition.applied != known.last or partition.log_start_offset:
                 continue
@@ -389,7 +389,7 @@ def _state_of(partition: Partition) -> tuple[object, ...]:
         replica.commit_index,
         replica.membership_index,
         replica.damaged,
-        partition.damage,
+        partition.integrity.damage,
         partition.applied,
     )
 

@@ -367,7 +367,9 @@ def test_a_replica_whose_log_cannot_be_read_is_repaired(site):
     assert [each.reached for each in site.followers] == [site.scheduler.partition.applied] * 3
 
 
-@pytest.mark.parametrize("change", [{"stands": False}, {"log.resetting": True}, {"is_open": False}])
+@pytest.mark.parametrize(
+    "change", [{"integrity.is_usable": False}, {"log.resetting": True}, {"is_open": False}]
+)
 def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(change):
     env = Mock(now_ms=0, has=lambda partition: partition.is_open, **{"store.space.is_full": False})
     partition = Mock(applied=1, **{"log.resetting": False})
@@ -381,7 +383,7 @@ def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(
     done.assert_called_once_with(partition.not_leader())
     assert (follower.reached, env.transport.read_later.call_count) == (0, 1)
     finish(errors.CorruptLog("Its files are gone."))
-    assert not partition.unreadable.called
+    assert not partition.integrity.unreadable.called
 
 
 def test_the_timetable_goes_once_its_replica_has_left_the_node(site, tmp_path):

@@ -68,6 +68,10 @@ class Leader:
 
     # What the sequencer calls
 
+    @property
+    def integrity(self):
+        return self
+
     def unable(self):
         return NotLeader("It leads no more.", leader=None)
 

@@ -1,0 +1,275 @@
+"""Decides what becomes of one step's state. No decision depends on that for another step.
+
+The rule it protects: state is kept, or filled from the start of its sources. It is dropped, or
+begins with less, only if the application names the step in `drop=` or `partial=`. Live tables need
+neither: any change of theirs, and a higher revision, has them rebuilt from their current rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from aegis_cluster.stream.deployments import fill_paths
+from aegis_cluster.stream.deployments.deployment import (
+    Fill,
+    sink_name,
+    topic_of,
+)
+from aegis_cluster.stream.deployments.diff import Diff, feeds_live_tables, mismatch
+from aegis_cluster.stream.deployments.migration import can_become
+from aegis_cluster.stream.event_time import PROCESSING_TIME
+from aegis_cluster.stream.tables.specs import AwaitTable, SeenKeys, is_derived, is_live
+from aegis_cluster.stream.topology import TableLookup
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.deployments.deployment import StoredStep
+    from aegis_cluster.stream.topology import Node
+
+Action = Literal["kept", "filled", "partial", "dropped", "rejected"]
+
+
+class Facts(NamedTuple):
+    """How far the stored deployment has come."""
+
+    read: frozenset[str] = frozenset()
+    """The sources of which it may have processed records."""
+    expired: frozenset[str] = frozenset()
+    """The sources that have lost their first records."""
+    busy: frozenset[str] = frozenset()
+    """The repartition topics that may have unprocessed records."""
+    is_filling: bool = False
+    has_workers: bool = False
+    now_ms: int = 0
+    is_finalized: bool = False
+    blank: frozenset[str] = frozenset()
+    """The table sinks whose databases lack their rows."""
+    whole: frozenset[str] = frozenset()
+    """The sink topics that have all records that they have got, and at least one."""
+    empty: frozenset[str] = frozenset()
+    """The sink topics that have no records."""
+
+
+class Decision(NamedTuple):
+    """What a start does with the state of one step; see `StepPlan`."""
+
+    action: Action
+    detail: str = ""
+    refusal: str = ""
+    """Why the start is rejected, with the remedy."""
+    fill: Fill = Fill()
+    """The old records that the step has to get."""
+
+
+def decide(name: str, diff: Diff, facts: Facts) -> Decision:
+    """Decide for a step of the old version, of the new one, or of both."""
+    if name not in diff.new:
+        return _drop(name, diff)
+    if diff.new[name].is_live:
+        return _live(name, diff, facts)
+    if name in diff.kept:
+        return _keep(name, diff, facts)
+    return _add(name, diff, facts)
+
+
+def listed(names: Iterable[str]) -> str:
+    return ", ".join(sorted({*names}))
+
+
+# ---- steps that go
+
+
+def _drop(name: str, diff: Diff) -> Decision:
+    old = diff.old[name]
+    is_free = old.is_automatic or old.is_table_sink or (old.is_live and diff.is_revised)
+    if name in diff.settings.drop or is_free:
+        return Decision("dropped")
+    revise = f", or revision={diff.stored.revision + 1}" if old.is_live else ""
+    refusal = (
+        f"Step {name!r} has state, and is not in this topology. If it has another name or place"
+        f" now, give it name={name!r}. To give up its state, add drop=[{name!r}] to the"
+        f" StreamProcessor{revise}."
+    )
+    return Decision("dropped", "only with drop=", refusal)
+
+
+# ---- live tables
+
+
+def _live(name: str, diff: Diff, facts: Facts) -> Decision:
+    node = diff.nodes[name]
+    if name not in diff.kept:
+        if diff.new[name].is_output and (refusal := _obstacle_of_output(diff, facts, node)):
+            return Decision("rejected", "it cannot send the difference", refusal)
+    elif misfit := mismatch(diff.old[name], diff.new[name]):
+        refusal = (
+            f"Step {name!r} cannot use its state: {misfit}. To compute it again, give the"
+            f" StreamProcessor revision={diff.stored.revision + 1}. Or give the step another"
+            f" name, and add drop=[{name!r}]."
+        )
+        return Decision("rejected", misfit, refusal)
+    elif not (diff.is_rebuilt and is_derived(node.spec)):
+        return Decision("kept")
+    return Decision("filled", "from the current rows")
+
+
+def _obstacle_of_output(diff: Diff, facts: Facts, output: Node) -> str | None:
+    """Return why an output that does not know what was sent cannot simply send all rows."""
+    if feeds_live_tables(diff.topology, output):
+        return None
+    for node in diff.topology.behind([output]):
+        if node.name in diff.kept and not is_live(node.spec):
+            return (
+                f"Step {node.name!r} would get the rows of a changed table twice. To compute it"
+                f" again, give it another name, and add drop=[{node.name!r}] to the"
+                " StreamProcessor."
+            )
+    old = diff.old.get(output.name)
+    used = [sink for sink in (old.behind if old else ()) if sink.startswith("topic ")]
+    used = [sink for sink in used if sink.removeprefix("topic ") not in facts.empty]
+    if used and output.name not in diff.settings.drop:
+        return (
+            f"Other tasks would write to {listed(used)}, and not know which of its rows to"
+            f" delete. Use a new or empty topic. To keep these rows, add drop=[{output.name!r}]"
+            " to the StreamProcessor."
+        )
+    return None
+
+
+# ---- steps that stay
+
+
+def _keep(name: str, diff: Diff, facts: Facts) -> Decision:
+    old = diff.old[name]
+    new = diff.new[name]
+    if misfit := mismatch(old, new):
+        refusal = (
+            f"Step {name!r} cannot use its state: {misfit}. To compute it again, give the step"
+            f" another name, and add drop=[{name!r}] to the StreamProcessor."
+        )
+        return Decision("rejected", misfit, refusal)
+    if missed := _missed_by(diff, facts, old, new):
+        why = f"it now also reads {listed(missed)}, which was read before"
+        return _partial(name, diff, facts, why, Fill())
+    return Decision("kept", "" if old.shape == new.shape else f"becomes {new.shape}")
+
+
+def _missed_by(diff: Diff, facts: Facts, old: StoredStep, new: StoredStep) -> list[str]:
+    """Return the new origins of a step's state whose records have gone by already. A
+    live table sends the difference."""
+    node = diff.nodes[new.name]
+    first = int(isinstance(node.spec, TableLookup))
+    outputs = [name for name, step in diff.new.items() if step.is_output]
+    if outputs and not fill_paths.paths_to(diff.topology, node, facts.read, outputs):
+        return []
+    return [
+        origin.removesuffix(" *")
+        for before, now in zip(old.inputs[first:], new.inputs[first:], strict=False)
+        for origin in now
+        if topic_of(origin) in facts.read
+        and not any(origin == known or fnmatchcase(origin, known) for known in before)
+    ]
+
+
+# ---- new steps
+
+
+def _add(name: str, diff: Diff, facts: Facts) -> Decision:
+    if other := _confusable_with(diff, name):
+        refusal = (
+            f"Step {name!r} is new, and {other!r} may have been another step, since steps"
+            f" without a name are known by their place only. Give name={other!r} to the step"
+            " that has this state, and another name to the new one."
+        )
+        return Decision("rejected", "it needs a name", refusal)
+    node = diff.nodes[name]
+    edges = fill_paths.paths_to(diff.topology, node, facts.read, diff.new_outputs)
+    if not edges or isinstance(node.spec, AwaitTable):
+        return Decision("filled", "as its sources are read")
+    if obstacle := _obstacle(diff, edges):
+        return _partial(name, diff, facts, f"it cannot be filled, because {obstacle}", Fill())
+    sources = fill_paths.sources_of(diff.topology, edges)
+    topics = facts.read & {topic for source in sources for topic in source.topics}
+    sinks = set() if isinstance(node.spec, SeenKeys) else _sinks_of(diff, name, edges)
+    fill = Fill((name,), tuple(sorted(topics)), tuple(sorted(sinks)))
+    if expired := topics & facts.expired:
+        why = f"the first records of {listed(expired)} are deleted"
+        return _partial(name, diff, facts, why, fill)
+    results = f"; results go to {listed(sinks)}" if sinks else ""
+    return Decision("filled", f"from the start of {listed(topics)}{results}", fill=fill)
+
+
+def _confusable_with(diff: Diff, name: str) -> str | None:
+    """Return a kept step whose place, and so whose state, a new step may have taken."""
+    new = diff.new[name]
+    for other in map(diff.new.__getitem__, diff.kept):
+        by_place = all(diff.nodes[n].is_known_by_place for n in (name, other.name))
+        if by_place and (other.topic == new.topic or can_become(other.shape, new.shape)):
+            return other.name
+    return None
+
+
+def _obstacle(diff: Diff, edges: set[fill_paths.Edge]) -> str | None:
+    """Return why old records cannot go along these edges."""
+    topology = diff.topology
+    reached = fill_paths.behind_repartitions(topology, edges)
+    if not any(is_live(topology.nodes[edge.node].spec) for edge in edges):
+        # A rebuilt table takes the rows of a new step, and sends only the difference.
+        live = [node for node in reached if diff.is_rebuilt and is_live(node.spec)]
+        spared = {node.number for node in (*live, *topology.behind(live))}
+        reached = [node for node in reached if node.number not in spared]
+    for node in reached:
+        if node.name in diff.kept:
+            return f"step {node.name!r} would get them twice"
+        if sink_name(node) not in {"", *diff.new_sinks}:
+            return f"{sink_name(node)} would get them twice"
+    times = [source.timestamp for source in fill_paths.sources_of(topology, edges)]
+    is_timed = any(topology.nodes[edge.node].follows_event_time for edge in edges)
+    if is_timed and PROCESSING_TIME in times:
+        return "their processing time is not stored"
+    return None
+
+
+def _sinks_of(diff: Diff, name: str, edges: set[fill_paths.Edge]) -> set[str]:
+    """Return the sinks that get results while a step is filled."""
+    paths = fill_paths.paths_to_sinks(diff.topology, diff.nodes[name], diff.new_sinks)
+    nodes: list[Node] = [diff.topology.nodes[edge.node] for edge in paths]
+    nodes += fill_paths.behind_repartitions(diff.topology, edges)
+    return {*map(sink_name, nodes)} - {""}
+
+
+# ---- steps that lack records
+
+
+def _partial(name: str, diff: Diff, facts: Facts, why: str, fill: Fill) -> Decision:
+    """Decide for a step that would lack earlier records, even after this fill."""
+    step = diff.new[name]
+    is_accepted = name in diff.settings.partial
+    if not is_accepted and step.is_automatic and _has_owner(diff, step):
+        return Decision("filled", fill=fill)
+    if (fill.steps or step.is_table_sink) and _is_behind_live_table(diff, facts, name):
+        refusal = (
+            f"Step {name!r} needs all rows of its table, but {why}. Stop the workers, and run"
+            f" `aegis stream reset {diff.topology.application_id}`."
+        )
+        return Decision("rejected", why, refusal, fill)
+    if is_accepted:
+        return Decision("partial", why, fill=fill)
+    refusal = (
+        f"Step {name!r} would lack earlier records: {why}. To do without them, add"
+        f" partial=[{name!r}] to the StreamProcessor."
+    )
+    return Decision("partial", why, refusal, fill)
+
+
+def _is_behind_live_table(diff: Diff, facts: Facts, name: str) -> bool:
+    """Whether the old records of a step would pass a live table, which a gap leaves wrong."""
+    edges = fill_paths.paths_to(diff.topology, diff.nodes[name], facts.read, diff.new_outputs)
+    return any(is_live(diff.topology.nodes[edge.node].spec) for edge in edges)
+
+
+def _has_owner(diff: Diff, step: StoredStep) -> bool:
+    """Whether an automatic step serves a new one of the application, which is judged itself."""
+    new = (s for s in diff.new.values() if s.name not in diff.old and not s.is_automatic)
+    return any(other.name in step.behind or step.name in other.behind for other in new)

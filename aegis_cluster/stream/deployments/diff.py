@@ -1,0 +1,164 @@
+"""What differs between the stored deployment and a new topology, as a pure function."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from aegis_cluster.stream.deployments import functions
+from aegis_cluster.stream.deployments.deployment import (
+    sink_names,
+    stored_steps,
+)
+from aegis_cluster.stream.deployments.migration import can_become
+from aegis_cluster.stream.tables.specs import TableOutput, is_derived
+from aegis_cluster.stream.topology import Port, Topology
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.deployments.deployment import Deployment, StoredStep
+    from aegis_cluster.stream.settings import ProcessorSettings
+    from aegis_cluster.stream.topology import Node
+
+
+@dataclass(frozen=True, slots=True)
+class Diff:
+    """Two versions of an application, and which of their steps with state are the same."""
+
+    stored: Deployment
+    topology: Topology
+    settings: ProcessorSettings
+    old: Mapping[str, StoredStep]
+    """The stored steps, by name."""
+    new: Mapping[str, StoredStep]
+    """The steps of the topology, by name."""
+    nodes: Mapping[str, Node]
+    """The node of each new step."""
+    gone: tuple[str, ...]
+    """Old steps whose state no new step will use. One of the same name may begin anew."""
+    kept: tuple[str, ...]
+    """New steps that have the state of an old one."""
+    new_sinks: frozenset[str]
+    """The sinks that have not had the results which they will get."""
+    is_revised: bool
+    """Whether the application has asked to compute its live tables again."""
+    is_rebuilt: bool
+    """Whether the live tables are computed again from their current rows."""
+
+    @property
+    def new_outputs(self) -> tuple[str, ...]:
+        """The outputs of live tables that do not know what was sent, and so send all rows."""
+        outputs = (name for name, step in self.new.items() if step.is_output)
+        return tuple(name for name in outputs if name not in self.kept)
+
+    @property
+    def edited(self) -> list[str]:
+        """The steps of live tables that keep a state which other functions have computed."""
+        if self.is_rebuilt:
+            return []
+        live = (name for name in self.kept if self.new[name].is_live)
+        return [n for n in live if functions.differ(self.old[n].digest, self.new[n].digest)]
+
+
+def diff(
+    stored: Deployment, topology: Topology, settings: ProcessorSettings, blank: Collection[str] = ()
+) -> Diff:
+    """Compare two versions.
+
+    topology: with the names of `stored_names`.
+    blank: the table sinks whose databases lack their rows.
+    """
+    old = {step.name: step for step in stored.steps}
+    new = {step.name: step for step in stored_steps(topology)}
+    nodes = {node.name: node for node in topology.nodes if node.is_stateful}
+    is_revised = (
+        settings.revision > stored.revision
+        or not stored.is_deployed
+        or any(_is_edited_view(step, new.get(name)) for name, step in old.items())
+    )
+    has_changed_tables = is_revised or _live_places(old) != _live_places(new)
+
+    # Each of these three reasons to give up state follows from those before it.
+    removed = [name for name in old if _is_removed(old[name], new.get(name), is_revised=is_revised)]
+    replaced = _fed_by_results([old[name] for name in removed])
+    remaining = old.keys() - removed
+    stale_tables = []
+    for name in old:
+        if name in new and old[name].is_table_sink:
+            writer = topology.nodes[nodes[name].inputs[0].node]
+            if isinstance(writer.spec, TableOutput):  # one that stays sends the difference
+                is_stale = writer.name not in remaining or (name in blank and has_changed_tables)
+            else:
+                is_stale = name in replaced
+            if is_stale:
+                stale_tables.append(name)
+    served = {*stored.sinks, *old}.difference(removed, stale_tables)
+    unread_outputs = [
+        name
+        for name in old
+        if name in remaining
+        and old[name].is_output
+        and not feeds_live_tables(topology, nodes[name])
+        and new[name].behind
+        and served.isdisjoint(new[name].behind)
+    ]
+    gone = (*removed, *stale_tables, *unread_outputs)
+
+    has_tables = any(step.is_live for step in new.values())
+    has_lost_table = any(old[name].is_live for name in gone)
+    return Diff(
+        stored=stored,
+        topology=topology,
+        settings=settings,
+        old=old,
+        new=new,
+        nodes=nodes,
+        gone=gone,
+        kept=tuple(name for name in new if name in old and name not in gone),
+        new_sinks=frozenset(sink_names(topology) - ({*stored.sinks} - replaced)),
+        is_revised=is_revised,
+        is_rebuilt=has_tables and (has_changed_tables or has_lost_table),
+    )
+
+
+def mismatch(old: StoredStep, new: StoredStep) -> str | None:
+    """Return why a new step cannot use the state of an old one."""
+    if not can_become(old.shape, new.shape):
+        return f"it was {old.shape!r} and is {new.shape!r}"
+    if old.topic != new.topic:
+        return f"it ran in the tasks of {old.topic}, and would run in those of {new.topic}"
+    for role, before in old.fields.items():
+        if (now := new.fields.get(role, before)) != before:
+            return (
+                f"its {role} was {before} and is {now} (if they have the same values, read"
+                " these with a function)"
+            )
+    return None
+
+
+def feeds_live_tables(topology: Topology, step: Node) -> bool:
+    return any(is_derived(node.spec) for node in topology.fed_by(Port(step.number)))
+
+
+def _is_edited_view(old: StoredStep, new: StoredStep | None) -> bool:
+    """A view's text says all that it does, so an edit needs no new revision."""
+    return old.shape.startswith("View ") and (new is None or new.shape != old.shape)
+
+
+def _is_removed(old: StoredStep, new: StoredStep | None, *, is_revised: bool) -> bool:
+    """Whether a step is not in the new topology, or is one of a live table that cannot use its
+    state and need not."""
+    if new is None:
+        return True
+    is_free = old.is_live and (old.is_automatic or is_revised)
+    return is_free and mismatch(old, new) is not None
+
+
+def _fed_by_results(steps: Collection[StoredStep]) -> set[str]:
+    """Return the steps and sinks that have had the results of these steps."""
+    with_results = (step for step in steps if step.is_output or not step.is_automatic)
+    return {name for step in with_results for name in step.behind}
+
+
+def _live_places(steps: Mapping[str, StoredStep]) -> set[tuple[str, str, str]]:
+    return {(step.name, step.shape, step.topic) for step in steps.values() if step.is_live}
