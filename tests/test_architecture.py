@@ -214,6 +214,7 @@ SYSTEM_METHODS = {"add_reader", "add_signal_handler", "recvmsg", "sendmsg"}
 SYSTEM_NAMES = ("sys.platform", "time.CLOCK_", "time.clock_", "time.tzset")
 SYSTEM_PATHS = ("/proc/", "/sys/", "/dev/")
 ALLOWED_SYSTEM_NAMES = {
+    "aegis_cluster/integrations/celery/transport.py": {"add_reader"},  # that of Celery's own loop
     "aegis_cluster/host/child_log.py": {"os.set_blocking"},  # for the pipes of nodes
     "aegis_cluster/host/inbox.py": {"os.set_blocking"},
     "aegis_cluster/testing/simulator/surroundings.py": {"time.CLOCK_REALTIME"},  # it replaces them

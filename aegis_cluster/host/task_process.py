@@ -10,6 +10,7 @@ _VARIABLE: Final = "_AEGIS_TASK_PROCESS"
 """In the environment, so that the programs of a task count as its process does."""
 
 _consumers: Final[set[int]] = set()
+_parents: Final[set[int]] = set()
 
 
 class TaskLoad(IntEnum):
@@ -25,12 +26,17 @@ class TaskLoad(IntEnum):
 def task_load() -> TaskLoad:
     if _VARIABLE in os.environ:
         return TaskLoad.ONLY
-    return TaskLoad.SOME if _consumers else TaskLoad.NONE
+    return TaskLoad.SOME if _consumers and os.getpid() not in _parents else TaskLoad.NONE
 
 
 def dedicate_to_tasks() -> None:
     """Call this in a command's child, before it opens an engine."""
     os.environ[_VARIABLE] = "1"
+
+
+def leave_tasks_to_children() -> None:
+    """Call this in a process that consumes queues, but runs none of their tasks itself."""
+    _parents.add(os.getpid())
 
 
 def consumer_opened(consumer: object) -> None:

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from celery import Celery  # type: ignore[import-not-found]
+from celery import Celery
 
 from peers.jobs.marks import mark
 

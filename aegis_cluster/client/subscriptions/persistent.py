@@ -717,6 +717,17 @@ class PersistentSubscription(Generic[ModelT]):
             await self._calls.ask(request, self._session.deadline(timeout))
 
 
+def give_back(subscription: PersistentSubscription, messages: Iterable[LeasedMessage]) -> None:
+    """Release messages that no handler has seen, so that their delivery is no attempt."""
+    if (consumer := session_of(subscription)) is not None:
+        consumer.give_back([message.lock for message in messages])
+
+
+def session_of(subscription: PersistentSubscription) -> SubscriptionSession | None:
+    """The consumer of an open subscription, for integrations that run the tasks themselves."""
+    return subscription._consumer
+
+
 async def parked_content(
     reader: RecordReader, topic: str, row: Parked, deadline: float
 ) -> ReceivedMessage | None:

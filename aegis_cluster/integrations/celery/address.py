@@ -1,0 +1,103 @@
+"""Reads a URL such as `aegis://host:7101?prefix=shop`, and names the topics that it stands for."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from urllib.parse import parse_qsl, unquote
+
+from aegis_cluster.basics.options import check_names, refusal
+from aegis_cluster.client.location import locate
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.host import greenlets
+from aegis_cluster.sync.engine import parts
+from aegis_cluster.sync.lazy_engine import LazyEngine
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.portal import Portal
+    from aegis_cluster.engine import StreamingEngine
+
+T = TypeVar("T")
+
+SCHEME: Final = "aegis://"
+_PREFIX: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,59}", re.ASCII)
+_PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,149}", re.ASCII)
+_NOT_IN_TOPICS: Final = re.compile(r"[^\w.-]", re.ASCII)
+
+_engine_for: Final = cache(LazyEngine)
+_making: Final = greenlets.ProcessLock()
+
+
+class Address(NamedTuple):
+    """bootstrap: None: that of the environment. prefix: the beginning of all topics."""
+
+    bootstrap: str | None
+    prefix: str = "celery"
+    request_timeout: Any = None
+
+    @classmethod
+    def of(cls, urls: Sequence[str], options: Mapping[str, Any]) -> Address:
+        """urls: of the same cluster. options: the transport options. Raises `ConfigError`."""
+        places = []
+        query: dict[str, str] = {}
+        for url in urls:
+            if not url.startswith(SCHEME):
+                raise ConfigError(
+                    f"The URL does not begin with {SCHEME}. Write {SCHEME}127.0.0.1:7101 for a"
+                    f" cluster, {SCHEME}/var/lib/shop for a directory, or {SCHEME} alone for"
+                    " AEGIS_BOOTSTRAP."
+                )
+            place, _, asked = url.removeprefix(SCHEME).partition("?")
+            places.append(unquote(place))
+            query.update(parse_qsl(asked, keep_blank_values=True))
+        check_names(query, ["prefix"])
+        # Applications that shared a Redis have kept apart by this option.
+        usual = _NOT_IN_TOPICS.sub("-", f"{options.get('global_keyprefix') or ''}celery")
+        prefix = query.get("prefix", usual.lstrip("-_."))
+        if not _PREFIX.fullmatch(prefix):
+            raise refusal("prefix", prefix, "up to 60 letters, digits, '.', '-' and '_'")
+        return cls(_bootstrap(",".join(places)), prefix, options.get("request_timeout"))
+
+    def open(self, kind: Callable[[StreamingEngine, Any], T], how: Any) -> tuple[Portal, T]:
+        """Return this process's engine, and its only `kind(engine, how)`."""
+        portal, engine = parts(_engine_for(self.bootstrap, request_timeout=self.request_timeout))
+        with _making:
+            made: T = _made(kind, engine, how)
+        return portal, made
+
+
+@lru_cache(maxsize=256)
+def _made(kind: Any, engine: StreamingEngine, how: object) -> Any:
+    return kind(engine, how)
+
+
+def _bootstrap(place: str) -> str | None:
+    if not place:
+        return None
+    if "@" in place.partition("/")[0]:
+        raise ConfigError("The URL takes no user or password. Keys come from aegis.toml.")
+    if not place.startswith(("/", ".", "~")):
+        nodes = (node.rstrip("/") for node in place.split(","))
+        if any("/" in node for node in nodes):
+            raise ConfigError(
+                f"{SCHEME}{place} has a path after its node. Keep applications apart with"
+                f" ?prefix=NAME, or name a directory as in {SCHEME}./data."
+            )
+        place = ",".join(f"tcp://{node.rstrip('/')}" for node in place.split(","))
+    found = locate(place, None)
+    return os.path.abspath(found.expanduser()) if isinstance(found, Path) else place
+
+
+@lru_cache(maxsize=1_024)
+def topic_part(name: str) -> str:
+    """Return a queue's or an exchange's name as a part of a topic's. It never begins with `_`,
+    and different names stay different."""
+    if _PLAIN_NAME.fullmatch(name):
+        return name
+    digest = hashlib.sha256(name.encode(errors="replace")).hexdigest()[:12]
+    return f"{_NOT_IN_TOPICS.sub('-', name)[:130]}-{digest}".lstrip("_")

@@ -1,0 +1,292 @@
+"""kombu's channel: AMQP's methods, as blocking calls of the broker."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import uuid
+from collections import defaultdict, deque
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from kombu import Message
+from kombu.exceptions import ChannelError
+from kombu.transport import base
+
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.integrations.celery.bindings import MAILBOXES
+from aegis_cluster.integrations.celery.envelope import Envelope
+from aegis_cluster.integrations.celery.reader import Reader
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.portal import Portal
+    from aegis_cluster.integrations.celery.broker import Broker
+    from aegis_cluster.integrations.celery.mailboxes import Mailbox
+
+T = TypeVar("T")
+
+UNLIMITED_STEP: Final = 100
+"""So many messages are fetched at a time without a prefetch count."""
+NOTICES_S: Final = 2.0
+"""How long `close` waits for the events and replies that are on their way."""
+
+
+class Declared(NamedTuple):
+    queue: str
+    message_count: int
+    consumer_count: int = 0
+
+
+class _Consumer(NamedTuple):
+    tag: str
+    queue: str
+    source: Reader | Mailbox
+    no_ack: bool
+    callback: Callable[[Any], object]
+
+
+class Channel(base.StdChannel):
+    """One thread receives. Messages may be settled by others, as the pools of threads do."""
+
+    def __init__(self, transport: Any, portal: Portal, broker: Broker) -> None:
+        self.connection = transport
+        """None once it is closed."""
+        self.events: defaultdict[str, set[object]] = defaultdict(set)
+        """kombu notes `on_return` here. No message is ever returned."""
+        self.no_ack_consumers: set[str] = set()
+        self._transport = transport
+        self._portal = portal
+        self._broker = broker
+        self._ack_timeout = transport.client.transport_options.get("ack_timeout")
+        self._prefetch = 0
+        self._consumers: deque[_Consumer] = deque()
+        self._readers: list[Reader] = []
+        """Also those that fetch no more, while they hold locks."""
+        self._unsettled: dict[int, tuple[Reader | Mailbox, Any]] = {}
+        self._tags = count(1)
+        self._notices: set[concurrent.futures.Future[None]] = set()
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        return self._portal.run(work)
+
+    def close(self) -> None:
+        if self.connection is None:
+            return
+        self.connection = None
+        self._transport.close_channel(self)
+        self._unsettled.clear()
+        if self._portal.is_open:
+            concurrent.futures.wait(self._notices.copy(), NOTICES_S)
+            for consumer in tuple(self._consumers):
+                self.basic_cancel(consumer.tag)
+            self._close_idle_readers()
+
+    # ---- exchanges and queues
+
+    def exchange_declare(self, exchange: str = "", type: str = "direct", **_: object) -> None:
+        if (kind := type or "direct") not in self._transport.implements.exchange_type:
+            raise ConfigError(
+                f"The exchange {exchange!r} has the type {kind!r}. Use direct, topic or fanout."
+            )
+        self._broker.kinds.setdefault(exchange, kind)
+
+    def exchange_delete(self, exchange: str, **_: object) -> None:
+        self._run(self._broker.delete_exchange(exchange))
+
+    def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
+        return base.to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(
+        self,
+        queue: str = "",
+        passive: bool = False,
+        *,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        arguments: Mapping[str, Any] | None = None,
+        **_: object,
+    ) -> Declared:
+        if not passive:
+            queue = queue or f"amq.gen-{uuid.uuid4()}"
+            declaring = self._broker.declare(
+                queue, arguments or {}, exclusive=exclusive, auto_delete=auto_delete
+            )
+            return Declared(queue, self._run(declaring))
+        if (size := self._run(self._broker.size(queue))) is None:
+            raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "queue_declare", "404")
+        return Declared(queue, size)
+
+    def queue_bind(
+        self, queue: str, exchange: str = "", routing_key: str = "", **_: object
+    ) -> None:
+        if exchange:
+            self._run(self._broker.bind(queue, exchange, routing_key or ""))
+
+    def queue_unbind(
+        self, queue: str, exchange: str = "", routing_key: str = "", **_: object
+    ) -> None:
+        self._run(self._broker.unbind(queue, exchange, routing_key or ""))
+
+    def queue_purge(self, queue: str, **_: object) -> int:
+        return self._run(self._broker.purge(queue))
+
+    def queue_delete(self, queue: str, *, if_empty: bool = False, **_: object) -> None:
+        if not (if_empty and self._run(self._broker.size(queue))):
+            self._run(self._broker.delete(queue))
+
+    def get_bindings(self) -> list[dict[str, str]]:
+        return [
+            {"source": one.exchange, "destination": one.queue, "routing_key": one.key}
+            for one in self._run(self._broker.bindings.all())
+            if one.queue != MAILBOXES
+        ]
+
+    # ---- sending
+
+    def prepare_message(
+        self,
+        body: str | bytes,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: Mapping[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> Envelope:
+        properties = {} if properties is None else properties  # kombu changes them later
+        properties["priority"] = priority
+        encoded = body.encode() if isinstance(body, str) else bytes(body)
+        return Envelope(encoded, content_type, content_encoding, dict(headers or {}), properties)
+
+    def basic_publish(
+        self,
+        message: Envelope,
+        exchange: str = "",
+        routing_key: str = "",
+        *,
+        timeout: float | None = None,
+        **_: object,
+    ) -> None:
+        exchange, key = exchange or "", routing_key or ""
+        route = {"delivery_info": {"exchange": exchange, "routing_key": key}}
+        message = message._replace(properties=message.properties | route)
+        if exchange and message.is_notice:  # an outage must not stop a worker's event loop
+            sending = self._portal.submit(self._broker.notify(exchange, key, message))
+            self._notices.add(sending)
+            sending.add_done_callback(self._notices.discard)
+        else:
+            self._run(self._broker.publish(exchange, key, message, timeout))
+
+    # ---- receiving
+
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
+    ) -> None:
+        self._prefetch = prefetch_count
+        self._room_changed()
+
+    def basic_consume(
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Any], object],
+        consumer_tag: str,
+        **_: object,
+    ) -> str:
+        ring = self._transport.bell.ring
+        source = self._run(self._broker.consume(queue, self._room, ring, self._ack_timeout))
+        if isinstance(source, Reader):
+            self._readers.append(source)
+        if no_ack:
+            self.no_ack_consumers.add(consumer_tag)
+        self._consumers.append(_Consumer(consumer_tag, queue, source, no_ack, callback))
+        ring()
+        return consumer_tag
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        for consumer in [one for one in self._consumers if one.tag == consumer_tag]:
+            self._consumers.remove(consumer)
+            self.no_ack_consumers.discard(consumer_tag)
+            if self._portal.is_open:
+                ring = self._transport.bell.ring
+                self._run(self._broker.cancel(consumer.queue, consumer.source, ring))
+                self._close_idle_readers()
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: object) -> Any:
+        self._close_idle_readers()
+        source = self._run(self._broker.fetch_one(queue, self._ack_timeout))
+        if isinstance(source, Reader):
+            self._readers.append(source)
+        return None if source is None else self._take(source, no_ack=no_ack)
+
+    @property
+    def can_deliver(self) -> bool:
+        return any(len(consumer.source) for consumer in self._with_room())
+
+    def deliver(self) -> bool:
+        """Give one message to its consumer, if there is any. The queues take turns."""
+        for consumer in tuple(self._consumers):
+            if consumer.source.failure is not None:
+                raise consumer.source.failure
+        for consumer in self._with_room():
+            if (message := self._take(consumer.source, no_ack=consumer.no_ack)) is not None:
+                self._consumers.remove(consumer)
+                self._consumers.append(consumer)
+                message.delivery_info["consumer_tag"] = consumer.tag
+                consumer.callback(message)
+                return True
+        return False
+
+    def _with_room(self) -> Iterable[_Consumer]:
+        has_room = self._room() > 0
+        return [consumer for consumer in self._consumers if has_room or consumer.no_ack]
+
+    def _room(self) -> int:
+        return self._prefetch - len(self._unsettled) if self._prefetch else UNLIMITED_STEP
+
+    def _take(self, source: Reader | Mailbox, *, no_ack: bool) -> Any:
+        received: Any = source.take()
+        if received is None:
+            return None
+        tag = next(self._tags)
+        if no_ack:
+            source.settle(received, requeue=False)
+        else:
+            self._unsettled[tag] = source, received
+            if isinstance(source, Reader) and not len(source) and self._room() > 0:
+                source.nudge()
+        envelope = Envelope.of(received)
+        route = dict(envelope.properties.get("delivery_info") or {})
+        route["redelivered"] = getattr(received, "delivery_count", 1) > 1
+        return Message(channel=self, delivery_tag=tag, delivery_info=route, **envelope._asdict())
+
+    # ---- settling
+
+    def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        earlier = [tag for tag in list(self._unsettled) if tag < delivery_tag] if multiple else []
+        self._settle([*earlier, delivery_tag], requeue=False)
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
+        self._settle([delivery_tag], requeue=requeue)
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        self._settle(list(self._unsettled), requeue=True)
+
+    def _settle(self, tags: Iterable[int], *, requeue: bool) -> None:
+        for tag in tags:
+            if (unsettled := self._unsettled.pop(tag, None)) is not None:
+                source, received = unsettled
+                source.settle(received, requeue=requeue)
+        self._room_changed()
+
+    def _room_changed(self) -> None:
+        for reader in tuple(self._readers):
+            reader.nudge()
+        if any(len(consumer.source) for consumer in tuple(self._consumers)):
+            self._transport.bell.ring()
+
+    def _close_idle_readers(self) -> None:
+        used = [consumer.source for consumer in self._consumers]
+        used += [source for source, _ in list(self._unsettled.values())]
+        for reader in [reader for reader in self._readers if reader not in used]:
+            self._readers.remove(reader)
+            self._run(reader.close())

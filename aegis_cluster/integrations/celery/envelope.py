@@ -1,0 +1,59 @@
+"""A message of kombu, as it is stored: its body is the payload, and all else one header."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from kombu.utils import json
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.message import ReceivedMessage
+
+HEADER: Final = "kombu"
+TRANSIENT: Final = 1
+"""The delivery mode of messages that may be lost."""
+
+
+class Envelope(NamedTuple):
+    """properties: those of AMQP, with the `delivery_info` that names exchange and routing key."""
+
+    body: bytes
+    content_type: str | None
+    content_encoding: str | None
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+
+    @classmethod
+    def of(cls, message: ReceivedMessage) -> Envelope:
+        """A message that kombu has not sent becomes plain data, which Celery logs and rejects."""
+        body = message.payload
+        try:
+            fields = json.loads(message.headers[HEADER])
+            made = cls(bytes(body), *(fields[name] for name in cls._fields[1:]))
+            return made._replace(headers=dict(made.headers), properties=dict(made.properties))
+        except (KeyError, TypeError, ValueError):
+            return cls(repr(body).encode(), "application/data", "binary", {}, {})
+
+    def stored(self) -> tuple[bytes, dict[str, str]]:
+        """Return the payload and the headers."""
+        fields = dict(zip(self._fields[1:], self[1:], strict=True))
+        return self.body, {HEADER: json.dumps(fields)}
+
+    @property
+    def is_task(self) -> bool:
+        return "task" in self.headers
+
+    @property
+    def is_notice(self) -> bool:
+        """Whether it is an event or a reply, for which no sender has to wait."""
+        return self.properties.get("delivery_mode") == TRANSIENT and not self.is_task
+
+    @property
+    def eta(self) -> datetime | None:
+        """Like a worker, it takes a time without a zone for UTC. A worker reports a wrong one."""
+        try:
+            eta = datetime.fromisoformat(self.headers.get("eta") or "")
+        except (TypeError, ValueError):
+            return None
+        return eta if eta.tzinfo else eta.replace(tzinfo=UTC)

@@ -1,0 +1,100 @@
+"""Queues that last: each is a topic, with a persistent subscription that all workers share."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.client.message import from_ms, now_ms
+from aegis_cluster.errors import SubscriptionNotFound, TopicNotFound
+from aegis_cluster.integrations.celery.address import topic_part
+from aegis_cluster.integrations.celery.topics import provide_topic, topic_exists
+from aegis_cluster.limits import LATER_DELAY_MS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.integrations.celery.envelope import Envelope
+
+SUBSCRIPTION: Final = "celery"
+DELAY_MAX: Final = timedelta(milliseconds=LATER_DELAY_MS_MAX, days=-1)
+"""A worker holds a task for the rest of a longer delay."""
+AT_ONCE: Final = 1_000
+ARRIVAL_S: Final = 2.0
+"""How long to wait for messages that a queue has counted. Other consumers may take them first."""
+
+
+class Queue:
+    """A queue, which need not exist."""
+
+    def __init__(self, engine: StreamingEngine, prefix: str, name: str) -> None:
+        self._engine = engine
+        self.topic = f"{prefix}.{topic_part(name)}"
+
+    async def exists(self, timeout: float | None = None) -> bool:
+        return await topic_exists(self._engine, self.topic, timeout)
+
+    async def create(self, timeout: float | None = None) -> None:
+        await provide_topic(self._engine, self.topic, timeout)
+
+    async def delete(self) -> None:
+        with suppress(TopicNotFound):
+            await self._engine.delete_topic(self.topic)
+
+    async def put(self, envelope: Envelope, timeout: float | None) -> None:
+        await self.create(timeout)
+        body, headers = envelope.stored()
+        due = envelope.eta
+        if due is not None:
+            now = from_ms(now_ms())
+            due = min(due, now + DELAY_MAX) if due > now else None
+        await self._engine.publish(self.topic, body, headers=headers, at=due, timeout=timeout)
+
+    def subscription(self, ack_timeout: Seconds | None = None) -> PersistentSubscription:
+        """Deliveries have no limit: Celery counts retries itself, and prefetching is no attempt."""
+        options: dict[str, Any] = {} if ack_timeout is None else {"ack_timeout": ack_timeout}
+        return self._engine.persistent_subscription(
+            self.topic,
+            SUBSCRIPTION,
+            max_deliveries=None,
+            max_in_flight=SUBSCRIPTION_IN_FLIGHT_MAX,
+            lost="skip",
+            on_mismatch="update",
+            **options,
+        )
+
+    async def size(self) -> int:
+        """The number of messages that are due, and that no consumer has."""
+        try:
+            described = await self.subscription().describe()
+            return max(0, sum(described.lag.values()) - described.held)
+        except SubscriptionNotFound:
+            pass
+        with suppress(TopicNotFound):
+            ends = (await self._engine.offsets(self.topic)).values()
+            return sum(end.high_watermark - end.log_start for end in ends)
+        return 0
+
+    async def purge(self) -> int:
+        """Drop the messages that no consumer has, also delayed ones, and return their number."""
+        if not await self.exists():
+            return 0
+        dropped = await self._cancel_delayed()
+        if left := await self.size():
+            async with self.subscription() as subscription:
+                while left and (messages := await subscription.poll(min(left, AT_ONCE), ARRIVAL_S)):
+                    await subscription.ack(messages)
+                    dropped, left = dropped + len(messages), left - len(messages)
+        return dropped
+
+    async def _cancel_delayed(self) -> int:
+        engine, cancelled = self._engine, 0
+        while waiting := await engine.list_waiting(self.topic, AT_ONCE):
+            done = sum(await together(engine.cancel, [message.id for message in waiting]))
+            if not done:  # they are arriving
+                break
+            cancelled += done
+        return cancelled

@@ -1,0 +1,26 @@
+"""Creates topics at their first use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from aegis_cluster.limits import MESSAGE_BYTES_MAX
+
+if TYPE_CHECKING:
+    from aegis_cluster.engine import StreamingEngine
+
+
+async def topic_exists(engine: StreamingEngine, topic: str, timeout: float | None = None) -> bool:
+    """Only a topic that this engine does not know costs a request."""
+    await engine.cluster.look_up([topic], engine.deadline(timeout))
+    return topic in engine.cluster.metadata.topics
+
+
+async def provide_topic(
+    engine: StreamingEngine, topic: str, timeout: float | None = None, **options: Any
+) -> None:
+    if not await topic_exists(engine, topic, timeout):
+        await engine.create_topic(
+            topic, exist_ok=True, max_message_size=MESSAGE_BYTES_MAX, timeout=timeout, **options
+        )
+        await topic_exists(engine, topic, timeout)  # another process may have been faster
