@@ -16,7 +16,7 @@ from typing import Final
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import Misuse
-from aegis_cluster.host import system
+from aegis_cluster.host import python_internals, system
 
 POLL_S: Final = 0.02
 
@@ -31,7 +31,7 @@ class HomeLoop:
         before. is_sending: tells whether messages wait for their outcome."""
         system.notice_fork()
         self._stands: AsyncGenerator[None] | None = None
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._close = close
         self._is_sending = is_sending
@@ -44,7 +44,7 @@ class HomeLoop:
         with suppress(RuntimeError):  # the event loop is closed
             if self._stands is not None and not self.is_inherited and self._is_sending():
                 self._is_revived = True
-                self._loop.call_soon_threadsafe(self._revive)
+                self.loop.call_soon_threadsafe(self._revive)
 
     def _revive(self) -> None:
         self.enter()
@@ -54,13 +54,13 @@ class HomeLoop:
         if self._stands is None:
             return
         if self._is_sending():
-            self._loop.call_later(POLL_S, self._close_when_stored)
+            self.loop.call_later(POLL_S, self._close_when_stored)
         else:
             self._tasks.start(self._close())
 
     @property
     def is_closed(self) -> bool:
-        return self._loop.is_closed()
+        return self.loop.is_closed()
 
     @property
     def is_inherited(self) -> bool:
@@ -76,7 +76,7 @@ class HomeLoop:
     async def leave(self) -> None:
         """Note that the program closes the engine itself. Raises `Misuse` on another event loop,
         where that is impossible."""
-        if self._loop is not asyncio.get_running_loop():
+        if self.loop is not asyncio.get_running_loop():
             raise Misuse(
                 "This engine belongs to another event loop, which is still open. Close it there."
             )
@@ -91,7 +91,7 @@ class HomeLoop:
         finally:
             if self._stands is not None and was_revived == self._is_revived:
                 self._stands = None
-                if getattr(self._loop, "_asyncgens_shutdown_called", False):
+                if python_internals.is_closing_generators(self.loop):
                     # The loop now warns of new generators, and a warning may be an error. It
                     # restores its hooks when it stops.
                     sys.set_asyncgen_hooks(firstiter=None)

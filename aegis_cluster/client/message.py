@@ -244,6 +244,31 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         """The subscriber that has delivered it, and can deliver it again."""
         return self._source
 
+    @staticmethod
+    def _many(
+        topic: str, partition: int, columns: RecordColumns, source: Redelivery | None
+    ) -> Iterable[ReceivedMessage]:
+        """Assigns the fields itself, which takes a third of the time of `ReceivedMessage(…)`."""
+        decoded = _keys_and_payloads(columns)
+        if decoded is None:
+            return map(partial(from_record, topic, partition, source=source), columns.records())
+        keys, payloads = decoded
+        messages: list[ReceivedMessage] = list(
+            starmap(object.__new__, repeat((ReceivedMessage,), len(keys)))
+        )
+        rows = zip(messages, keys, payloads, columns.offsets, columns.timestamps, strict=True)
+        message: ReceivedMessage
+        for message, key, payload, offset, time_ms in rows:
+            message._key = key
+            message._payload = payload
+            message._headers = NO_HEADERS
+            message._time_ms = time_ms
+            message._topic = topic
+            message._partition = partition
+            message._offset = offset
+            message._source = source
+        return messages
+
     def _made_of(self, source: Redelivery | None = None) -> tuple[Any, ...]:
         """The arguments of `__init__` for an equal message with this source."""
         return (
@@ -513,36 +538,13 @@ def from_columns(
 ) -> Iterator[ReceivedMessage]:
     """Decode records to messages, a few at a time. A step raises `CorruptRecord` if its record
     does not decode."""
+    messages = ReceivedMessage._many
     if len(columns.offsets) <= _TOGETHER_MAX:
-        return iter(_messages(topic, partition, columns, source))
+        return iter(messages(topic, partition, columns, source))
     return chain.from_iterable(
-        _messages(topic, partition, columns.part(first, first + _TOGETHER_MAX), source)
+        messages(topic, partition, columns.part(first, first + _TOGETHER_MAX), source)
         for first in range(0, len(columns), _TOGETHER_MAX)
     )
-
-
-def _messages(
-    topic: str, partition: int, columns: RecordColumns, source: Redelivery | None
-) -> Iterable[ReceivedMessage]:
-    """Assigns the fields itself, which takes a third of the time of `ReceivedMessage(…)`."""
-    decoded = _keys_and_payloads(columns)
-    if decoded is None:
-        return map(partial(from_record, topic, partition, source=source), columns.records())
-    keys, payloads = decoded
-    messages: list[ReceivedMessage] = list(
-        starmap(object.__new__, repeat((ReceivedMessage,), len(keys)))
-    )
-    rows = zip(messages, keys, payloads, columns.offsets, columns.timestamps, strict=True)
-    for message, key, payload, offset, time_ms in rows:
-        message._key = key
-        message._payload = payload
-        message._headers = NO_HEADERS
-        message._time_ms = time_ms
-        message._topic = topic
-        message._partition = partition
-        message._offset = offset
-        message._source = source
-    return messages
 
 
 def _keys_and_payloads(columns: RecordColumns) -> tuple[list[Any], list[Any]] | None:

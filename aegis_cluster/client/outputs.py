@@ -14,10 +14,10 @@ class Outputs:
 
     def __init__(self, tell: Callable[[str], None]) -> None:
         """tell: called once for each topic, in any thread."""
-        self._tell, self._outer = tell, _CURRENT.get()
-        while self._outer is not None and self._outer._topics is None:
-            self._outer = self._outer._outer
-        self._topics: set[str] | None = set()
+        self.tell, self.outer = tell, _CURRENT.get()
+        while self.outer is not None and self.outer.topics is None:
+            self.outer = self.outer.outer
+        self.topics: set[str] | None = set()
         self.use()
 
     def use(self) -> None:
@@ -25,9 +25,9 @@ class Outputs:
         _CURRENT.set(self)
 
     def close(self) -> None:
-        self._topics = None
+        self.topics = None
         if _CURRENT.get() is self:
-            _CURRENT.set(self._outer)
+            _CURRENT.set(self.outer)
 
 
 _CURRENT: Final[ContextVar[Outputs | None]] = ContextVar("outputs", default=None)
@@ -35,9 +35,9 @@ _CURRENT: Final[ContextVar[Outputs | None]] = ContextVar("outputs", default=None
 
 def note_output(topic: object) -> None:
     """topic: as a program has given it."""
-    if (outputs := _CURRENT.get()) is None or (known := outputs._topics) is None:
+    if (outputs := _CURRENT.get()) is None or (known := outputs.topics) is None:
         return
     if isinstance(topic, str) and topic not in known and len(known) < REPORT_NAMES_MAX:
         known.add(topic)
         if topic.isascii() and len(topic) <= TOPIC_NAME_CHARS_MAX:
-            outputs._tell(topic)
+            outputs.tell(topic)

@@ -59,7 +59,7 @@ class Portal:
         """parent: the portal whose loop it shares, and keeps open; None: start a loop."""
         self._parent = parent
         self._close: Callable[[], Awaitable[object]] | None = None
-        self._loop: PortalLoop = PortalLoop() if parent is None else parent._loop
+        self.loop: PortalLoop = PortalLoop() if parent is None else parent.loop
         self._owns_loop = parent is None
 
     def __del__(self) -> None:
@@ -68,10 +68,10 @@ class Portal:
     def drop(self) -> None:
         """Close the object without waiting, as if nothing referred to it."""
         if self._close is not None:
-            self._loop.close_dropped(self._close)
+            self.loop.close_dropped(self._close)
             self._close = None
         elif self._owns_loop:
-            self._loop.end_soon()
+            self.loop.end_soon()
 
     def branch(self, close: Callable[[], Awaitable[object]] | None = None) -> Portal:
         """A portal for one object. close: called when nothing refers to that portal any more."""
@@ -88,21 +88,21 @@ class Portal:
 
     def owns(self, close_engine: Callable[[], Awaitable[object]]) -> None:
         """Have the engine closed when nothing refers to this portal, and when the process ends."""
-        self._loop.owns(close_engine)
+        self.loop.owns(close_engine)
 
     def close_last(self) -> None:
         """Keep the engine open for all `atexit` functions of the application."""
-        self._loop.close_last()
+        self.loop.close_last()
 
     def repairs(
         self, is_needed: Callable[[], bool], attempt: Callable[[], Awaitable[None]]
     ) -> None:
         """Let each call try to repair an engine that has failed."""
-        self._loop.repair = Repair(is_needed, attempt)
+        self.loop.repair = Repair(is_needed, attempt)
 
     @property
     def is_closed(self) -> bool:
-        return self._loop.is_closed
+        return self.loop.is_closed
 
     def keep(self) -> None:
         """Keep the engine open for background work, until `release`."""
@@ -116,7 +116,7 @@ class Portal:
     def drop_test(self) -> Callable[[], bool]:
         """A function that tells whether the program has dropped the engine. If only background work
         keeps the engine open, the function ends that."""
-        itself, loop = weakref.ref(self), self._loop
+        itself, loop = weakref.ref(self), self.loop
 
         def is_dropped() -> bool:
             working = weakref.WeakSet(Portal._let_go(loop))
@@ -129,7 +129,7 @@ class Portal:
 
     @classmethod
     def _let_go(cls, loop: PortalLoop) -> list[Portal]:
-        portals = [portal for portal in list(cls._working) if portal._loop is loop]
+        portals = [portal for portal in list(cls._working) if portal.loop is loop]
         cls._working.difference_update(portals)
         return portals
 
@@ -157,22 +157,22 @@ class Portal:
                 " received message, running job, and engine of `open`. Make another one here. To"
                 " share data, let the processes `connect` to a node."
             )
-        with self._loop.submitting:
+        with self.loop.submitting:
             if not self.is_open:
                 work.close()
-                if self._loop.thread.is_current and not self._loop.is_closed:
+                if self.loop.thread.is_current and not self.loop.is_closed:
                     raise Misuse(
                         "A blocking engine was called from its own loop, which would wait for"
                         " itself. In an `async def` handler or callback, use the asyncio engine or"
                         " `asyncio.to_thread`, or make the handler a plain function."
                     )
                 raise Misuse("The engine is closed.")
-            if (repair := self._loop.repair) is not None and repair.is_needed():
+            if (repair := self.loop.repair) is not None and repair.is_needed():
                 work = repair.before(work)
             context = copy_context()
             context.run(CALLER.set, threading.current_thread())
             context.run(IS_FAILING.set, sys.exception() is not None)
-            return context.run(asyncio.run_coroutine_threadsafe, work, self._loop.thread.loop)
+            return context.run(asyncio.run_coroutine_threadsafe, work, self.loop.thread.loop)
 
     def end(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes an object or leaves its block. In a forked process this does
@@ -186,39 +186,42 @@ class Portal:
     def end_engine(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes the engine, and end the thread."""
         try:
-            if self._loop.is_closed:  # at the end of the process
+            if self.loop.is_closed:  # at the end of the process
                 work.close()
             else:
-                self.end(self._loop.after_dropped(work) if self.is_open else work)
+                self.end(self.loop.after_dropped(work) if self.is_open else work)
         finally:
             self.close()
 
     @property
     def is_inherited(self) -> bool:
         """Whether this process was forked from the one that has the thread."""
-        return self._loop.is_inherited
+        return self.loop.is_inherited
 
     @property
     def was_open_at_fork(self) -> bool:
-        return self._loop.is_inherited and not self._loop.is_closed
+        return self.loop.is_inherited and not self.loop.is_closed
 
     @property
     def is_open(self) -> bool:
         """Whether this process may call `run`, from outside of the loop's thread."""
-        loop = self._loop
+        loop = self.loop
         usable = not loop.is_inherited and not loop.is_closed and loop.thread.is_alive
         return usable and not loop.thread.is_current
 
     def close(self) -> None:
         """End the thread, and cancel the coroutines that still run there."""
-        self._let_go(self._loop)
-        self._loop.close()
+        self._let_go(self.loop)
+        self.loop.close()
+
+
+RENEWING: Final = greenlets.ProcessLock()
+"""Held while a blocking object gets another inner one."""
 
 
 class Blocking(Generic[Inner]):
     """The blocking form of an object that belongs to the event loop."""
 
-    _renewing: ClassVar = greenlets.ProcessLock()
     _inherited: ClassVar[list[object]] = []
     """Objects of the parent process. Their end could disturb the sockets that it still uses."""
 
@@ -236,7 +239,7 @@ class Blocking(Generic[Inner]):
     def _portal(self) -> Portal:
         """The portal for this process. Ask for it before `_inner`, which it may replace."""
         if self._again is not None and self._present.was_open_at_fork:
-            with Blocking._renewing:
+            with RENEWING:
                 if self._present.was_open_at_fork:
                     self._become(self._again())
         return self._present
@@ -256,6 +259,21 @@ class Blocking(Generic[Inner]):
         """Run a coroutine that closes the inner object."""
         self._again = None
         self._present.end(work)
+
+
+def portal_of(form: Blocking[Any]) -> Portal:
+    """The portal of a blocking object in this process. Ask for it before `inner_of`."""
+    return form._portal
+
+
+def inner_of(form: Blocking[Inner]) -> Inner:
+    """The object that a blocking one stands for."""
+    return form._inner
+
+
+def renew_after_fork(form: Blocking[Inner], again: Callable[[], Blocking[Inner]]) -> None:
+    """Let a forked process make an equal object by this function."""
+    form._again = again
 
 
 class Entered(Blocking[Inner]):
@@ -326,7 +344,7 @@ def returning_fork_safe(
     @functools.wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> ForkSafe:
         blocking_form = make(self, *args, **kwargs)
-        blocking_form._again = lambda: make(self, *args, **kwargs)
+        renew_after_fork(blocking_form, lambda: make(self, *args, **kwargs))
         return blocking_form
 
     return call
@@ -412,6 +430,10 @@ class OneReader:
     def __exit__(self, *_: object) -> None:
         self._lock.release()
 
+    def unlock(self) -> None:
+        """Forget the reading thread, which a forked process does not have."""
+        self._lock = threading.Lock()
+
     def stepped(self, portal: Portal, steps: AsyncIterator[T]) -> Iterator[T]:
         """Iterate in the thread of the caller. Other threads may read while it handles an item."""
         while True:
@@ -459,7 +481,7 @@ def health_through(owner: Blocking[Any], ask: Callable[[], Coroutine[Any, Any, H
     """Ask an object for its health, also while its engine is not open."""
     from aegis_cluster.client.health import Health
 
-    portal = owner._portal
+    portal = portal_of(owner)
     if portal is NO_PORTAL or not portal.is_open:
         return Health(ok=False, reason="The engine is not open.")
     return portal.run(ask())
@@ -528,7 +550,7 @@ NO_PORTAL: Final = _NoPortal()
 def _forked() -> None:
     """Replace the locks that other threads may have held."""
     for reader in OneReader.everywhere:
-        reader._lock = threading.Lock()
+        reader.unlock()
 
 
 system.after_fork(_forked)

@@ -155,14 +155,14 @@ class Session:
         self.append_queues: dict[str, Any] = {}
         """By topic, the queue that all `EventStore` objects of this engine share."""
         self._cluster: ClusterClient | None = None
-        self._connect: Callable[[], ClusterClient] | None = None
+        self.connect: Callable[[], ClusterClient] | None = None
         self._background: BackgroundThread | None = None
         self._reporter: Reporter | None = None
 
     def use(self, cluster: ClusterClient, connect: Callable[[], ClusterClient]) -> None:
         """Send requests to this cluster, whose nodes may not answer yet. connect: creates a client
         for another event loop."""
-        self._cluster, self._connect = cluster, connect
+        self._cluster, self.connect = cluster, connect
         for observer in OBSERVERS:
             observer.opened.append(self)
 
@@ -231,9 +231,9 @@ class Session:
     def background(self) -> BackgroundThread:
         """The thread that sends heartbeats while handlers work."""
         if self._background is None:
-            if self._connect is None:
+            if self.connect is None:
                 raise Misuse("The engine is not open.")
-            self._background = BackgroundThread(self._connect)
+            self._background = BackgroundThread(self.connect)
         return self._background
 
     @property

@@ -3,7 +3,7 @@
 Every replica applies the same commands and has the same table. A correct controller never writes a
 command that contradicts the table, so such a command stops the process.
 
-The rule it protects: a command costs as much as it changes. Partitions change only in `_put_topic`
+The rule it protects: a command costs as much as it changes. Partitions change only in `put_topic`
 and `_drop_topic`, which keep the counts and note the change for those who follow the table.
 """
 
@@ -148,9 +148,9 @@ class MetadataTable:
     """The number of other topics with each replication factor."""
 
     def __post_init__(self) -> None:
-        self._begin_changes()
+        self.begin_changes()
 
-    def _begin_changes(self) -> None:
+    def begin_changes(self) -> None:
         self.changed_topics: Changes[str] = Changes(self.index)
         """The topics that were created, altered, moved or deleted, by the index of the command."""
         self.changed_logs: Changes[LogId] = Changes(self.index)
@@ -318,12 +318,12 @@ class MetadataTable:
             for number, partition in by_number.items():
                 partitions[number] = partition
             topic = replace(self.topics[name], partitions=tuple(partitions))
-            self._put_topic(topic, by_number.values())
+            self.put_topic(topic, by_number.values())
 
     def _add_topic(self, info: TopicInfo) -> None:
         invariant(info.name not in self.topics, "topic created twice", topic=info.name)
         self._take_log_ids(info.partitions)
-        self._put_topic(info, info.partitions)
+        self.put_topic(info, info.partitions)
 
     def _alter_topic(
         self, name: str, settings: TopicSettings, added: tuple[PartitionInfo, ...]
@@ -335,9 +335,9 @@ class MetadataTable:
         invariant(numbers == list(range(count, count + len(added))), "partitions with a gap")
         self._take_log_ids(added)
         altered = replace(info, settings=settings, partitions=info.partitions + added)
-        self._put_topic(altered, added if settings == info.settings else altered.partitions)
+        self.put_topic(altered, added if settings == info.settings else altered.partitions)
 
-    def _put_topic(self, info: TopicInfo, changed: Collection[PartitionInfo]) -> None:
+    def put_topic(self, info: TopicInfo, changed: Collection[PartitionInfo]) -> None:
         """Add or replace a topic. changed: its partitions that are new or different."""
         before = self.topics[info.name].partitions if info.name in self.topics else ()
         if before:
@@ -403,10 +403,10 @@ class MetadataTable:
         A topic with many partitions is split over several pieces. `TableLoader` reads them.
         """
         now = self.copy()
-        topics, acls = now._topic_slices(), _acls_to_pieces(now.acls)
+        topics, acls = now.topic_slices(), _acls_to_pieces(now.acls)
         return write_slices(now, SLICE_ENTRIES, topics=topics, rights=acls)
 
-    def _topic_slices(self) -> Iterator[list[Any]]:
+    def topic_slices(self) -> Iterator[list[Any]]:
         run: list[TopicInfo] = []
         size = 0
         for _, topic in sorted(self.topics.items()):
@@ -433,7 +433,7 @@ class TableLoader:
             case "topics":
                 for topic in map(topic_from_fields, values):
                     whole = _joined(table.topics.get(topic.name), topic)
-                    table._put_topic(whole, whole.partitions[-len(topic.partitions) :])
+                    table.put_topic(whole, whole.partitions[-len(topic.partitions) :])
             case "rights":
                 version, mode = values
                 table.acls = Acls(Mode(mode), (), convert(int, version))
@@ -441,7 +441,7 @@ class TableLoader:
                 table.acls.rules.change(convert(list[Rule], values), ())
             case _:
                 read_slice(table, kind, values)
-        table._begin_changes()  # the commands that led here are not known
+        table.begin_changes()  # the commands that led here are not known
 
 
 def _add(counts: Counter[K], key: K, step: int) -> None:

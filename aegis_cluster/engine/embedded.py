@@ -111,12 +111,16 @@ class EmbeddedNode:
         if holder is None:
             return
         gc.collect()
-        if not holder._is_dropped():
+        holder.end_if_dropped()
+
+    def end_if_dropped(self) -> None:
+        """End this node, or wait for its end, if the program has dropped its engine."""
+        if not self._is_dropped():
             return
-        if holder._asyncio.is_closed():
-            holder._end()
-        elif holder._asyncio.is_running():
-            holder._ended.wait(_DROPPED_S)
+        if self._asyncio.is_closed():
+            self._end()
+        elif self._asyncio.is_running():
+            self._ended.wait(_DROPPED_S)
 
     def another_client(self) -> ClusterClient:
         """A client of this node for the running event loop. Close it before the node."""

@@ -129,7 +129,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
 
     def _unopened(self) -> Self:
         """A new engine with the same arguments, for a forked process."""
-        twin = copy.copy(self)
+        twin: Self = copy.copy(self)
         twin.session = Session(self.settings, self.request_timeout)
         twin._node = twin._publisher = twin._delayed_publisher = None
         return twin

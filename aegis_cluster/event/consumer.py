@@ -49,8 +49,9 @@ class _Stored(NamedTuple):
 class LeasedEvent(Event):
     """An event that this consumer may handle until its lock ends; see `LeasedMessage`."""
 
-    __slots__ = ("_message",)
-    _message: LeasedMessage
+    __slots__ = ("message",)
+    message: LeasedMessage
+    """The message that was delivered for it."""
 
     @classmethod
     def of(cls, event: Event, message: LeasedMessage) -> Self:
@@ -58,18 +59,18 @@ class LeasedEvent(Event):
         leased = cls.__new__(cls)
         for name in Event.__slots__:
             setattr(leased, name, getattr(event, name, ()))
-        leased._message = message
+        leased.message = message
         return leased
 
     @property
     def delivery_count(self) -> int:
         """The number of times that the event was delivered, including this one."""
-        return self._message.delivery_count
+        return self.message.delivery_count
 
     async def ack(self, *, timeout: Timeout = None) -> None:
         """Mark the event as handled, so that it is not delivered again. `ack`, `nack`, `park` and
         `extend` raise `LockLost` if the lock has ended."""
-        await self._message.ack(timeout=timeout)
+        await self.message.ack(timeout=timeout)
 
     async def nack(
         self,
@@ -81,15 +82,15 @@ class LeasedEvent(Event):
     ) -> None:
         """Have the event delivered again, after `delay` seconds at the earliest; see
         `LeasedMessage.nack`."""
-        await self._message.nack(delay, reason=reason, retry=retry, timeout=timeout)
+        await self.message.nack(delay, reason=reason, retry=retry, timeout=timeout)
 
     async def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
         """Put the event aside for manual inspection."""
-        await self._message.park(reason, timeout=timeout)
+        await self.message.park(reason, timeout=timeout)
 
     async def extend(self, *, timeout: Timeout = None) -> None:
         """Extend the lock, so that it ends one `ack_timeout` from now."""
-        await self._message.extend(timeout=timeout)
+        await self.message.extend(timeout=timeout)
 
 
 class EventConsumer:
@@ -250,4 +251,4 @@ def _stored(batch: RecordColumns) -> Iterator[_Stored]:
 
 
 def _messages(events: Sequence[LeasedEvent]) -> list[LeasedMessage]:
-    return [event._message for event in events]
+    return [event.message for event in events]

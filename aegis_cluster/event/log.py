@@ -59,11 +59,11 @@ class EventLog:
         upcasters: Mapping[str, Upcaster] | None = None,
         subject_keys: SubjectKeys | None = None,
     ) -> None:
-        self._upcasters = dict(upcasters or {})
-        for kind, upcaster in self._upcasters.items():
+        self.upcasters = dict(upcasters or {})
+        for kind, upcaster in self.upcasters.items():
             if iscoroutinefunction(upcaster):
                 raise Misuse(f"The upcaster of {kind!r} is async; write a plain function.")
-        self._keys = subject_keys
+        self.subject_keys = subject_keys
         self._engine = arguments.engine(engine, "EventStore")
         self._topic = topic
         self._partitions = partitions
@@ -126,7 +126,7 @@ class EventLog:
         partition = await self._partition(stream, deadline())
         asked = left
         while left is None or left > 0:
-            page = await self._events.read(
+            page = await self.link.read(
                 partition, stream, start, asked, deadline(), backwards=backwards
             )
             for version, record in page.records[:left]:
@@ -151,7 +151,7 @@ class EventLog:
         self, stream: str, start: int | None, deadline: float, limit: int | None = None
     ) -> Page:
         partition = await self._partition(stream, deadline)
-        return await self._events.read(partition, stream, start, limit, deadline)
+        return await self.link.read(partition, stream, start, limit, deadline)
 
     async def _head(self, stream: str, deadline: float) -> StreamRead:
         return (await self._page(stream, None, deadline, 0)).head
@@ -190,7 +190,7 @@ class EventLog:
 
         async def read_on(partition: int) -> None:
             start = unread.pop(partition)
-            page = await self._events.list_streams(partition, prefix, start, size, deadline)
+            page = await self.link.list_streams(partition, prefix, start, size, deadline)
             found.extend(StreamInfo(*row, False, False) for row in page.streams)
             if page.following is not None:
                 unread[partition] = page.following
@@ -219,7 +219,7 @@ class EventLog:
         await self.info()
         bytes_max = min(SCAN_BYTES_MAX, max(SCAN_BYTES_MIN, count * SCAN_EVENT_BYTES))
         deadline = self._engine.deadline(None)
-        return await self._events.scan(partition, offset, bytes_max, deadline, wait_ms=wait_ms)
+        return await self.link.scan(partition, offset, bytes_max, deadline, wait_ms=wait_ms)
 
     async def ends(self) -> dict[int, int]:
         """The offset after the newest event of each partition, including open transactions."""
@@ -236,20 +236,20 @@ class EventLog:
     def decode(self, stream: str, version: int, partition: int, record: Record) -> Event:
         """Decode an event from a record, and run its upcasters. Raises `CorruptRecord`,
         `Misuse`."""
-        event = from_record(stream, version, partition, record, self._keys)
-        return self._upcast(event) if self._upcasters else event
+        event = from_record(stream, version, partition, record, self.subject_keys)
+        return self._upcast(event) if self.upcasters else event
 
     def decode_all(
         self, partition: int, batch: RecordColumns, wanted: Callable[[str], bool] | None = None
     ) -> list[Event]:
         """Decode the events of one batch, and run their upcasters. wanted: whether to return the
         events of a stream. Raises the errors of `decode`."""
-        events = events_of(partition, batch, wanted, self._keys)
-        return list(map(self._upcast, events)) if self._upcasters else events
+        events = events_of(partition, batch, wanted, self.subject_keys)
+        return list(map(self._upcast, events)) if self.upcasters else events
 
     def _upcast(self, event: Event) -> Event:
         for _ in range(UPCASTS_MAX):
-            upcaster = self._upcasters.get(event.event_type)
+            upcaster = self.upcasters.get(event.event_type)
             if upcaster is None:
                 return event
             before, stored = event.event_type, event
@@ -282,7 +282,8 @@ class EventLog:
         return queue
 
     @property
-    def _events(self) -> EventLink:
+    def link(self) -> EventLink:
+        """Sends the requests. It is for this package, and may change with any release."""
         return self._queue.link
 
     async def info(self) -> TopicInfo:

@@ -214,7 +214,7 @@ class PostgresTarget(OwnTarget):
             return self._read[name]
 
     def note_progress(self, name: str, revision: int, position: str) -> None:
-        self._write_row(self._holder(name), revision, position)
+        self.write_row(self._holder(name), revision, position)
 
     def query(self, sql: str, parameters: Any = ()) -> list[tuple[Any, ...]]:
         database = Postgres(self._address, "aegis projection", {})
@@ -240,7 +240,7 @@ class PostgresTarget(OwnTarget):
     def _holder(self, name: str) -> str:
         return self._staged or name
 
-    def _row(self, name: str) -> tuple[int, str] | None:
+    def read_row(self, name: str) -> tuple[int, str] | None:
         with self._session():
             if name not in self._read:
                 self._read_rows([name])
@@ -255,7 +255,7 @@ class PostgresTarget(OwnTarget):
             raise SourceUnavailable(f"PostgreSQL has lost the table {self._table}.") from error
         self._read |= dict.fromkeys(names) | {row[0]: (row[1], row[2]) for row in rows}
 
-    def _write_row(self, name: str, revision: int, text: str) -> None:
+    def write_row(self, name: str, revision: int, text: str) -> None:
         self._read[name] = revision, text
         self._execute(
             f"INSERT INTO {self._table.replace('%', '%%')} VALUES (%s, %s, %s) ON CONFLICT (name)"
@@ -294,7 +294,7 @@ class PostgresTarget(OwnTarget):
     def stage(self, name: str, revision: int, *, anew: bool) -> bool:
         """Begin a rebuild in the open transaction. Returns False if it continues an earlier one."""
         self._staged = self._staging_of(name)
-        if not anew and (begun := self._row(self._staged)) and begun[0] >= revision:
+        if not anew and (begun := self.read_row(self._staged)) and begun[0] >= revision:
             return False
         allowed = "SELECT has_database_privilege(current_database(), 'CREATE')"
         if not self._execute(allowed).fetchone()[0]:
@@ -343,16 +343,16 @@ class PostgresTarget(OwnTarget):
             decoding = self.note("decoding", name, revision)
             self._delete_rows(self._staged)
             self._delete_rows(name)
-            self._write_row(name, revision, at)
+            self.write_row(name, revision, at)
             for kind, text in zip(_NOTES, (decoding, as_text(layout)), strict=True):
                 if text is not None:
-                    self._write_row(note_name(kind, name), revision, text)
+                    self.write_row(note_name(kind, name), revision, text)
         self.hold(name, False)
         self._staged = ""
 
     def _rebuild(self, name: str, revision: int, drop: Callable[[], None]) -> Rebuild:
-        old_revision = (self._row(name) or (0, ""))[0]
-        noted, layout = self._row(note_name("layout", name)) or (None, None)
+        old_revision = (self.read_row(name) or (0, ""))[0]
+        noted, layout = self.read_row(note_name("layout", name)) or (None, None)
         return Rebuild(
             self._database.execute,
             (self._schema, self._staging_of(name)),

@@ -605,12 +605,12 @@ class ProjectionRunner(Part, Work):
             await self._on_target(self._note_sent, failed)
 
     def _unsent(self) -> list[Failed]:
-        read = self._own._row if self._own else self._target.progress
+        read = self._own.read_row if self._own else self._target.progress
         row = read(note_name("dead letters", self._projection.name))
         return dead_letters.failed_in(row[1] if row else None)
 
     def _note_unsent(self, failed: list[Failed]) -> None:
-        write = self._own._write_row if self._own else self._target.note_progress
+        write = self._own.write_row if self._own else self._target.note_progress
         write(note_name("dead letters", self._projection.name), 0, json.dumps(failed))
 
     def _note_sent(self, sent: list[Failed]) -> None:
@@ -727,7 +727,7 @@ class ProjectionRunner(Part, Work):
         name, revision = self._projection.name, self._projection.revision
         if not self._take_up():
             stored = self._target.progress(name)
-            left = self._own._row(note_name("left revision", name)) if self._own else None
+            left = self._own.read_row(note_name("left revision", name)) if self._own else None
             if stored is None or (
                 self._own and stored[0] < revision and (left or (0,))[0] != revision
             ):
@@ -759,6 +759,14 @@ class ProjectionRunner(Part, Work):
             self._warning.warn("decoding", f"{built} If that changes their rows, {advice}")
         if (joined := stored.joined(own, coming)) != stored or text is None:
             self._own.write_note("decoding", name, revision, str(joined))
+
+    async def _how_built(self) -> Decoding | None:
+        """Open the target for a moment, to return its `_stored_decoding`."""
+        try:
+            await self._once(self._target.open)
+            return await self._on_target(self._stored_decoding)
+        finally:
+            await self._once(self._target.close)
 
     def _stored_decoding(self) -> Decoding | None:
         """Return how the tables were built, of whatever revision; None if that is not known."""
@@ -804,7 +812,7 @@ class ProjectionRunner(Part, Work):
                 self._own.begin(projection, db, None if stored is None else stored[0])
                 self._own.write_note("decoding", name, revision, str(self._decoding))
                 if stored is not None and stored[0] > revision:  # which is no loss of commits
-                    self._own._write_row(note_name("left revision", name), stored[0], "")
+                    self._own.write_row(note_name("left revision", name), stored[0], "")
             target.note_progress(name, revision, "")
         self._checkpoint, self.applied, self.skipped = Checkpoint(), 0, 0
 

@@ -172,7 +172,7 @@ class Reader:
             self._positions[partition] = span.end
 
     async def _read_indexed(self, partition: int) -> None:
-        cursor, link = self._indexed[partition], self._store._events
+        cursor, link = self._indexed[partition], self._store.link
         size = self._fetcher.buffer_bytes_max // len(self._positions)
         read, batches = await outlast(
             partial(link.read_prefix, partition, self._filter, cursor.point, cursor.frames, size)
@@ -305,7 +305,7 @@ class MergingReader(Reader):
         elif self._held.next_due < self._wanted and (
             lacking := self._ends.lacking(self._merge.stamps, self._wanted)
         ):
-            ends = await self._store._events.seal(lacking, self._wanted - 1)
+            ends = await self._store.link.seal(lacking, self._wanted - 1)
             self._ends.found(ends, self._wanted)
             return
         await super()._fetch()

@@ -192,7 +192,7 @@ class EventStore(EventLog):
         check_stream(stream)
         partition = partition_for(stream.encode(), len(info.partitions))
         append = StreamAppend(stream, _version(expected), ids_of(stream, events))
-        records = to_rows(stream, events, self._keys)
+        records = to_rows(stream, events, self.subject_keys)
         return Write(partition, append, records, checked_size(records, info))
 
     def _holding_conditions(self, writes: Sequence[Write], info: TopicInfo) -> list[Write]:
@@ -212,7 +212,9 @@ class EventStore(EventLog):
                 )
             if not checked_size([record for write in some for record in write.records], info):
                 event = Event(CONDITION_TYPE)
-                records = to_rows(SETTINGS_PREFIX + some[0].append.stream, [event], self._keys)
+                records = to_rows(
+                    SETTINGS_PREFIX + some[0].append.stream, [event], self.subject_keys
+                )
                 holding.append(_of_settings(some[0], event, {}, records, info))
         return holding
 
@@ -220,7 +222,7 @@ class EventStore(EventLog):
         """Order this engine's next appends after all events that were acknowledged to anybody
         before this call, whatever the clocks say. Raises `RequestTimeout`."""
         deadline = self._engine.deadline(timeout)
-        await self._events.stamps(len((await self._info(deadline)).partitions), deadline)
+        await self.link.stamps(len((await self._info(deadline)).partitions), deadline)
 
     # ---- visible events of a stream
 
@@ -263,7 +265,7 @@ class EventStore(EventLog):
         """Change the settings of a stream."""
         check_stream(stream)
         event = Event(DECISION_TYPE, marks)
-        records = to_rows(SETTINGS_PREFIX + stream, [event], self._keys)
+        records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
         deadline = self._engine.deadline(timeout)
         await self._append_own(stream, expected, event, marks, records, deadline)
 
@@ -383,9 +385,7 @@ class EventStore(EventLog):
     ) -> _History:
         if self._snapshot_every is None:  # then most streams have none, and one request is enough
             partition = await self._partition(stream, deadline)
-            page = await self._events.read(
-                partition, stream, 0, None, deadline, unless_settings=True
-            )
+            page = await self.link.read(partition, stream, 0, None, deadline, unless_settings=True)
             if not page.head.has_settings:
                 return await self._history(stream, None, deadline, page)
         snapshot = await self._snapshot_of(kind, stream, deadline, DECISIONS_LOOKED_AT)
@@ -480,7 +480,7 @@ class EventStore(EventLog):
             data["state"] = b64encode(kept).decode()
             event = Event(PACKED_SNAPSHOT_TYPE, data, subject=aggregate.subject)
         # Encoded now: the aggregate may change while this waits.
-        records = to_rows(SETTINGS_PREFIX + stream, [event], self._keys)
+        records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
         deadline, cluster = self._engine.deadline(timeout), self._engine.cluster
         is_new = isinstance(kept, bytes) and addition_for(state) is versions.STORED_TYPES
         if is_new and not await cluster.may_write(versions.STORED_TYPES, deadline):
@@ -502,7 +502,7 @@ class EventStore(EventLog):
         """A fingerprint of the aggregate's attributes and the upcasters. If it has changed, the
         events may give another state than a stored snapshot. Raises `Misuse`."""
         attributes = sorted(AggregateRoot.snapshot(_empty(kind)))
-        return fingerprint([attributes, self._upcasters])
+        return fingerprint([attributes, self.upcasters])
 
     async def _decisions(
         self, stream: str, limit: int | None, deadline: float
@@ -511,9 +511,9 @@ class EventStore(EventLog):
         partition, name = await self._partition(stream, deadline), SETTINGS_PREFIX + stream
         start = None
         while True:
-            page = await self._events.read(partition, name, start, limit, deadline, backwards=True)
+            page = await self.link.read(partition, name, start, limit, deadline, backwards=True)
             for version, record in page.records:
-                yield from_record(name, version, partition, record, self._keys)
+                yield from_record(name, version, partition, record, self.subject_keys)
             if limit or (start := page.following) is None or start < 0:
                 return
 

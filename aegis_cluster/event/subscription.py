@@ -316,7 +316,7 @@ class EventSubscription(Work):
         if self._bounds is not None or (self._live and not (self._from_now or self._is_global)):
             return
         info, engine = await self._store.info(), self._store.engine
-        link, stamp, present = self._store._events, 0, dict[int, Present]()
+        link, stamp, present = self._store.link, 0, dict[int, Present]()
         if self._is_global:
             stamped = await link.stamps(len(info.partitions), engine.deadline(None))
             starts = ends = {number: answer.end for number, answer in enumerate(stamped)}

@@ -63,11 +63,11 @@ class OwnTarget(Addressed):
 
     def note(self, kind: str, name: str, revision: int) -> str | None:
         """Return a note, unless an earlier release has rebuilt the projection since."""
-        stored = self._row(note_name(kind, self._holder(name)))
+        stored = self.read_row(note_name(kind, self._holder(name)))
         return stored[1] if stored is not None and stored[0] == revision else None
 
     def write_note(self, kind: str, name: str, revision: int, text: str) -> None:
-        self._write_row(note_name(kind, self._holder(name)), revision, text)
+        self.write_row(note_name(kind, self._holder(name)), revision, text)
 
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
         """Give a projection new tables in the open transaction. Raises `Lost`."""
@@ -81,10 +81,10 @@ class OwnTarget(Addressed):
         """Return the name of the row with a projection's position."""
         return name
 
-    def _row(self, name: str) -> tuple[int, str] | None:
+    def read_row(self, name: str) -> tuple[int, str] | None:
         raise NotImplementedError
 
-    def _write_row(self, name: str, revision: int, text: str) -> None:
+    def write_row(self, name: str, revision: int, text: str) -> None:
         raise NotImplementedError
 
 
@@ -210,10 +210,10 @@ class SQLiteTarget(OwnTarget):
                     raise Misuse(NOT_ITS_OWN)
 
     def progress(self, name: str) -> tuple[int, str] | None:
-        return self._row(name)
+        return self.read_row(name)
 
     def note_progress(self, name: str, revision: int, position: str) -> None:
-        self._write_row(name, revision, position)
+        self.write_row(name, revision, position)
 
     def query(self, sql: str, parameters: Any = ()) -> list[tuple[Any, ...]]:
         connection = sqlite3.connect(self._database.name, timeout=BUSY_S)
@@ -236,7 +236,7 @@ class SQLiteTarget(OwnTarget):
         with self._outages():
             return self._opened().execute(f"SELECT max(rowid) FROM {PROGRESS_TABLE}").fetchone()[0]
 
-    def _row(self, name: str) -> tuple[int, str] | None:
+    def read_row(self, name: str) -> tuple[int, str] | None:
         with self._outages():
             db = self._opened()
             if not db.in_transaction:
@@ -245,7 +245,7 @@ class SQLiteTarget(OwnTarget):
             row: tuple[int, str] | None = db.execute(sql, (name,)).fetchone()
             return row
 
-    def _write_row(self, name: str, revision: int, text: str) -> None:
+    def write_row(self, name: str, revision: int, text: str) -> None:
         self._opened().execute(
             f"INSERT OR REPLACE INTO {PROGRESS_TABLE} VALUES (?, ?, ?)", (name, revision, text)
         )

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
-from aegis_cluster.host import system
+from aegis_cluster.host import python_internals, system
 
 _PROCESS: Final = "aegis_cluster.process"
 _ASIDE: Final[weakref.WeakKeyDictionary[Any, Any]] = weakref.WeakKeyDictionary()
@@ -78,20 +78,20 @@ def _follow_switches(hub: Any) -> None:
 
 
 def _swap_loops(origin: Any, target: Any) -> None:
-    loop: Any = asyncio._get_running_loop()
+    loop: Any = python_internals.running_loop()
     if loop is not None:
         task = asyncio.current_task(loop)
         _ASIDE[origin] = loop, task, sys.get_asyncgen_hooks()
         if task is not None:
-            asyncio._leave_task(loop, task)
-        asyncio._set_running_loop(None)
+            python_internals.leave_task(loop, task)
+        python_internals.set_running_loop(None)
         sys.set_asyncgen_hooks(None, None)
     if target in _ASIDE:
         loop, task, hooks = _ASIDE.pop(target)
         sys.set_asyncgen_hooks(*hooks)
-        asyncio._set_running_loop(loop)
+        python_internals.set_running_loop(loop)
         if task is not None:
-            asyncio._enter_task(loop, task)
+            python_internals.enter_task(loop, task)
 
 
 def _freeze(frame: Any, event: str, _: object) -> None:

@@ -6,11 +6,10 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from concurrent.futures import thread as pools
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from aegis_cluster.host import greenlets, system
+from aegis_cluster.host import greenlets, python_internals, system
 
 T = TypeVar("T")
 
@@ -146,11 +145,7 @@ def _forget_inherited_pools() -> None:
     """At its end, Python joins the threads of all pools, also those that a fork in C has left in
     the parent. The pools of an engine have daemons, like the thread that starts them."""
     if system.is_forked_in_c():
-        known: Any = pools._threads_queues
-        for thread in [thread for thread in known if thread.daemon]:
-            del known[thread]
+        python_internals.forget_daemons_of_pools()
 
 
-with suppress(RuntimeError):  # the interpreter ends already
-    # The last one is called first, so this precedes the step of the pools.
-    threading._register_atexit(_forget_inherited_pools)  # type: ignore[attr-defined]
+python_internals.before_joining_threads(_forget_inherited_pools)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from aegis_cluster.host import greenlets, system
+from aegis_cluster.host import greenlets, python_internals, system
 
 _SIGNALS: Final = system.signals("SIGTERM", "SIGHUP")
 _AFTER_ALL_OTHERS: Final = -1_000
@@ -144,7 +144,7 @@ def _worker_ends() -> None:
     if sys.modules["multiprocessing.process"].parent_process() is None:
         return
     # The worker would do this next: wait for its other threads, which may still use an engine.
-    getattr(threading, "_shutdown", lambda: None)()
+    python_internals.join_threads()
     _run_steps(_ENDS.at_exit)
     _run_steps(_ENDS.postponed)
 

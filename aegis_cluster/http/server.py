@@ -54,36 +54,36 @@ class Connection(H11Protocol):
         super().connection_made(transport)
         if (handle := transport.get_extra_info("socket")) is not None:
             system.limit_unsent(handle, UNSENT_BYTES_MAX)
-        self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
+        self.idle_timer = self.loop.call_later(IDLE_S, self._close_if_idle)
         if len(self.connections) > CONNECTIONS_MAX:
-            idle = (c for c in self.connections if isinstance(c, Connection) and c._is_idle)
-            oldest = min(idle, key=lambda connection: connection._idle.when())
+            idle = (c for c in self.connections if isinstance(c, Connection) and c.is_idle)
+            oldest = min(idle, key=lambda connection: connection.idle_timer.when())
             self.connections.discard(oldest)
             oldest.transport.abort()
 
     @property
-    def _is_idle(self) -> bool:
+    def is_idle(self) -> bool:
         return self.cycle is None or self.cycle.response_complete
 
     def _close_if_idle(self) -> None:
-        if self._is_idle or self.transport.is_closing():
+        if self.is_idle or self.transport.is_closing():
             self.transport.abort()
         else:  # `Guards` or the handler limits the time of a request
-            self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
+            self.idle_timer = self.loop.call_later(IDLE_S, self._close_if_idle)
 
     def shutdown(self) -> None:
         """An answer that goes on would never end by itself."""
         super().shutdown()
-        if not self._is_idle and self.cycle.response_started:
+        if not self.is_idle and self.cycle.response_started:
             self.transport.abort()
 
     def on_response_complete(self) -> None:
-        self._idle.cancel()
-        self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
+        self.idle_timer.cancel()
+        self.idle_timer = self.loop.call_later(IDLE_S, self._close_if_idle)
         super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._idle.cancel()
+        self.idle_timer.cancel()
         super().connection_lost(exc)
 
 

@@ -107,7 +107,7 @@ class Core:
         self._install: SnapshotInstall | None = None
         self._truncate_from: LogIndex | None = None
         self._hard_state_due = False
-        self._hard_state_durable = True
+        self.is_hard_state_durable = True
         self.has_effects = self.commit_index > NO_INDEX
         """Whether `take_effects` may have something to return."""
         self._stored_last: LogIndex = self.log.last_index
@@ -153,7 +153,7 @@ class Core:
             self._leaderless_terms += term > self.term
             self.term, self.vote = term, vote
             self._hard_state_due = self.has_effects = True
-            self._hard_state_durable = False
+            self.is_hard_state_durable = False
 
     def become_follower(self, term: Term, leader: Member | None) -> None:
         """Become a follower in `term` (Raft §5.1), whatever the role was."""
@@ -199,7 +199,7 @@ class Core:
     def say(self, to: Member, message: Message) -> None:
         """Send a message that depends only on the current term and vote."""
         self.has_effects = True
-        if self._hard_state_durable:
+        if self.is_hard_state_durable:
             self._send.append(Envelope(to, message))
         else:
             self._reply.append(Envelope(to, message))

@@ -104,11 +104,11 @@ class Replica(Core):
             raise InvariantBroken("effects finish in order", have=effects)
         self.durable_index = effects.last_index
         if effects.durable is not None and effects.durable == (self.term, self.vote):
-            self._hard_state_durable = True  # no later one is under way
+            self.is_hard_state_durable = True  # no later one is under way
         if self.leadership is not None:
             if self.durable_index > self.commit_index:
                 self.leadership.advance_commit()
-        elif self.role is _CANDIDATE and self._hard_state_durable and self.me not in self._votes:
+        elif self.role is _CANDIDATE and self.is_hard_state_durable and self.me not in self._votes:
             self._count_vote(self.me, granted=True)
 
     # -- messages ---------------------------------------------------------------------------------

@@ -74,7 +74,7 @@ class ShardStore:
         self._shards = 0
         self._clock_ms = clock_ms
         self.limits = limits = limits or StoreLimits()
-        self._handles = HandleCache(limits.open_segments)
+        self.handles = HandleCache(limits.open_segments)
         self._cache = TailCache(limits.tail_cache_bytes)
         self.health = health = Health(shard, self._failed)
         self.logs = logs = StoredLogs(health)
@@ -111,7 +111,7 @@ class ShardStore:
         self._shards = shards
         disk.count.measure()
         disk.reserve.open()
-        files = ShardFiles(disk, self.node_dir, shard, shards, limits=limits, handles=self._handles)
+        files = ShardFiles(disk, self.node_dir, shard, shards, limits=limits, handles=self.handles)
         if files.journal_ends and disk.reserve.is_nearly_empty:  # recovery may need more than that
             self.space.fill_reserve()
             if disk.reserve.is_nearly_empty:
@@ -196,7 +196,7 @@ class ShardStore:
         self._check_new(entry)
         log_id, directory = entry.log_id, partition_dir(self.node_dir, entry)
         with self.health.guard(f"create log {log_id}"):
-            home = LogHome(log_id, self.disk, directory, self.limits, self._handles)
+            home = LogHome(log_id, self.disk, directory, self.limits, self.handles)
             log = PartitionLog(home, self._cache)
             log.create()
         self.logs.all[log_id] = self.logs.changed[log_id] = StoredLog(entry, log, NO_HARD_STATE)

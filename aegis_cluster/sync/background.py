@@ -8,7 +8,15 @@ from aegis_cluster import background
 from aegis_cluster.background import worker
 from aegis_cluster.background.parts import flattened
 from aegis_cluster.basics.payload_types import ModelT
-from aegis_cluster.client.portal import Blocking, Job, Portal, closing, probing
+from aegis_cluster.client.portal import (
+    Blocking,
+    Job,
+    Portal,
+    closing,
+    inner_of,
+    portal_of,
+    probing,
+)
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import process_end
 from aegis_cluster.sync.engine import StreamingEngine
@@ -84,12 +92,12 @@ class Background(Job[background.Background]):
 
     def running(self, part: object) -> Any:
         """See `aegis_cluster.Background.running`."""
-        found = self._inner.running(inner_of(part))
+        found = self._inner.running(asyncio_form(part))
         if isinstance(part, worker.Worker):
             jobs: PersistentSubscription = PersistentSubscription(self._portal, found)
-            jobs._portal.release()  # the block closes it
+            portal_of(jobs).release()  # the block closes it
             return jobs
-        if found is inner_of(part):
+        if found is asyncio_form(part):
             return part
         from aegis_cluster.sync.processors import Running  # only processors need its imports
 
@@ -100,10 +108,10 @@ def inner_parts(portal: Portal, parts: tuple[object, ...]) -> list[Any]:
     """The asyncio forms of parts that are to run on the event loop of this portal."""
     given = list(flattened(parts))
     for part in given:
-        if isinstance(part, Blocking) and part._portal._loop is not portal._loop:
+        if isinstance(part, Blocking) and portal_of(part).loop is not portal.loop:
             raise Misuse(f"{part!r} belongs to another engine; run it in a Background there.")
-    return list(map(inner_of, given))
+    return list(map(asyncio_form, given))
 
 
-def inner_of(part: object) -> object:
-    return part._inner if isinstance(part, Blocking) else part
+def asyncio_form(part: object) -> object:
+    return inner_of(part) if isinstance(part, Blocking) else part

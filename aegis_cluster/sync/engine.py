@@ -16,6 +16,8 @@ from aegis_cluster.client.portal import (
     Portal,
     blocking,
     health_through,
+    inner_of,
+    portal_of,
     reads,
     returning,
     returning_fork_safe,
@@ -335,4 +337,4 @@ def parts(of: StreamingEngine) -> tuple[Portal, engine.StreamingEngine]:
     `aegis_cluster`."""
     hint = "give a StreamingEngine of aegis_cluster.sync"
     arguments.instance(of, StreamingEngine, "engine", hint)
-    return of._portal, of._inner
+    return portal_of(of), inner_of(of)

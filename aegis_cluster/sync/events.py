@@ -15,10 +15,13 @@ from aegis_cluster.client.portal import (
     Steps,
     blocking,
     closing,
+    inner_of,
     one_of,
     plain,
+    portal_of,
     probing,
     reads,
+    renew_after_fork,
     returning_fork_safe,
     returning_list,
     stepping,
@@ -57,8 +60,9 @@ class LeasedEvent(Settled, event.LeasedEvent):  # type: ignore[misc]  # these do
     @classmethod
     def on(cls, portal: Portal, inner: event.LeasedEvent) -> Self:
         """The blocking form of a delivered event."""
-        leased = cls.of(inner, inner._message)
-        leased._inner, leased._portal = inner._message, portal
+        leased: Self = cls.of(inner, inner.message)
+        leased._inner = inner.message
+        leased._portal = portal
         return leased
 
 
@@ -77,8 +81,8 @@ class EventConsumer(Entered[event.EventConsumer]):
     def subscription(self) -> PersistentSubscription:
         """See `aegis_cluster.event.EventConsumer.subscription`."""
         subscription = PersistentSubscription(self._portal, self._inner.subscription)
-        subscription._present.release()  # it is closed with this consumer
-        subscription._again = lambda: self.subscription
+        portal_of(subscription).release()  # it is closed with this consumer
+        renew_after_fork(subscription, lambda: self.subscription)
         return subscription
 
     def __iter__(self) -> Self:
@@ -136,7 +140,7 @@ class EventStore(Blocking[event.EventStore]):
             return Blocking(portal, store)
 
         first = make()
-        super().__init__(first._present, first._inner)
+        super().__init__(portal_of(first), inner_of(first))
         self._again = make
 
 
@@ -167,8 +171,8 @@ class ProjectionRunner(Job[event.ProjectionRunner]):
         arguments.instance(store, EventStore, "store", "give an EventStore of aegis_cluster.sync")
         options: dict[str, Any] = {"on_error": on_error, "dead_letter": dead_letter}
         options["strict_upcasters"] = strict_upcasters
-        runner = event.ProjectionRunner(store._inner, projection, target, **options)
-        super().__init__(store._portal, runner)
+        runner = event.ProjectionRunner(inner_of(store), projection, target, **options)
+        super().__init__(portal_of(store), runner)
         self._again = lambda: ProjectionRunner(store, projection, target, **options)
 
     @property

@@ -9,7 +9,11 @@ from weakref import WeakSet
 
 from aegis_cluster import engine
 from aegis_cluster.basics.concurrency.failure import end_block
-from aegis_cluster.client.portal import NO_PORTAL, Blocking, Portal
+from aegis_cluster.client.portal import (
+    NO_PORTAL,
+    RENEWING,
+    Portal,
+)
 from aegis_cluster.client.session import leaving_s
 from aegis_cluster.sync.engine import StreamingEngine
 
@@ -49,7 +53,7 @@ class LazyEngine(StreamingEngine):
     @property
     def _portal(self) -> Portal:
         if not self._is_usable():
-            with Blocking._renewing:
+            with RENEWING:
                 if not self._is_usable():
                     self._open()
         return self._present
@@ -84,7 +88,7 @@ class LazyEngine(StreamingEngine):
 
     def close(self, *, timeout: Timeout = None) -> None:
         """Close the connections or the directory, until the next call."""
-        with Blocking._renewing:
+        with RENEWING:
             if self._present is not NO_PORTAL:
                 super().close(timeout=timeout)
             vars(self).pop("_inner", None)

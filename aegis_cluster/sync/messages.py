@@ -63,7 +63,7 @@ class ReceivedMessage(message.ReceivedMessage[PayloadT]):
     __slots__ = ("_inner", "_portal")
 
     def __init__(self, portal: Portal, inner: message.ReceivedMessage) -> None:
-        super().__init__(*inner._made_of(inner._source))
+        super().__init__(*inner._made_of(inner.source))
         self._portal = portal
         self._inner = inner
 

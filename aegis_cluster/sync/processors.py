@@ -6,7 +6,15 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Self
 
 from aegis_cluster import stream
-from aegis_cluster.client.portal import NO_PORTAL, Blocking, blocking, closing, plain, probing
+from aegis_cluster.client.portal import (
+    NO_PORTAL,
+    Blocking,
+    blocking,
+    closing,
+    plain,
+    portal_of,
+    probing,
+)
 from aegis_cluster.stream import running
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
@@ -86,7 +94,7 @@ class StreamProcessor(stream.StreamProcessor):
         chosen = self._blocking_engine if engine is None else engine
         portal, inner = (NO_PORTAL, None) if chosen is None else parts(chosen)
         started = Running(portal.branch(), portal.run(super().start(inner, on_restore=on_restore)))
-        started._portal.keep()
+        portal_of(started).keep()
         return started
 
     def plan(self, engine: StreamingEngine | None = None) -> Plan:  # type: ignore[override]  # as `start`

@@ -14,6 +14,7 @@ from aegis_cluster.client.portal import (
     OneReader,
     Portal,
     blocking,
+    inner_of,
     one_of,
     plain,
     probing,
@@ -62,8 +63,8 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
 
     def _become(self, twin: Blocking[subscriber.Subscriber]) -> None:
         self._unseen = ()
-        twin._inner.on_assigned = _in_thread(self._on_assigned)
-        twin._inner.on_revoked = _in_thread(self._on_revoked)
+        inner_of(twin).on_assigned = _in_thread(self._on_assigned)
+        inner_of(twin).on_revoked = _in_thread(self._on_revoked)
         super()._become(twin)
 
     def _succeed_dropped(self) -> None:

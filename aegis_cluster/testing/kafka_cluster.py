@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import errors
+from aegis_cluster.client.portal import inner_of
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import children
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
@@ -133,7 +134,7 @@ def kafka_cluster(*, directory: Path | None = None, **keywords: Any) -> Iterator
                     servers,
                     engine,
                     urls,
-                    ",".join(engine._inner._bootstrap),
+                    ",".join(inner_of(engine)._bootstrap),
                     brokers=brokers,
                     _keeper=keeper,
                 )

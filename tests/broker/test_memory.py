@@ -35,7 +35,7 @@ LOGS = frozenset(
     {
         *("Tail._metas", "Tail._frames", "Tail._view[]", "TailCache._by_age"),
         *("RaftLog._ends", "RaftLog._run_starts", "RaftLog._run_terms", "Landmarks.terms"),
-        "ProducerTable._aborted",
+        "ProducerTable.aborted_ranges",
     }
 )
 """These grow and shrink with the records that they describe."""

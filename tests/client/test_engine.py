@@ -180,7 +180,7 @@ def test_without_a_node_every_call_fails_in_time_as_certainly_not_done(
                 await engine.publish("t", Message(payload="before"))
             await node.close()
             # Until the client notices that the node is gone, it reports unknown outcomes.
-            links = engine.cluster._links.values()
+            links = engine.cluster.links.values()
             await until(lambda: not any(link.is_ready for link in links))
             call, expected, _ = CALLS[name]
             await _times_out(engine, call, expected)

@@ -165,7 +165,7 @@ def test_a_link_keeps_no_batches_whose_deadline_has_passed() -> None:
             for _ in range(6):
                 with pytest.raises((OutcomeUnknown, RequestTimeout)):
                     await engine.publish("t", Message(payload=0), timeout=0.05)
-            assert sum(len(link._pending) for link in engine.cluster._links.values()) <= 2
+            assert sum(len(link._pending) for link in engine.cluster.links.values()) <= 2
 
     run(test())
 

@@ -43,7 +43,7 @@ TWINS = [
     "PersistentSubscription",
 ]
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
-FOR_OTHER_ROOMS = {"cluster", "deadline", "is_embedded", "is_exclusive"}
+FOR_OTHER_ROOMS = {"calls", "cluster", "deadline", "is_embedded", "is_exclusive"}
 """Event stores, connectors and processors need these attributes of an engine."""
 
 

@@ -34,7 +34,7 @@ asyncio.run(asyncio.sleep(0.01))
 
 # The parent's loop has work at the fork, which only the parent may do.
 ran = threading.Event()
-engine._portal._loop.thread.loop.call_soon_threadsafe(ran.set)
+engine._portal.loop.thread.loop.call_soon_threadsafe(ran.set)
 if not (child := os.fork()):
     if how == "connect":
         order(20)
@@ -64,7 +64,7 @@ with engine.persistent_subscription("orders", "jobs", start="earliest") as jobs:
 assert attempts
 
 try:
-    engine._portal._loop.thread.loop.call_soon_threadsafe(signal.raise_signal, signal.SIGINT)
+    engine._portal.loop.thread.loop.call_soon_threadsafe(signal.raise_signal, signal.SIGINT)
     threading.Event().wait()
 except KeyboardInterrupt:
     order(21)

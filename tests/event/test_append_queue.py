@@ -49,7 +49,7 @@ def test_waiting_appends_to_one_partition_share_batches(store_run: Run) -> None:
     async def work(store: EventStore) -> None:
         await asyncio.gather(*(store.append(f"s-{n}", Event("E", n)) for n in range(40)))
         deadline = store.engine.deadline(None)
-        batches = [await store._events.scan(one, 0, 1 << 20, deadline) for one in (0, 1)]
+        batches = [await store.link.scan(one, 0, 1 << 20, deadline) for one in (0, 1)]
         assert sum(map(len, batches[0])) + sum(map(len, batches[1])) == 40
         assert len(batches[0]) + len(batches[1]) < 10
 

@@ -65,16 +65,16 @@ def test_a_seal_far_ahead_of_the_clocks_holds_after_a_snapshot_and_a_restart():
         async with StreamingEngine.connect(world.bootstrap) as engine:
             store = EventStore(engine, partitions=1)
             await store.append("a", Event("E"))
-            sealed = 2 * store._events._seen
+            sealed = 2 * store.link._seen
             for stamp in (sealed - 2**25, sealed):  # the second one needs no write
-                await store._events.seal([0], stamp)
+                await store.link.seal([0], stamp)
             world.nodes[0].partition((await store.info()).identity).want_snapshot()
             await asyncio.sleep(2)
             world.nodes[0].kill()
             world.nodes[0].start()
             engine.cluster.event_stamps.clear()
             await store.append("a", Event("E"))
-            assert store._events._seen > sealed
+            assert store.link._seen > sealed
 
     with simulated(1) as world:
         world.run(main(world))

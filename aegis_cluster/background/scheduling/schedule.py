@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
@@ -124,7 +124,7 @@ class Schedule(Part):
     async def run(self, engine: StreamingEngine) -> None:
         """Publish the ticks until cancelled, and wait out failures of the cluster. Raises lasting
         errors, such as `TopicNotFound` and `Forbidden`."""
-        ticker = _Ticker(self, arguments.engine(engine, "Scheduler"))
+        ticker = Ticker(self, arguments.engine(engine, "Scheduler"))
         async with advising(engine.cluster, "scheduler", topic=[self.topic]):
             await ticker.run()
 
@@ -179,14 +179,14 @@ class _ScheduleService(Service):
     async def start(self, engine: StreamingEngine) -> None:
         advice = advising(engine.cluster, "scheduler", topic=[self._schedule.topic])
         await self.block.enter_async_context(advice)
-        self._ticker = _Ticker(self._schedule, engine)
+        self._ticker = Ticker(self._schedule, engine)
         await self._ticker.publish_due()
 
     async def wait(self) -> None:
         await self._ticker.run()
 
 
-class _Ticker(Work):
+class Ticker(Work):
     """Runs one schedule in one process."""
 
     def __init__(self, schedule: Schedule, engine: StreamingEngine) -> None:
@@ -206,6 +206,10 @@ class _Ticker(Work):
 
     def due_in_ms(self) -> float:
         return self.next_ms - self.now_ms()
+
+    def ticks_within(self, ms: int) -> Iterator[int]:
+        """Return the ticks from now until so much later."""
+        return self._schedule._timing.between(self.now_ms(), self.now_ms() + ms)
 
     def now_ms(self) -> int:
         return self._session.time_at(now_ms())

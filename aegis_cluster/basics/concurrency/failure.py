@@ -7,9 +7,10 @@ raised at the end of the block unless a call has raised it before.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError
 
@@ -29,6 +30,8 @@ class Failure:
         self.reason = ""
         self.on_change: Callable[[Failure], object] = lambda _: None
         self.happened = asyncio.Event()
+        self.logged: list[BaseException] = []
+        """The errors that it has logged since the work began."""
         self._log = log
         self.unseen = {} if unseen is None else unseen
 
@@ -37,12 +40,15 @@ class Failure:
         is_ours = isinstance(error, AegisError)
         reason = f"{self.name} has stopped: {error if is_ours else repr(error)}"
         reason = " ".join([reason, *getattr(error, "__notes__", ())])
-        if not vars(error).get("_is_logged"):  # by the work within this one
-            vars(error)["_is_logged"] = True
-            trace = vars(error).get("_crash") if is_ours else error
+        if not _is_logged(error):  # by the work within this one
+            self.logged.append(error)
+            _LOGGING[self] = None
+            trace = error.crash if isinstance(error, AegisError) else error
             self._log.error("%s", reason, exc_info=trace, extra={"is_raised": True})
         if self.error is None:
-            self.error, self.reason, self.unseen[self] = error, reason, None
+            self.error = error
+            self.reason = reason
+            self.unseen[self] = None
             self.happened.set()
             self.on_change(self)
 
@@ -74,14 +80,26 @@ class Failure:
     def clear(self) -> None:
         """Forget the error, because the work runs again."""
         self.dismiss()
-        self.error, self.reason = None, ""
+        self.error = None
+        self.reason = ""
+        self.logged = []
         self.happened.clear()
         self.on_change(self)
 
 
+_LOGGING: Final[weakref.WeakKeyDictionary[Failure, None]] = weakref.WeakKeyDictionary()
+"""The failures that have logged an error."""
+
+
+def _is_logged(error: BaseException) -> bool:
+    failures = filter(None, (reference() for reference in _LOGGING.keyrefs()))
+    return any(error is logged for failure in failures for logged in failure.logged)
+
+
 def caused_by(crash: BaseException, error: AegisError) -> AegisError:
     """Return the error that stands for a crash, whose traceback a `Failure` then logs."""
-    error.__cause__ = vars(error)["_crash"] = crash
+    error.__cause__ = crash
+    error.crash = crash
     return error
 
 

@@ -89,6 +89,10 @@ class LivedClock:
             lived_ms += missed_ms
         return Moment(lived_ms, wall_ms, is_kept)
 
+    def skip(self, ms: int) -> None:
+        """Let time pass at once, for a test of an application."""
+        self._ahead_ms += ms
+
     @property
     def is_note_due(self) -> bool:
         """Whether the last note is old, or the time of day has jumped forward since."""

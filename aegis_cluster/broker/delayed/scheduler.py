@@ -11,6 +11,7 @@ shipments that are committed here are sent.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -140,6 +141,21 @@ class Scheduler(Coordinator[Any]):
         cancels, self._cancels = self._cancels, []
         for exchange, _ in cancels:
             exchange.refuse(self.partition.not_leader())
+
+    # ---- for tests of applications
+
+    def idle_in_ms(self) -> float:
+        """Return how long it has nothing to do: 0 while messages are under way, else until the
+        next one is due."""
+        partition = self.partition
+        is_planned = self._planned == (partition.log.last_index, self._env.table.index)
+        is_sending = self._under_way or self._arrived or self._failing
+        is_committing = partition.last_stable_offset < partition.high_watermark
+        if not is_planned or self._is_in_round or is_sending or is_committing:
+            return 0
+        if self._due_ms == NEVER:
+            return math.inf
+        return self._due_ms - self.clock.now().lived_ms
 
     # ---- rounds
 

@@ -134,11 +134,11 @@ class ProducerTable:
     def __init__(self, producers_max: int | None = None) -> None:
         """producers_max: the limit; None means `PRODUCERS_MAX`."""
         self._producers_max = producers_max or PRODUCERS_MAX
-        self._table: OrderedDict[ProducerId, ProducerState] = OrderedDict()
+        self.applied_states: OrderedDict[ProducerId, ProducerState] = OrderedDict()
         self._overlay: dict[ProducerId, ProducerState] = {}
         self._open: dict[ProducerId, RecordOffset] = {}
         """The first offsets of open transactions in the committed table, the oldest first."""
-        self._aborted: list[Aborted] = []
+        self.aborted_ranges: list[Aborted] = []
         """Ordered by `last`."""
         self._captures = 0
         """The number of snapshots started so far; see `slices`."""
@@ -154,7 +154,7 @@ class ProducerTable:
             return APPEND
         producer = ProducerId(batch.producer_id)
         ahead = self._overlay.get(producer)
-        state = ahead or self._table.get(producer)
+        state = ahead or self.applied_states.get(producer)
         decision = APPEND if any_sequence and state is None else _judge(state, batch)
         if batch.attributes & TRANSACTIONAL_BIT and decision is APPEND:
             decision = self._room_for_another(producer)
@@ -190,7 +190,7 @@ class ProducerTable:
     def opens(self, batch: BatchHeader) -> bool:
         """Whether a transactional batch would be the first of its transaction here."""
         producer = ProducerId(batch.producer_id)
-        state = self._overlay.get(producer) or self._table.get(producer)
+        state = self._overlay.get(producer) or self.applied_states.get(producer)
         if state is None or batch.producer_epoch > state.epoch:
             return True
         return batch.producer_epoch == state.epoch and state.open_since is None
@@ -203,21 +203,21 @@ class ProducerTable:
         """
         producer = ProducerId(marker.producer_id)
         ahead = self._overlay.get(producer)
-        state = ahead or self._table.get(producer)
+        state = ahead or self.applied_states.get(producer)
         if state is None or (state.epoch, state.serial) < (marker.producer_epoch, marker.serial):
             return None
         return ahead.index if ahead is not None else NO_INDEX
 
     def has_ended(self, producer: ProducerId, epoch: int, serial: int) -> bool:
         """Whether this transaction or a later one has its marker here, committed or not."""
-        state = self._overlay.get(producer) or self._table.get(producer)
+        state = self._overlay.get(producer) or self.applied_states.get(producer)
         if state is None:
             return False
         return state.epoch > epoch or (state.epoch == epoch and 0 < serial <= state.serial)
 
     def serial_in(self, producer: ProducerId, epoch: int) -> int:
         """Return the serial of a producer's last committed marker in this epoch; 0 without one."""
-        state = self._table.get(producer)
+        state = self.applied_states.get(producer)
         return state.serial if state is not None and state.epoch == epoch else 0
 
     def epoch_of(self, producer: ProducerId) -> tuple[int, LogIndex]:
@@ -226,7 +226,7 @@ class ProducerTable:
         This is for logs whose part in a transaction is not a record.
         """
         ahead = self._overlay.get(producer)
-        state = ahead or self._table.get(producer)
+        state = ahead or self.applied_states.get(producer)
         index = ahead.index if ahead is not None else NO_INDEX
         return (-1 if state is None else state.epoch), index
 
@@ -239,7 +239,7 @@ class ProducerTable:
         producer = ProducerId(batch.producer_id)
         state = self._overlay.get(producer)
         if state is None:
-            committed = self._table.get(producer)
+            committed = self.applied_states.get(producer)
             state = committed.copy() if committed else ProducerState(batch.producer_epoch)
             self._overlay[producer] = state
         state.index = index
@@ -269,22 +269,22 @@ class ProducerTable:
         invariant(marker.producer_epoch >= state.epoch, "an old marker was committed", at=index)
         first = self._open.pop(producer, None)
         if first is not None and not marker.committed:
-            self._aborted.append(Aborted(producer, first, offset))
+            self.aborted_ranges.append(Aborted(producer, first, offset))
         _end(state, marker.producer_epoch, marker.serial)
         self._applied(producer, index)
 
     def _own_state(self, producer: ProducerId, epoch: int) -> ProducerState:
         """Return a producer's state for a change, copied if a snapshot still needs the old one."""
-        state = self._table.get(producer)
+        state = self.applied_states.get(producer)
         if state is None:
-            state = self._table[producer] = ProducerState(epoch, captures=self._captures)
+            state = self.applied_states[producer] = ProducerState(epoch, captures=self._captures)
         elif state.captures != self._captures:  # a snapshot may still have to write it
-            state = self._table[producer] = state.copy(self._captures)
+            state = self.applied_states[producer] = state.copy(self._captures)
         return state
 
     def _applied(self, producer: ProducerId, index: LogIndex) -> None:
-        self._table.move_to_end(producer)
-        while len(self._table) > self._producers_max and self._forgot_one():
+        self.applied_states.move_to_end(producer)
+        while len(self.applied_states) > self._producers_max and self._forgot_one():
             pass
         ahead = self._overlay.get(producer)
         if ahead is not None and ahead.index <= index:  # no later batch of it is uncommitted
@@ -292,15 +292,15 @@ class ProducerTable:
 
     def _forgot_one(self) -> bool:
         """Remove the least recently used producer without an open transaction."""
-        for producer in self._table:
+        for producer in self.applied_states:
             if producer not in self._open:
-                del self._table[producer]
+                del self.applied_states[producer]
                 return True
         return False
 
     def known(self) -> list[tuple[ProducerId, ProducerState]]:
         """Return the committed table, for reading."""
-        return list(self._table.items())
+        return list(self.applied_states.items())
 
     # ---- transactions, for readers
 
@@ -314,7 +314,8 @@ class ProducerTable:
     def open_transactions(self) -> dict[ProducerId, tuple[int, RecordOffset]]:
         """The epoch and first offset of each open transaction by producer, the oldest first."""
         return {
-            producer: (self._table[producer].epoch, first) for producer, first in self._open.items()
+            producer: (self.applied_states[producer].epoch, first)
+            for producer, first in self._open.items()
         }
 
     def aborted_from(
@@ -324,10 +325,10 @@ class ProducerTable:
 
         The second value is the offset up to which the list is complete.
         """
-        if not self._aborted or self._aborted[-1].last < offset:
+        if not self.aborted_ranges or self.aborted_ranges[-1].last < offset:
             return [], end
-        start = bisect_left(self._aborted, offset, key=_LAST)
-        ranges = [aborted for aborted in self._aborted[start:] if aborted.first < end]
+        start = bisect_left(self.aborted_ranges, offset, key=_LAST)
+        ranges = [aborted for aborted in self.aborted_ranges[start:] if aborted.first < end]
         # A reader that lacked one of those around its offset would take it for committed.
         count = max(ABORTED_PER_FETCH_MAX, sum(aborted.first <= offset for aborted in ranges))
         if len(ranges) <= count:
@@ -338,12 +339,14 @@ class ProducerTable:
     @property
     def aborted(self) -> tuple[Aborted, ...]:
         """All aborted ranges of which some replica may still have records."""
-        return tuple(self._aborted)
+        return tuple(self.aborted_ranges)
 
     def forget_below(self, offset: RecordOffset) -> None:
         """Remove the aborted ranges below an offset, because their records are gone."""
-        if self._aborted and self._aborted[0].last < offset:
-            self._aborted = [aborted for aborted in self._aborted if aborted.last >= offset]
+        if self.aborted_ranges and self.aborted_ranges[0].last < offset:
+            self.aborted_ranges = [
+                aborted for aborted in self.aborted_ranges if aborted.last >= offset
+            ]
 
     # ---- snapshots
 
@@ -359,17 +362,17 @@ class ProducerTable:
         copied.
         """
         self._captures += 1
-        return _slices(list(self._table.items()))
+        return _slices(list(self.applied_states.items()))
 
     def aborted_slices(self) -> Iterator[list[Any]]:
         """Yield the aborted ranges as they are at the time of the call."""
-        return _aborted_slices(list(self._aborted))
+        return _aborted_slices(list(self.aborted_ranges))
 
     def clear(self) -> None:
         self._overlay.clear()
-        self._table.clear()
+        self.applied_states.clear()
         self._open.clear()
-        self._aborted.clear()
+        self.aborted_ranges.clear()
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece of a snapshot, in order."""
@@ -377,7 +380,7 @@ class ProducerTable:
             known = (KnownBatch(*values) for values in batches)
             state = ProducerState(epoch, deque(known, PRODUCER_WINDOW_BATCHES), self._captures)
             producer = ProducerId(number)
-            self._table[producer] = state
+            self.applied_states[producer] = state
             if later and later[0] != NOT_OPEN:
                 state.open_since = self._open[producer] = RecordOffset(later[0])
             if len(later) > 1:
@@ -385,14 +388,15 @@ class ProducerTable:
 
     def add_aborted(self, piece: list[Any]) -> None:
         """Add one piece of `aborted_slices`."""
-        self._aborted.extend(Aborted(*values) for values in piece)
+        self.aborted_ranges.extend(Aborted(*values) for values in piece)
 
     def take_over(self, other: ProducerTable) -> None:
         """Replace this table with another one, which must not be used afterwards."""
         self._overlay.clear()
-        self._table, self._captures = other._table, other._captures
+        self.applied_states = other.applied_states
+        self._captures = other._captures
         self._open = dict(sorted(other._open.items(), key=lambda item: item[1]))
-        self._aborted = other._aborted
+        self.aborted_ranges = other.aborted_ranges
 
 
 def _slices(items: list[tuple[ProducerId, ProducerState]]) -> Iterator[list[Any]]:

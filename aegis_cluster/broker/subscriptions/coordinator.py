@@ -316,6 +316,12 @@ class SubscriptionCoordinator(LiveSubscriptions):
                 live.dispatcher.letter_failed(log, offset, self.now_ms)
         live.state.end_transaction(producer, epoch, committed=committed)
 
+    def shorten_delays(self, ms: int) -> None:
+        """Let all retries be due so much earlier, for a test of an application."""
+        for live in self.live.values():
+            live.dispatcher.shorten_delays(ms)
+        self._rewrite_delays()
+
     def _rewrite_delays(self) -> None:
         """Write all delays again after the log's clock has drifted from ours.
 

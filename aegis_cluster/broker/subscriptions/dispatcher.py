@@ -24,6 +24,7 @@ are settled (`letter_written`).
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -492,6 +493,10 @@ class Dispatcher:
         heapify(kept)
         self._delayed = kept
         return taken
+
+    def idle_in_ms(self, now_ms: int) -> float:
+        """Return the time until the next delay ends."""
+        return self._delayed[0][0] - now_ms if self._delayed else math.inf
 
     def shorten_delays(self, ms: int) -> None:
         """Count time that has passed while the coordinator's own clock stood still."""

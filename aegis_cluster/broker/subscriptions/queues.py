@@ -177,6 +177,11 @@ class KeyQueues:
     def __len__(self) -> int:
         return self._waiting
 
+    @property
+    def has_ready(self) -> bool:
+        """Whether a message waits that is not behind another one with its key."""
+        return bool(self._buckets)
+
     def add(self, log: LogId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
         for index, offset in enumerate(range(first, end)):
             self._wait(log, offset, None if keys is None else keys[index], at_front=False)

@@ -64,8 +64,9 @@ class DeclaredColumns:
             self._connect = partial(postgres.connect_reader, source._dsn)
             self._declared, self._error = _postgres, postgres_library().Error
         elif isinstance(source, MySQLSource):
-            self.database = source._address.database
-            self._connect = partial(mysql.connect, source._address)
+            address = source._address
+            self.database = address.database
+            self._connect = partial(mysql.connect, address)
             self._declared, self._error = _mysql, mysql_library().Error
         else:
             raise Misuse(f"Debezium's form of a {type(source).__name__} is not known here.")

@@ -142,6 +142,11 @@ def connect(address: Address) -> Any:
     return connection
 
 
+def drop(connection: Any) -> None:
+    """Close a connection without a word to the server, which may not answer."""
+    connection._force_close()
+
+
 def is_mariadb(connection: Any) -> bool:
     """Whether the server is MariaDB and not MySQL."""
     return "MariaDB" in connection.get_server_info()

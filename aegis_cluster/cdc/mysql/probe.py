@@ -14,6 +14,7 @@ from aegis_cluster.cdc.mysql.connection import (
     NO_SUCH_TABLE,
     ask,
     connect,
+    drop,
     is_mariadb,
     library,
     literal,
@@ -47,11 +48,11 @@ class MySQLProbe(Probe):
     ) -> None:
         """opened: gets the connections."""
         self._control = connect(address)
-        opened.callback(self._control._force_close)
+        opened.callback(drop, self._control)
         ask(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
         reading, locking = connect(address), connect(address)
-        opened.callback(reading._force_close)
-        opened.callback(locking._force_close)
+        opened.callback(drop, reading)
+        opened.callback(drop, locking)
         self._reader = TableReader(reading, locking)
         self._scope = scope_of(self._control, address, name, choice)
         self._schema = Schema(self._control, self._scope, lambda _: None)

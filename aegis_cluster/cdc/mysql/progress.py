@@ -150,7 +150,7 @@ class CaptureProgress:
         notes = msgspec.structs.replace(self.notes, tail=tail)
         return replace(self, notes=notes).mark()
 
-    def _values(self) -> list[object]:
+    def stored_values(self) -> list[object]:
         asked = [*self.asked, _NOTES + msgspec.json.encode(self.notes).decode()]
         return [
             FORM, self.number, self.identity, self.at, self.base, self.gtids, self.position,
@@ -159,13 +159,13 @@ class CaptureProgress:
 
     def mark(self) -> bytes:
         """Return the mark. Raises `SourceError` if it would not fit into a frame."""
-        values = self._values()
+        values = self.stored_values()
         data = msgspec.msgpack.encode(values)
         if len(data) > FEED_MARK_BYTES_MAX and self.notes.tables:
             return replace(self, notes=msgspec.structs.replace(self.notes, tables=None)).mark()
         if len(data) > FEED_MARK_BYTES_MAX and len(self.gtids) > GTIDS_MAX:
             notes = msgspec.structs.replace(self.notes, tail=None)
-            values = replace(self, gtids=UNKNOWN, notes=notes)._values()
+            values = replace(self, gtids=UNKNOWN, notes=notes).stored_values()
             data = msgspec.msgpack.encode(values)
         if len(data) > FEED_MARK_BYTES_MAX and self.chunk is not None:
             # After a crash this table is read from its beginning.

@@ -29,6 +29,7 @@ from aegis_cluster.cdc.mysql.connection import (
     LostLog,
     ask,
     connect,
+    drop,
     error_of,
     is_mariadb,
     library,
@@ -313,7 +314,7 @@ class Reader:
 
     def _close_log(self) -> None:
         if self._dump is not None:
-            self._dump._force_close()
+            drop(self._dump)
             self._stream.close()
 
     def _base_above(self, file: int) -> int:
@@ -599,7 +600,7 @@ class Reader:
             self._snapshots.close()
         self._close_log()
         while self._connections:
-            self._connections.pop()._force_close()
+            drop(self._connections.pop())
 
 
 def scope_of(connection: Any, address: Address, name: str, tables: TableChoice) -> Scope:

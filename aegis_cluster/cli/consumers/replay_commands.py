@@ -98,7 +98,7 @@ def _filter_options(command: Command) -> Command:
 
 
 def _letters_of(handle: PersistentSubscription, engine: StreamingEngine) -> DeadLetters:
-    return DeadLetters(handle._calls, lambda: engine.deadline(None))
+    return DeadLetters(handle.calls, lambda: engine.deadline(None))
 
 
 @click.command()

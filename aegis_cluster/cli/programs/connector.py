@@ -119,7 +119,8 @@ class ShownCapture(Service):
         capture = self._capture
         checked = None
         while True:
-            tables = capture._connector.tables if capture._connector else None
+            connector = capture._connector
+            tables = connector.tables if connector else None
             if tables and tables is not checked:
                 checked = tables
                 capture._warn("names", self._config.unmatched(tables))

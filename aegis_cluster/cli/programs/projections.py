@@ -68,7 +68,7 @@ class ProjectionsProgram(Program):
             for projection in self._projections:
                 runner = self._runner(store, projection)
                 if options.store is None:
-                    await _require_plain_store(runner, projection.name, options.topic)
+                    await _require_plain_store(store, runner, projection.name, options.topic)
                 self._services[projection.name] = _CatchingUp(
                     runner,
                     options,
@@ -159,22 +159,22 @@ async def _store_of(given: Any, engine: StreamingEngine) -> EventStore:
         raise click.UsageError("--store is an EventStore, or a function from an engine to one.")
     if store.engine is engine:
         return store
-    return EventStore(engine, store.topic, upcasters=store._upcasters, subject_keys=store._keys)
+    return EventStore(
+        engine, store.topic, upcasters=store.upcasters, subject_keys=store.subject_keys
+    )
 
 
-async def _require_plain_store(runner: ProjectionRunner, name: str, topic: str | None) -> None:
+async def _require_plain_store(
+    store: EventStore, runner: ProjectionRunner, name: str, topic: str | None
+) -> None:
     """Refuse to read events in another way than the application that has built the tables."""
-    try:
-        await runner._once(runner._target.open)
-        stored = await runner._on_target(runner._stored_decoding)
-    finally:
-        await runner._once(runner._target.close)
+    stored = await runner._how_built()
     if stored is None:
         note(
             f"An earlier release has built {name}. If its application has upcasters or"
             " subject_keys, give --store."
         )
-    elif stored.options or (topic is None and stored.topic != runner._store.topic):
+    elif stored.options or (topic is None and stored.topic != store.topic):
         how = f"with {stored.options}" if stored.options else f"from the topic {stored.topic}"
         raise Misuse(
             f"The tables of projection {name!r} were built {how}, and are unchanged. Name the"

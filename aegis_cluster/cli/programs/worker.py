@@ -11,6 +11,7 @@ import click
 
 from aegis_cluster.cli.loading import load_variable, users_code
 from aegis_cluster.cli.runner.program import Program, with_engine
+from aegis_cluster.client.portal import portal_of
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, sync
@@ -50,7 +51,7 @@ class WorkerProgram(Program):
                 with sync.StreamingEngine(engine) as self._blocking:
                     parts(self._blocking)[0].run(main(engine))
             elif blocking:
-                blocking[0]._portal.run(with_engine(engine, main))
+                portal_of(blocking[0]).run(with_engine(engine, main))
             else:
                 super().run_loop(engine, main)
 
@@ -82,9 +83,9 @@ class WorkerProgram(Program):
     def _parts_in(self, made: object) -> list[OnePart]:
         """Return the parts in a user's value. Raises `BadParameter`, `Misuse`."""
         from aegis_cluster.background.parts import checked_parts, flattened, is_part
-        from aegis_cluster.sync.background import inner_of
+        from aegis_cluster.sync.background import asyncio_form
 
-        listed = [inner_of(given) for given in flattened([made])]
+        listed = [asyncio_form(given) for given in flattened([made])]
         if not listed or not all(map(is_part, listed)):
             raise click.BadParameter(f"{self.name} gives {made!r:.60}, not {_WANTED}")
         if any(map(inspect.iscoroutine, listed)):

@@ -13,6 +13,7 @@ from aegis_cluster.basics.text.json_log import json_line
 from aegis_cluster.basics.text.printable import visible, visible_lines
 from aegis_cluster.client.subscriptions.hooks import add_job_hook
 from aegis_cluster.client.subscriptions.job import JOB
+from aegis_cluster.host import python_internals
 
 log = logging.getLogger("aegis_cluster.worker")
 
@@ -68,7 +69,7 @@ def finish_logging(level: str | None, form: str = "text") -> None:
     """Log to standard error, unless the application has set up handlers or formats by now."""
     logging.basicConfig()
     for handler in logging.root.handlers:
-        if handler.formatter is not None and handler.formatter._fmt == logging.BASIC_FORMAT:
+        if handler.formatter is not None and python_internals.has_basic_format(handler.formatter):
             handler.setFormatter(FORMATS[form]())
     if level is not None:
         logging.root.setLevel(level)

@@ -158,9 +158,9 @@ class Child:
         """For how long it has been ready."""
         self.may_start = False
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._predecessors: list[Child] = []
+        self.predecessors: list[Child] = []
         if predecessor is not None:
-            self._predecessors = [*predecessor._predecessors, predecessor]
+            self.predecessors = [*predecessor.predecessors, predecessor]
         self._is_dismissed = False
         self._settler = settler
         self._watchdog = Watchdog()
@@ -197,8 +197,8 @@ class Child:
         self._give_orders()
 
     def _give_orders(self) -> None:
-        self._predecessors = [child for child in self._predecessors if not child.has_ended]
-        taken = Counter(job.queue.key for child in self._predecessors for job in child.jobs)
+        self.predecessors = [child for child in self.predecessors if not child.has_ended]
+        taken = Counter(job.queue.key for child in self.predecessors for job in child.jobs)
         self.process.board.write_orders(Orders(self.may_start, self._is_dismissed, dict(taken)))
 
     async def supervise(self) -> None:
@@ -215,7 +215,7 @@ class Child:
         is_killed = False
         try:
             while await self._look():
-                if self._predecessors:
+                if self.predecessors:
                     self._give_orders()
                 if due := watchdog.take_due_locks():
                     extending.once(None, partial(self._settler.extend, due))

@@ -144,7 +144,7 @@ class ClusterClient:
         self._context: zmq.Context[zmq.Socket[bytes]] = (
             new_context() if context is None else context
         )
-        self._links: dict[str, Link] = {}
+        self.links: dict[str, Link] = {}
         self._watchdog = Watchdog(self._control_of, self._give_up)
         self._tasks = Tasks()
         self._bundles = Bundles(self.ask)
@@ -190,7 +190,7 @@ class ClusterClient:
         name = f"{endpoint}#{number}" if number else endpoint
         if caller is not None:
             name = f"{name} {caller.host} {caller.user}"
-        link = self._links.get(name)
+        link = self.links.get(name)
         if link is None:
             cluster_id = self.metadata.cluster_id
             link = Link(
@@ -203,7 +203,7 @@ class ClusterClient:
                 caller=caller or self._caller,
             )
             link.delays, link.watch = self.delays, self._watchdog.watch
-            self._links[name] = link
+            self.links[name] = link
             if self.failure is not None:
                 link.fail(self.failure)
         return link
@@ -221,7 +221,7 @@ class ClusterClient:
     def _give_up(self, stuck: Link) -> None:
         """Suspend all links to a shard, so that no other request has to find out that it is
         stuck."""
-        for link in list(self._links.values()):
+        for link in list(self.links.values()):
             if link.hello is not None and link.hello == stuck.hello:
                 link.suspend()
 
@@ -234,7 +234,7 @@ class ClusterClient:
         for _, node in sorted(self.metadata.nodes.items()):
             routes, shards = self.metadata.routes, range(node.shards)
             ends = [way(node, shard) for way in (routes.control, routes.data) for shard in shards]
-            links = [self._links[end] for end in ends if end in self._links]
+            links = [self.links[end] for end in ends if end in self.links]
             if links and not any(link.is_ready for link in links):
                 names.append(node.name)
         return f" There is no connection to {', '.join(names)}." if names else ""
@@ -242,13 +242,13 @@ class ClusterClient:
     def fail(self, failure: AegisError) -> None:
         """End all waiting calls and refuse later ones, because the node has failed."""
         self.failure = failure
-        for link in self._links.values():
+        for link in self.links.values():
             link.fail(failure)
 
     def recover(self) -> None:
         """Undo `fail`, because a shared directory can be used again."""
         self.failure = None
-        for link in self._links.values():
+        for link in self.links.values():
             link.recover()
 
     async def close(self) -> None:
@@ -257,9 +257,9 @@ class ClusterClient:
         self._watchdog.close()
         if self._nodes_timer is not None:
             self._nodes_timer.cancel()
-        for link in self._links.values():
+        for link in self.links.values():
             link.close()
-        self._links.clear()
+        self.links.clear()
         if self._own_context:
             self._context.destroy(linger=0)
         await self._tasks.close()
@@ -267,7 +267,7 @@ class ClusterClient:
     def abandon(self) -> None:
         """Close all links after the end of the event loop."""
         self._closed = True
-        for link in self._links.values():
+        for link in self.links.values():
             link.abandon()
         if self._own_context:
             self._context.destroy(linger=0)
@@ -309,7 +309,7 @@ class ClusterClient:
             reply = await self.ask_any(asked, deadline)
             try:
                 is_known = self.metadata.merge(reply, asked.topics)
-                for link in self._links.values():  # some were opened before the id was known
+                for link in self.links.values():  # some were opened before the id was known
                     link.expect(self.metadata.cluster_id)
             except PeerViolation as error:
                 raise Unavailable(f"A node's reply makes no sense. {error}") from error
@@ -428,7 +428,7 @@ class ClusterClient:
         running = [
             endpoint
             for endpoint in endpoints
-            if endpoint in self._links and self._links[endpoint].is_ready
+            if endpoint in self.links and self.links[endpoint].is_ready
         ]
         if running and is_answer(best):
             return Unavailable(f"The cluster could not serve in time: {best}")
@@ -479,7 +479,7 @@ class ClusterClient:
     def _endpoints(self) -> list[str]:
         """The addresses of all known nodes, those with a connection first."""
         known = dict.fromkeys([*self.metadata.control_endpoints(), *self._bootstrap])
-        return sorted(known, key=lambda e: not (e in self._links and self._links[e].is_ready))
+        return sorted(known, key=lambda e: not (e in self.links and self.links[e].is_ready))
 
     async def ask(
         self,

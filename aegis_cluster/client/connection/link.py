@@ -168,6 +168,11 @@ class Link:
         return bool(self._pending)
 
     @property
+    def unanswered(self) -> int:
+        """The number of requests that wait for their reply."""
+        return len(self._pending)
+
+    @property
     def only_polls(self) -> bool:
         """Whether the requests that wait are probably all of `POLLS`."""
         return self._last_prompt not in self._pending

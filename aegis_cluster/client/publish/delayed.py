@@ -11,7 +11,7 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
@@ -93,6 +93,14 @@ class LaterReceipt(Receipt):
     _due: datetime
     _session: Session | None = None
 
+    @classmethod
+    def of(cls, topic: str, stored_ms: int, message_id: str, due_ms: int, session: Session) -> Self:
+        receipt: Self = cls(topic, -1, -1, from_ms(stored_ms))
+        receipt._id = message_id
+        receipt._due = from_ms(due_ms)
+        receipt._session = session
+        return receipt
+
     @property
     def id(self) -> str:
         return self._id
@@ -131,12 +139,11 @@ class _PendingDelayed(Pending):
         self._session, self._when = session, when
 
     async def receipt(self) -> Receipt:
-        stored, when = await self._batch.waiter(), self._when
-        receipt = LaterReceipt(self._topic, -1, -1, from_ms(stored.time_ms))
-        receipt._id = _id_of(self._topic, stored.offset_at(self._index), stored.time_ms)
-        receipt._due = from_ms(stored.time_ms + when.delay_ms if when.at_ms is None else when.at_ms)
-        receipt._session = self._session
-        return receipt
+        stored = await self._batch.waiter()
+        when = self._when
+        due_ms = stored.time_ms + when.delay_ms if when.at_ms is None else when.at_ms
+        message_id = _id_of(self._topic, stored.offset_at(self._index), stored.time_ms)
+        return LaterReceipt.of(self._topic, stored.time_ms, message_id, due_ms, self._session)
 
 
 def _id_of(topic: str, offset: int, stored_ms: int) -> str:

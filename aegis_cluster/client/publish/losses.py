@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import OutcomeUnknown
-from aegis_cluster.host import process_end, system
+from aegis_cluster.host import process_end, python_internals, system
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -91,7 +91,7 @@ class LossLog:
     def hurry(self) -> Future[None] | None:
         """Send all messages now, if the event loop can do so while this thread waits."""
         loop = self._loop
-        if not loop.is_running() or loop is asyncio._get_running_loop():
+        if not loop.is_running() or loop is python_internals.running_loop():
             return None
         return asyncio.run_coroutine_threadsafe(self._send_all(), loop)
 

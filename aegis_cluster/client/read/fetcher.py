@@ -167,7 +167,7 @@ class Fetcher:
         self._closed = False
         self._warning = RepeatedWarning(log)
         self.on_crash: Callable[[AegisError], None] = lambda _: None
-        self._tasks = Tasks(self._broke_down)
+        self._tasks = Tasks(self.broke_down)
         self._sessions = FetchSessions(self, cluster.link, self._tasks, isolation, ANSWER_S)
         self._news = asyncio.Event()
         self._room = asyncio.Event()
@@ -637,7 +637,7 @@ class Fetcher:
             if number < len(fresh.partitions) and fresh.partitions[number].log_id == cursor.log_id:
                 cursor.info = fresh
 
-    def _broke_down(self, error: BaseException) -> None:
+    def broke_down(self, error: BaseException) -> None:
         """Report the error of a failed task. Otherwise the reader would wait for ever."""
         self._fail(why := caused_by(error, OutcomeUnknown(f"The reader broke down: {error!r}.")))
         self.on_crash(why)

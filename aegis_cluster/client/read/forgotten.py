@@ -27,14 +27,14 @@ class Member:
     def __init__(self, cluster_id: str, group: str, progress: Callable[[], Progress]) -> None:
         """progress: returns how often the application has waited for messages, and its positions;
         None while it waits, or has no partitions."""
-        self._key = os.getpid(), cluster_id, group
+        self.key = os.getpid(), cluster_id, group
         self._progress = progress
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         for reference in _MEMBERS.keyrefs():
-            if (earlier := reference()) and earlier._key == self._key:
+            if (earlier := reference()) and earlier.key == self.key:
                 with suppress(RuntimeError):  # its loop is closed
-                    earlier._loop.call_soon_threadsafe(earlier._watch)
+                    earlier.loop.call_soon_threadsafe(earlier.watch)
         _MEMBERS[self] = None
 
     def close(self) -> None:
@@ -42,9 +42,9 @@ class Member:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _watch(self) -> None:
+    def watch(self) -> None:
         if self in _MEMBERS and self._timer is None and (before := self._progress()) is not None:
-            self._timer = self._loop.call_later(PATIENCE_S, self._judge, before)
+            self._timer = self.loop.call_later(PATIENCE_S, self._judge, before)
 
     def _judge(self, before: tuple[int, Mapping[Any, int]]) -> None:
         self._timer = None
@@ -54,6 +54,6 @@ class Member:
                 "Group %s: an earlier subscriber in this process has not asked for messages in %g"
                 " s, and keeps its partitions from the new one. Close it or its engine if it is no"
                 " longer used; a `with` block does that.",
-                self._key[-1],
+                self.key[-1],
                 PATIENCE_S,
             )

@@ -81,7 +81,7 @@ class TopicWatch:
             self._matching()
             looking = self._tasks.start(self._discover(fetcher))
             if fetcher is not None:
-                watch(looking, fetcher._broke_down)
+                watch(looking, fetcher.broke_down)
 
     async def close(self) -> None:
         await self._tasks.close()

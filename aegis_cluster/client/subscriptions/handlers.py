@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import queue
-import sys
 import threading
 import traceback
 from collections import deque
@@ -20,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from aegis_cluster.errors import Misuse
-from aegis_cluster.host import greenlets, system
+from aegis_cluster.host import greenlets, python_internals, system
 
 T = TypeVar("T")
 
@@ -87,9 +86,9 @@ class ThreadCall:
 
     def stack(self) -> str:
         """Where the handler is now, in the lines of a traceback."""
-        frame = getattr(self._greenlet, "gr_frame", None) or sys._current_frames().get(
-            self.thread or 0
-        )
+        frame = getattr(self._greenlet, "gr_frame", None)
+        if frame is None:
+            frame = python_internals.thread_frames().get(self.thread or 0)
         return "".join(traceback.format_stack(frame)) if frame else ""
 
 

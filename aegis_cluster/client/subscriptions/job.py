@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import math
-import sys
 import sysconfig
-import warnings
 from collections.abc import Collection
 from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import python_internals
 
 if TYPE_CHECKING:
     import asyncio
     from threading import Thread
+    from types import FrameType
 
     from aegis_cluster.client.subscriptions.handlers import ThreadCall
 
@@ -76,25 +76,17 @@ def check_awaited() -> None:
 def watch_unawaited_calls() -> None:
     """Note in the current job each coroutine that is dropped before it has begun.
 
-    Python calls this function of `warnings` then. Unlike the warning itself, it does not depend on
-    filters, which show only the first one. Other libraries' coroutines stay warnings, because a
-    forgotten `await client.close()` is no reason to do a job again.
+    Other libraries' coroutines stay warnings, because a forgotten `await client.close()` is no
+    reason to do a job again.
     """
-    name = "_warn_unawaited_coroutine"
-    warn = getattr(warnings, name, lambda _: None)
     libraries = tuple(sysconfig.get_path(kind) for kind in ("stdlib", "purelib", "platlib"))
 
-    def dropped(coroutine: Any) -> None:
-        job, caller = JOB.get(), sys._getframe().f_back
+    def dropped(coroutine: Any, caller: FrameType | None) -> None:
+        job = JOB.get()
         # asyncio drops the coroutines of tasks that are cancelled before their start.
         if job and caller and caller.f_globals.get("__package__") != "asyncio":
             file = coroutine.cr_code.co_filename
             if "aegis_cluster" in file or not file.startswith(libraries):
                 job.unawaited = job.unawaited or coroutine.__qualname__
-        if coroutine.cr_origin is not None:
-            warn(coroutine)
-        else:  # Python's own function would name this line, and not that of the call
-            text = f"coroutine '{coroutine.__qualname__}' was never awaited"
-            warnings.warn(text, RuntimeWarning, stacklevel=2, source=coroutine)
 
-    setattr(warnings, name, dropped)
+    python_internals.watch_unawaited(dropped)

@@ -8,19 +8,16 @@ thread pools, and threads and programs that are younger than the job, may be its
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
-from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.subscriptions.job import JOB
-from aegis_cluster.host import system
+from aegis_cluster.host import python_internals, system
 
 if TYPE_CHECKING:
+    from contextvars import Context
     from types import FrameType
 
     import psutil
@@ -28,12 +25,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.job import Job
 
 LOOK_S: Final = 0.1
-POOL_LOOPS: Final = {
-    ("concurrent.futures.thread", "_worker"),
-    ("multiprocessing.pool", "worker"),
-    ("anyio._backends._asyncio", "run"),
-}
-"""The functions in which the threads of pools wait for calls."""
 
 
 class Activity(NamedTuple):
@@ -55,40 +46,23 @@ class Activity(NamedTuple):
 def activities() -> dict[object, Activity]:
     """Return what other threads do now, each by an object that lasts as long as it does."""
     found: dict[object, Activity] = {}
-    tops = sys._current_frames()
+    tops = python_internals.thread_frames()
     for thread in threading.enumerate():
         if thread.name.startswith("aegis-") or thread is threading.current_thread():
             continue
-        if (calls := getattr(thread, "pending_work_items", None)) is not None:  # a process pool
-            found |= dict.fromkeys(list(calls.values()), Activity(thread, is_call=True))
+        if (calls := python_internals.calls_of_process_pool(thread)) is not None:
+            found |= dict.fromkeys(calls, Activity(thread, is_call=True))
         elif thread.ident in tops:
             found.update(_activity_of(thread, tops[thread.ident]))
     return found
 
 
 def _activity_of(thread: threading.Thread, top: FrameType) -> Iterator[tuple[object, Activity]]:
-    call = None
-    for frame, _ in traceback.walk_stack(top):
-        if (_module(frame), frame.f_code.co_name) in POOL_LOOPS:
-            if call is not None and _module(call) != "queue":
-                yield call, Activity(thread, is_call=True, context=_context_of(call))
-            return
-        call = frame
-    yield thread, Activity(thread)
-
-
-def _module(frame: FrameType) -> object:
-    return frame.f_globals.get("__name__")
-
-
-def _context_of(call: FrameType) -> Context | None:
-    """The context of `asyncio.to_thread`, which submits `partial(context.run, …)`."""
-    if _module(call) == "concurrent.futures.thread":
-        with suppress(AttributeError, KeyError, TypeError):
-            item = call.f_locals["self"]
-            context = (getattr(item, "fn", None) or item.task[0]).func.__self__
-            return context if isinstance(context, Context) else None
-    return None
+    is_in_pool, call = python_internals.call_in_pool(top)
+    if not is_in_pool:
+        yield thread, Activity(thread)
+    elif call is not None:
+        yield call, Activity(thread, is_call=True, context=python_internals.context_of_call(call))
 
 
 def descendants() -> list[psutil.Process]:
@@ -99,21 +73,16 @@ def descendants() -> list[psutil.Process]:
 
 
 def frames_of(thread: int | None) -> list[tuple[FrameType, int]]:
-    top = sys._current_frames().get(thread or 0)
+    top = python_internals.thread_frames().get(thread or 0)
     return [] if top is None else list(traceback.walk_stack(top))
 
 
 def kill_awaited_programs(frames: Iterable[tuple[FrameType, int]]) -> None:
     """Kill the programs for which these frames wait, as those of `subprocess.run` do."""
-    for frame, _ in frames:
-        if _module(frame) in ("subprocess", "asyncio.subprocess"):
-            program = frame.f_locals.get("self")
-            is_program = isinstance(program, subprocess.Popen | asyncio.subprocess.Process)
-            if is_program and getattr(program, "returncode", 0) is None:
-                from aegis_cluster.host.process_tree import kill_with_descendants
+    if pid := python_internals.awaited_program(frame for frame, _ in frames):
+        from aegis_cluster.host.process_tree import kill_with_descendants
 
-                kill_with_descendants(filter(None, [getattr(program, "pid", None)]))
-                return
+        kill_with_descendants([pid])
 
 
 class Leftovers:

@@ -58,7 +58,7 @@ from aegis_cluster.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from aegis_cluster.host import process_end
+from aegis_cluster.host import process_end, python_internals
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, NACK_DELAY_MS_MAX
 from aegis_cluster.security.acl.model import Operation
@@ -169,7 +169,7 @@ class _MessageInThread(LeasedMessage):
     def _blocking(call: Callable[..., Coroutine[Any, Any, None]]) -> Any:
         def method(self: _MessageInThread, /, *args: Any, **options: Any) -> object:
             work = call(self, *args, **options)
-            if asyncio._get_running_loop() is self._loop:
+            if python_internals.running_loop() is self._loop:
                 return work
             return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
@@ -215,7 +215,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._consumer: SubscriptionSession | None = None
         self._starting = asyncio.Lock()
         self._closed = False
-        self._runner: Runner | None = None
+        self.runner: Runner | None = None
         self._is_stopped_early = False
         self._ended = ""
         """Why the last `run` has ended."""
@@ -275,8 +275,8 @@ class PersistentSubscription(Generic[ModelT]):
         itself stays."""
         self._closed = True
         try:
-            if self._runner is not None:
-                await self._runner.abort()
+            if self.runner is not None:
+                await self.runner.abort()
         finally:
             consumer, self._consumer = self._consumer, None
             self._session.users.discard(self)
@@ -301,8 +301,8 @@ class PersistentSubscription(Generic[ModelT]):
 
     def _broke_down(self, error: AegisError) -> None:
         """A deletion is no failure of a consumer that may ask for nothing more."""
-        if self._runner is not None and not self._runner.is_stopping:
-            self._runner.break_down(error)
+        if self.runner is not None and not self.runner.is_stopping:
+            self.runner.break_down(error)
         elif not isinstance(error, SubscriptionNotFound | TopicNotFound):
             self._failure.report(error)
 
@@ -335,7 +335,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._check_open()
         config = self._config or self._default
         consumer = SubscriptionSession(
-            self._calls,
+            self.calls,
             opened,
             max_in_flight=config.max_in_flight,
             skip_lost=config.lost == "skip",
@@ -364,7 +364,7 @@ class PersistentSubscription(Generic[ModelT]):
                 # Partitions differ in length, so that some may not have this offset.
                 starts.append(Start(info.partitions[number].log_id, min(max(low, start), high)))
         await self._prepare_dead_letters(config, deadline)
-        opened = await self._calls.open("have", deadline, config.rules, tuple(starts))
+        opened = await self.calls.open("have", deadline, config.rules, tuple(starts))
         if not (others := differing(opened.rules, config, self._named)):
             return opened
         why = f"Subscription {self.name} of {self.topic} exists with other options:"
@@ -376,9 +376,7 @@ class PersistentSubscription(Generic[ModelT]):
                 key=RULE_OF[next(iter(others))],
             )
         log.warning("%s They are updated.", why)
-        return await self._calls.update(
-            opened, config.rules, [RULE_OF[n] for n in others], deadline
-        )
+        return await self.calls.update(opened, config.rules, [RULE_OF[n] for n in others], deadline)
 
     async def _prepare_dead_letters(self, config: PersistentConfig, deadline: float) -> None:
         """Create the topic for dead letters if it does not exist."""
@@ -430,9 +428,9 @@ class PersistentSubscription(Generic[ModelT]):
         check_handler(handler)
         add_framework_hooks()
         self._check_concurrency(config)
-        if self._runner is not None:
+        if self.runner is not None:
             raise Misuse("The subscription runs a handler already; raise its concurrency instead.")
-        runner = self._runner = Runner(
+        runner = self.runner = Runner(
             self._session, handler, config, for_thread, self._failure.report
         )
         try:
@@ -454,7 +452,7 @@ class PersistentSubscription(Generic[ModelT]):
                     await self._consumer.close()
             finally:
                 self._session.users.discard(self)
-                self._consumer, self._runner, self._is_stopped_early = None, None, False
+                self._consumer, self.runner, self._is_stopped_early = None, None, False
 
     def _check_concurrency(self, config: RunConfig) -> None:
         most = (self._config or self._default).max_in_flight
@@ -467,16 +465,16 @@ class PersistentSubscription(Generic[ModelT]):
         """Let `run` give back the messages that it has not begun, finish the others, and return.
         This does not wait. Any thread, handler or signal handler may call it."""
         self._is_stopped_early = not self._ended
-        if (runner := self._runner) is not None:
+        if (runner := self.runner) is not None:
             runner.stop()
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether this consumer can work now: its coordinator and all partitions answer, and its
         `run` has not ended and has no stuck handler. timeout: default: 2 seconds."""
-        if self._runner is None:
+        if self.runner is None:
             trouble = self._ended or self._failure.reason
         else:
-            trouble = self._failure.reason or self._runner.trouble
+            trouble = self._failure.reason or self.runner.trouble
         if trouble or self._closed:
             return Health(ok=False, reason=trouble or "The subscription is closed.")
         return await health_of(lambda seconds: self.describe(timeout=seconds), timeout)
@@ -555,22 +553,22 @@ class PersistentSubscription(Generic[ModelT]):
         consumer = self._consumer
         if consumer is None:
             raise Misuse("The subscription is not open, so it cannot settle messages.")
-        if self._runner is None:
+        if self.runner is None:
             self._failure.dismiss()  # this call raises it
         elif decision != EXTEND:
-            self._runner.settled(locks)
+            self.runner.settled(locks)
         return consumer.settling.settle(decision, locks, self._session.deadline(timeout))
 
     # ---- administration
 
     @property
-    def _calls(self) -> SubscriptionCalls:
+    def calls(self) -> SubscriptionCalls:
         return SubscriptionCalls(self._session.cluster, self.topic, self.name)
 
     async def describe(self, *, timeout: Timeout = None) -> SubscriptionDescription:
         """Return the queue's options, progress and consumers at this moment. Raises
         `SubscriptionNotFound`, `TopicNotFound`, `RequestTimeout`."""
-        return await describe(self._calls, self._session.deadline(timeout))
+        return await describe(self.calls, self._session.deadline(timeout))
 
     async def lag(self, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
         """The number of unsettled messages in each partition, without parked ones."""
@@ -588,7 +586,7 @@ class PersistentSubscription(Generic[ModelT]):
     ) -> AsyncIterator[ParkedMessage]:
         """Iterate over parked messages, with several requests. deadline_of: returns the deadline of
         each request."""
-        reader, calls = RecordReader(self._session.cluster, self.topic), self._calls
+        reader, calls = RecordReader(self._session.cluster, self.topic), self.calls
         after, left = (0, -1), sys.maxsize if count is None else count
         while left > 0:
             wanted = min(left, PARKED_ROWS)
@@ -606,7 +604,7 @@ class PersistentSubscription(Generic[ModelT]):
         if partition >= len(info.partitions):
             return None
         log = info.partitions[partition].log_id
-        rows = await self._calls.parked((log, offset - 1), 1, deadline)
+        rows = await self.calls.parked((log, offset - 1), 1, deadline)
         matching = (row for row in rows if (row.log, row.offset) == (log, offset))
         return next((_parked(row, None) for row in matching), None)
 
@@ -619,7 +617,7 @@ class PersistentSubscription(Generic[ModelT]):
         Raises `SubscriptionNotFound`.
         """
         rows = None if messages is None else [(message.log, message.offset) for message in messages]
-        return await self._calls.replay(rows, self._session.deadline(timeout))
+        return await self.calls.replay(rows, self._session.deadline(timeout))
 
     async def dead_letters(
         self, count: int | None = None, *, timeout: Timeout = None
@@ -628,7 +626,7 @@ class PersistentSubscription(Generic[ModelT]):
         `SubscriptionNotFound`."""
         deadline = self._session.deadline(timeout)
         letters: list[DeadLetter] = []
-        async with aclosing(DeadLetters(self._calls, lambda: deadline).each()) as each:
+        async with aclosing(DeadLetters(self.calls, lambda: deadline).each()) as each:
             async for letter in each:
                 if len(letters) == count:
                     break
@@ -649,7 +647,7 @@ class PersistentSubscription(Generic[ModelT]):
         """
         if where is not None and (not callable(where) or is_async(where)):
             raise Misuse(f"where is {where!r:.60}; give a plain function that takes a DeadLetter.")
-        letters = DeadLetters(self._calls, lambda: self._session.deadline(timeout))
+        letters = DeadLetters(self.calls, lambda: self._session.deadline(timeout))
         replayed = await letters.replay(where)
         for remark in replayed.remarks(self.topic):
             log.warning("%s", remark)
@@ -674,9 +672,9 @@ class PersistentSubscription(Generic[ModelT]):
         wanted, named = given(PersistentConfig, config, changes), list(changes or RULE_OF)
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)
-        opened = await self._calls.open("look", deadline)
+        opened = await self.calls.open("look", deadline)
         await self._prepare_dead_letters(wanted, deadline)
-        await self._calls.update(opened, wanted.rules, [RULE_OF[n] for n in named], deadline)
+        await self.calls.update(opened, wanted.rules, [RULE_OF[n] for n in named], deadline)
         self._config = config or replace(self._config or self._default, **changes)
         self._named = list(dict.fromkeys(self._named + named))
         by_default = RULE_OF.keys() - differing(wanted.rules, PersistentConfig(), RULE_OF)
@@ -705,7 +703,7 @@ class PersistentSubscription(Generic[ModelT]):
         }
         starts = (Start(info.partitions[p.partition].log_id, at) for p, at in positions.items())
         request = ResetSubscription(self.topic, self.name, uuid.uuid4().hex, tuple(starts))
-        await self._calls.ask(request, deadline)
+        await self.calls.ask(request, deadline)
         return positions
 
     async def delete(self, *, timeout: Timeout = None) -> None:
@@ -714,7 +712,7 @@ class PersistentSubscription(Generic[ModelT]):
         does not exist."""
         with deletion(SubscriptionNotFound):
             request = DeleteSubscription(self.topic, self.name)
-            await self._calls.ask(request, self._session.deadline(timeout))
+            await self.calls.ask(request, self._session.deadline(timeout))
 
 
 def give_back(subscription: PersistentSubscription, messages: Iterable[LeasedMessage]) -> None:

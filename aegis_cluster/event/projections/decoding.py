@@ -39,8 +39,8 @@ class Decoding(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, store: EventLog) -> Decoding:
-        upcasters = {kind: fingerprint(_own_code(it)) for kind, it in store._upcasters.items()}
-        upcasters |= {} if store._keys is None else {_KEYS: ""}
+        upcasters = {kind: fingerprint(_own_code(it)) for kind, it in store.upcasters.items()}
+        upcasters |= {} if store.subject_keys is None else {_KEYS: ""}
         return cls(store.topic, upcasters, frozenset(upcasters))
 
     @classmethod

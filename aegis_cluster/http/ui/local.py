@@ -89,7 +89,7 @@ async def dashboard(
     """Serve the dashboard of an open engine during the block. Yields the link to it. for_metrics:
     serves only `/metrics`, and without the secret."""
     session, secret, (host, port) = engine.session, secrets.token_urlsafe(), listener.getsockname()
-    connect = session._connect
+    connect = session.connect
     assert connect is not None
     session.request_timeout = min(session.request_timeout, CLUSTER_S)
     gate, workers, watch = _KeyGate(session, secret), Workers(), Watch(session)

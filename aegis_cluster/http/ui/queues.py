@@ -111,7 +111,7 @@ def _handle(call: Call, on_topic: Operation) -> PersistentSubscription:
 
 
 def _letters(call: Call, handle: PersistentSubscription) -> DeadLetters:
-    return DeadLetters(handle._calls, lambda: call.engine.deadline(None))
+    return DeadLetters(handle.calls, lambda: call.engine.deadline(None))
 
 
 async def describe(watch: Watch, call: Call) -> shapes.Queue:
@@ -133,7 +133,7 @@ async def describe(watch: Watch, call: Call) -> shapes.Queue:
 
 
 async def running(watch: Watch, call: Call) -> shapes.RunningJobs:
-    calls, text = _handle(call, Operation.DESCRIBE)._calls, wanted(call)
+    calls, text = _handle(call, Operation.DESCRIBE).calls, wanted(call)
     request = DescribeSubscription(*calls.key, running=RUNNING_LISTED_MAX)
     state = await calls.ask(request, call.engine.deadline(None))
     if state.running is None:
@@ -188,7 +188,7 @@ async def _failed(
     is_newest = call.choice("sort", "newest", "oldest") == "newest"
     reader, deadline = RecordReader(call.engine.cluster, handle.topic), call.engine.deadline
     for unwritten in (False, True):
-        rows = await handle._calls.all_parked(deadline(None), unwritten=unwritten)
+        rows = await handle.calls.all_parked(deadline(None), unwritten=unwritten)
         for row in sorted(rows, key=attrgetter("time_ms"))[::-1] if is_newest else rows:
             facts = row.partition, row.offset, row.count, row.reason, "", from_ms(row.time_ms)
             letter = shapes.Letter("dead" if unwritten else "parked", *facts, None, unwritten)
@@ -208,7 +208,7 @@ async def _content_of(letter: DeadLetter) -> ReceivedMessage:
 
 async def _reads_letters(call: Call, handle: PersistentSubscription) -> bool:
     """Whether the user may read all dead letters that the queue has."""
-    topic = (await handle._calls.open("look", call.engine.deadline(None))).rules.dead_letter
+    topic = (await handle.calls.open("look", call.engine.deadline(None))).rules.dead_letter
     permits = visit_of(call.request).permits
     return not topic or (topic != HIDDEN_TOPIC and permits(Operation.READ, Kind.TOPIC, topic))
 

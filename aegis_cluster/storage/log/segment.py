@@ -50,7 +50,7 @@ LOG_SUFFIX: Final = ".log"
 INDEX_SUFFIX: Final = ".index"
 ASIDE_SUFFIX: Final = ".compact"
 """The ending of file names that compaction is still writing."""
-_REMOVING: Final = Lock()
+REMOVING: Final = Lock()
 """Held while files are deleted, by a checkpoint's thread or by the loop for a replaced log."""
 
 
@@ -285,7 +285,7 @@ class Segment:
         Readers with the file open continue to read it. After the log was replaced, a new segment
         may have the same name, so the files are deleted only once.
         """
-        with _REMOVING:
+        with REMOVING:
             if not self.removed:
                 self.removed = True
                 for path in (self.path, self.index_path):
@@ -307,12 +307,12 @@ class HandleCache:
         self._segments_max = segments_max
         self._open: OrderedDict[int, Segment] = OrderedDict()
         self._growing: set[int] = set()
-        self._lock = Lock()
+        self.lock = Lock()
 
     def touch(self, segment: Segment) -> None:
         """Note that the segment has just opened a file, or was just sealed and synced."""
         released: list[Segment] = []
-        with self._lock:
+        with self.lock:
             if id(segment) in self._growing:
                 return
             self._open[id(segment)] = segment
@@ -324,18 +324,18 @@ class HandleCache:
 
     def pin(self, segment: Segment) -> None:
         """Keep the handle of a segment that is being written."""
-        with self._lock:
+        with self.lock:
             self._growing.add(id(segment))
             self._open.pop(id(segment), None)
 
     def unpin(self, segment: Segment) -> None:
         """Let the handle of a sealed and synced segment be closed."""
-        with self._lock:
+        with self.lock:
             self._growing.discard(id(segment))
         self.touch(segment)
 
     def forget(self, segment: Segment) -> None:
         """Forget a removed segment."""
-        with self._lock:
+        with self.lock:
             self._growing.discard(id(segment))
             self._open.pop(id(segment), None)

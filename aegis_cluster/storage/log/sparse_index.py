@@ -187,22 +187,26 @@ class SparseIndex:
         self._persisted = self._file_entries = len(self)
         return file
 
+    def load(self, data: bytes) -> None:
+        """Take the valid entries of a file, while this index is still empty."""
+        self._file_entries = max(0, len(data) - HEADER_BYTES + ENTRY_BYTES - 1) // ENTRY_BYTES
+        if data[:HEADER_BYTES] != self._header:
+            return
+        crc, end = self._crc, HEADER_BYTES
+        while end + ENTRY_BYTES <= len(data):
+            next_crc = crc32c_extend(crc, data[end : end + _ENTRY.size])
+            if data[end + _ENTRY.size : end + ENTRY_BYTES] != _CRC.pack(next_crc):
+                break
+            crc, end = next_crc, end + ENTRY_BYTES
+        self._packed += data[HEADER_BYTES:end]
+        self._crc = crc
+        self._persisted = len(self)
+
 
 def load_index(
     log_id: LogId, base_index: LogIndex, data: bytes, compactions: int = 0
 ) -> SparseIndex:
     """Read the valid entries at the start of an index file. Errors only shorten the index."""
     index = SparseIndex(log_id, base_index, compactions)
-    index._file_entries = max(0, len(data) - HEADER_BYTES + ENTRY_BYTES - 1) // ENTRY_BYTES
-    if data[:HEADER_BYTES] != index._header:
-        return index
-    crc, end = index._crc, HEADER_BYTES
-    while end + ENTRY_BYTES <= len(data):
-        next_crc = crc32c_extend(crc, data[end : end + _ENTRY.size])
-        if data[end + _ENTRY.size : end + ENTRY_BYTES] != _CRC.pack(next_crc):
-            break
-        crc, end = next_crc, end + ENTRY_BYTES
-    index._packed += data[HEADER_BYTES:end]
-    index._crc = crc
-    index._persisted = len(index)
+    index.load(data)
     return index

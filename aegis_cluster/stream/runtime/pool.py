@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.text.user_traceback import keep_line
 from aegis_cluster.errors import Misuse
-from aegis_cluster.host import children, system
+from aegis_cluster.host import children, python_internals, system
 
 if TYPE_CHECKING:
     from concurrent.futures import ProcessPoolExecutor
@@ -62,7 +62,7 @@ def _is_main_importable() -> bool:
 
 def check_program() -> None:
     """Raise `Misuse` if each new process would run the program again."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    frame = python_internals.thread_frames().get(threading.main_thread().ident or 0)
     while frame is not None:
         if frame.f_code.co_name == "<module>" and _would_begin_again(frame.f_globals):
             raise Misuse(

@@ -94,9 +94,9 @@ class Client:
         if self.closed or self._engine is None:
             return []
         leftovers = [
-            f"client {self.number} waits for {len(link._pending)} answers of {link.endpoint}"
-            for link in self._engine.cluster._links.values()
-            if len(link._pending) > ANSWERS_MAX
+            f"client {self.number} waits for {link.unanswered} answers of {link.endpoint}"
+            for link in self._engine.cluster.links.values()
+            if link.unanswered > ANSWERS_MAX
         ]
         tasks = len(asyncio.all_tasks(self.program.loop))
         if tasks > TASKS_MAX:

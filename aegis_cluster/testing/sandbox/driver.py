@@ -14,7 +14,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aegis_cluster.background.scheduling.schedule import _Ticker
+from aegis_cluster.background.scheduling.schedule import Ticker
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import AegisError, Misuse, RequestTimeout
@@ -134,15 +134,15 @@ class Driver:
         results = []
         for session in self.observer.sessions():
             if session.home is not None and (session.work or session.users):
-                future = asyncio.run_coroutine_threadsafe(call(session, *given), session.home._loop)
+                future = asyncio.run_coroutine_threadsafe(call(session, *given), session.home.loop)
                 results.append(await asyncio.wrap_future(future))
         return results
 
 
 async def _check_ticks(session: Session, ms: int) -> None:
     for work in session.work:
-        if isinstance(work, _Ticker):
-            ticks = work._schedule._timing.between(work.now_ms(), work.now_ms() + ms)
+        if isinstance(work, Ticker):
+            ticks = work.ticks_within(ms)
             if any(islice(ticks, TICKS_MAX, None)):
                 raise Misuse(
                     f"{work.label} would run more than {TICKS_MAX:,} times. Advance by less, or"

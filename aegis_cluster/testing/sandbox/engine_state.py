@@ -37,10 +37,8 @@ async def state_of(session: Session, ends: Mapping[TopicPartition, int]) -> Engi
         state.due_ms = min(state.due_ms, work.due_in_ms())
     for user, function in list(session.users.items()):
         if isinstance(user, PersistentSubscription):
-            (state.served if user._runner or function else state.polled).add(
-                (user.topic, user.name)
-            )
-            if user._runner and user._runner.is_busy:  # a handler may go on after its `ack`
+            (state.served if user.runner or function else state.polled).add((user.topic, user.name))
+            if user.runner and user.runner.is_busy:  # a handler may go on after its `ack`
                 state.busy.append(f"a job of {user.topic}")
         elif function and isinstance(user, TopicConsumer):
             if not await is_caught_up(user, ends):

@@ -11,12 +11,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import topic_roles
-from aegis_cluster.broker.delayed.planning import NEVER
 from aegis_cluster.broker.subscriptions.queues import KeyQueues
 from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.scheduler import Scheduler
     from aegis_cluster.broker.shard import Shard
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
 
@@ -43,11 +41,15 @@ def state_of(shard: Shard) -> NodeState:
                 name = TopicPartition(topic.name, number)
                 state.ends[name] = partition.high_watermark if partition else 0
                 state.public_ends |= {name: state.ends[name]} if is_public else {}
-    waits = list(map(_due_ms, shard.later))
+    waits = []
+    for scheduler in shard.later:
+        waits.append(scheduler.idle_in_ms())
+        if waits[-1] == 0:
+            scheduler.tick(shard.env.now_ms)
     for coordinator in shard.subscriptions:
         waits += [0] if coordinator.fold.table.outbox else []
         for key, live in coordinator.live.items():
-            waits += [due_ms - live.now_ms for due_ms, *_ in live.dispatcher._delayed[:1]]
+            waits.append(live.dispatcher.idle_in_ms(live.now_ms))
             if live.consumers:
                 state.queues[key.topic, key.name] = _is_idle(
                     live, state
@@ -59,32 +61,17 @@ def state_of(shard: Shard) -> NodeState:
 def skip(shard: Shard, ms: int) -> None:
     """Let all delayed messages and retries be due so much earlier."""
     for scheduler in shard.later:
-        scheduler.clock._ahead_ms += ms
+        scheduler.clock.skip(ms)
     for coordinator in shard.subscriptions:
-        for live in coordinator.live.values():
-            live.dispatcher.shorten_delays(ms)
-        coordinator._rewrite_delays()
+        coordinator.shorten_delays(ms)
     shard.later.tick()
     shard.subscriptions.tick()
-
-
-def _due_ms(scheduler: Scheduler) -> float:
-    partition = scheduler.partition
-    is_planned = scheduler._planned == (partition.log.last_index, scheduler._env.table.index)
-    is_sending = scheduler._under_way or scheduler._arrived or scheduler._failing
-    is_committing = partition.last_stable_offset < partition.high_watermark
-    if not is_planned or scheduler._is_in_round or is_sending or is_committing:
-        scheduler.tick(scheduler._env.now_ms)
-        return 0
-    if scheduler._due_ms == NEVER:
-        return math.inf
-    return scheduler._due_ms - scheduler.clock.now().lived_ms
 
 
 def _is_idle(live: LiveSubscription, state: NodeState) -> bool:
     dispatcher, queue, topic = live.dispatcher, live.dispatcher.queue, live.state.key.topic
     # Messages may wait behind a retry with their key.
-    is_ready = queue._buckets if isinstance(queue, KeyQueues) else len(queue)
+    is_ready = queue.has_ready if isinstance(queue, KeyQueues) else len(queue)
     if is_ready or dispatcher.held or dispatcher.dead_letters:
         return False
     return all(

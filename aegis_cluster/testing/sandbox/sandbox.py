@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import tempfile
 from collections.abc import Callable, Coroutine, Sequence
@@ -17,13 +16,13 @@ from aegis_cluster.background import Background
 from aegis_cluster.background.parts import flattened
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE
-from aegis_cluster.client.portal import Blocking
+from aegis_cluster.client.portal import Blocking, portal_of
 from aegis_cluster.client.publish.delayed import When
 from aegis_cluster.client.session import BY_ENVIRONMENT, OBSERVERS, Observer
 from aegis_cluster.config import KafkaSettings
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Misuse
-from aegis_cluster.host import system
+from aegis_cluster.host import python_internals, system
 from aegis_cluster.node.embedded_gateways import EmbeddedGateways
 from aegis_cluster.node.in_process import InProcessNode
 from aegis_cluster.sync.background import inner_parts
@@ -117,17 +116,22 @@ class Sandbox:
         """
         drive = self._prepared(time, jump, allow_failures, timeout)
         for session in self._observer.sessions():
-            is_here = session.home is not None and session.home._loop is asyncio._get_running_loop()
+            is_here = (
+                session.home is not None and session.home.loop is python_internals.running_loop()
+            )
             if is_here and (session.work or session.users):
                 raise Misuse(
                     "This call would block the application's event loop. Await"
                     " run_until_idle_async() or advance_async() instead."
                 )
         for part in flattened(parts):
-            if isinstance(part, Blocking) and part._portal._loop is not self.engine._portal._loop:
-                return part._portal.run(self._beside(inner_parts(part._portal, parts), drive))
+            if (
+                isinstance(part, Blocking)
+                and portal_of(part).loop is not portal_of(self.engine).loop
+            ):
+                return portal_of(part).run(self._beside(inner_parts(portal_of(part), parts), drive))
         with sync.Background(self.engine, *flattened(parts), grace=0):
-            return self.engine._portal.run(drive())
+            return portal_of(self.engine).run(drive())
 
     async def run_until_idle_async(
         self, *parts: object, allow_failures: bool = False, timeout: Seconds = TIMEOUT

@@ -17,13 +17,13 @@ import itertools
 import logging
 import math
 import sys
-from asyncio import events
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, TypeVarTuple
 from weakref import WeakValueDictionary
 
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import python_internals
 from aegis_cluster.testing.simulator.program import Loop
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.simulator.tcp import connect
@@ -162,18 +162,18 @@ class SimulatedLoop(Loop):
     def _run_some(self, count: int) -> None:
         hooks = sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(self._generator_begins, self._generator_forgotten)
-        events._set_running_loop(self)
+        python_internals.set_running_loop(self)
         self._is_running = True
         try:
             for _ in range(count):
                 handle = self._ready.popleft()
                 if not handle.cancelled():
-                    handle._run()
+                    python_internals.run_callback(handle)
                 if not self._ready:  # a callback has ended this process
                     return
         finally:
             self._is_running = False
-            events._set_running_loop(None)
+            python_internals.set_running_loop(None)
             sys.set_asyncgen_hooks(*hooks)
 
     def kill(self) -> None:
@@ -258,7 +258,7 @@ class SimulatedLoop(Loop):
         task.__init__(coro, loop=self, name=name, context=context, **options)  # type: ignore[misc]
         if not self.program.is_alive:  # a dead process starts no tasks
             coro.close()
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            python_internals.abandon(task)
         return task
 
     def set_task_factory(self, factory: Any) -> None:

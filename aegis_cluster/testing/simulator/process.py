@@ -338,7 +338,7 @@ class SimulatedProcess:
     @property
     def holds_lock(self) -> bool:
         """Whether a helper thread holds a lock that the loop may need."""
-        return self._store is not None and self._store._handles._lock.locked()
+        return self._store is not None and self._store.handles.lock.locked()
 
     def _later(self, call: Callable[..., None], *arguments: Any) -> None:
         """Pass the result of a helper thread to the loop a little later. It is never dropped."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import python_internals
 from aegis_cluster.testing.simulator.network import CLIENTS_FROM, Port
 from aegis_cluster.testing.simulator.scheduler import SECOND
 
@@ -153,16 +154,16 @@ class Program:
         """Close all unfinished coroutines at the end of the simulation."""
         self.kill()
         left, self._left = self._left, []
-        running = asyncio._get_running_loop()
+        running = python_internals.running_loop()
         for task in left:
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            python_internals.abandon(task)
             coroutine: Any = task.get_coro()
             # What cleans up asks for its loop, and must get the dead one, not a new, real one.
-            asyncio._set_running_loop(task.get_loop())
+            python_internals.set_running_loop(task.get_loop())
             with contextlib.suppress(BaseException):
                 for _ in range(CLOSES_MAX):  # a coroutine may catch this and await something else
                     coroutine.throw(_Thrown)
-        asyncio._set_running_loop(running)
+        python_internals.set_running_loop(running)
 
     def when_running(self, call: Callable[..., object], *arguments: Any) -> None:
         """Make a call now, or when a pause ends. An ended program ignores it."""
@@ -176,7 +177,7 @@ class Program:
     def work_aside(self, executor: Executor | None, work: Work, done: Done) -> None:
         """Run blocking work as a thread does; an executor with one thread does one thing at a
         time."""
-        if executor is None or getattr(executor, "_max_workers", None) != 1:
+        if executor is None or not python_internals.has_one_thread(executor):
             self._later(self._work, work, done)
             return
         queue = self._queues.setdefault(executor, deque())

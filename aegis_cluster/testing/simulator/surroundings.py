@@ -27,6 +27,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import python_internals
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND, START_MS, Runaway
 
 if TYPE_CHECKING:
@@ -135,7 +136,7 @@ class Surroundings:
             (time, "clock_gettime_ns", lambda clock: self._clock_us(clock) * 1_000),
             (time, "sleep", self.sleep),
             (os, "urandom", self._rng.randbytes),
-            (random, "_urandom", self._rng.randbytes),  # used by `secrets` and `SystemRandom`
+            (*python_internals.SYSTEM_RANDOMNESS, self._rng.randbytes),
             (os, "getpid", lambda: self.process.number if self.process else 1),
             (socket, "gethostname", lambda: self.process.name if self.process else "simulation"),
             (threading.Thread, "start", _no_thread),

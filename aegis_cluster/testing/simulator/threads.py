@@ -160,4 +160,4 @@ class _Job:
 
     def _holds_lock(self) -> bool:
         """Whether the job holds a lock for which the loop would wait without end."""
-        return segment._REMOVING.locked() or self.process.holds_lock
+        return segment.REMOVING.locked() or self.process.holds_lock

@@ -235,7 +235,7 @@ class ReplicaWatch:
                 self._violated(log_id, f"node {node.number} forgot its term {term}")
             elif replica.term == term and vote not in (None, replica.vote):
                 self._violated(log_id, f"node {node.number} forgot its vote in term {term}")
-        if replica._hard_state_durable:
+        if replica.is_hard_state_durable:
             self._promises[key] = (now, replica.term, replica.vote)
 
     def _check_kept(
@@ -362,7 +362,7 @@ class ReplicaWatch:
                 continue
             end = partition.last_stable_offset
             stored = [data for _, data in _read(partition, partition.log.first_index, known.last)]
-            have = table_of(stored, partition.state.producers._aborted, end)
+            have = table_of(stored, partition.state.producers.aborted_ranges, end)
             want = table_of(committed, aborted_in(committed), end)
             if differences := sorted(map(str, have.items() ^ want.items())):
                 wrong.append(f"compaction: node {node.number} is wrong about {differences[0]}")
@@ -382,7 +382,7 @@ def _state_of(partition: Partition) -> tuple[object, ...]:
     return (
         replica.term,
         replica.vote,
-        replica._hard_state_durable,
+        replica.is_hard_state_durable,
         replica.role,
         replica.log.last_index,
         replica.durable_index,
@@ -441,14 +441,14 @@ def folded(partition: Partition) -> tuple[object, ...]:
     producers = partition.state.producers
     table = [
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
-        for producer, state in producers._table.items()
+        for producer, state in producers.applied_states.items()
     ]
     noted = [piece for table in partition.state.noted.values() for piece in table.slices()]
     fold = partition.state.fold
     own = [] if fold is None else list(fold.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
     states = msgspec.msgpack.encode((noted, own), order="deterministic")
-    return table, producers.open_transactions, producers._aborted, states
+    return table, producers.open_transactions, producers.aborted_ranges, states
 
 
 def check_folds(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:

@@ -127,7 +127,7 @@ class Model:
 
     @cached_property
     def _with_nan(self) -> Model:
-        twin = copy(self)
+        twin: Model = copy(self)
         with suppress(TypeError):  # a class that only msgspec reads, which then names the field
             twin._read = reader_of(self.kind, takes_nan=True)
         return twin
@@ -188,7 +188,7 @@ class Model:
 
     def or_none(self) -> Model:
         """The same type for a table, in which None deletes a key."""
-        twin = copy(self)
+        twin: Model = copy(self)
         twin._takes_none = True
         return twin
 

@@ -31,9 +31,9 @@ def embedded(path, work, **options):
 
 def reach_the_limit(jobs):
     """Let the limit of the running job end now, so that no other job depends on speed."""
-    (job,) = jobs._runner._running
+    (job,) = jobs.runner._running
     job.due = 0
-    jobs._runner._alarm.ring_by(0)
+    jobs.runner._alarm.ring_by(0)
 
 
 async def in_pool(write):
@@ -83,10 +83,10 @@ def test_the_next_job_of_a_key_waits_for_the_threads_of_a_late_one(way, tmp_path
                 await until(begun.is_set)
                 await jobs.describe()
                 reach_the_limit(jobs)
-                await until(lambda: written or jobs._runner.trouble)
+                await until(lambda: written or jobs.runner.trouble)
                 assert ((await jobs.describe()).held, written) == (1, [])
             await until_done(jobs)
-            assert not jobs._runner.trouble
+            assert not jobs.runner.trouble
         return [parked.reason[:17] for parked in await jobs.parked()]
 
     assert embedded(tmp_path, work, ordered=True, max_deliveries=1) == ["TimeLimitExceeded"]

@@ -561,7 +561,7 @@ def fences_are_lost_with_the_leader(patch: pytest.MonkeyPatch) -> None:
 
     def end_transaction(self: ProducerTable, marker: Marker, **place: Any) -> None:
         right(self, marker, **place)
-        self._table.pop(ProducerId(marker.producer_id), None)
+        self.applied_states.pop(ProducerId(marker.producer_id), None)
 
     patch.setattr(ProducerTable, "end_transaction", end_transaction)
 

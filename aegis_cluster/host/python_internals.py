@@ -1,0 +1,166 @@
+"""Every use of a name or a layout that is private to Python and its standard library.
+
+A new version of Python may change any of them, and most would then fail in silence. So they are in
+no other module, and each has a test in `tests/host/test_python_internals.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import sys
+import threading
+import traceback
+import warnings
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from concurrent.futures import Executor
+    from types import FrameType
+
+# ---- asyncio
+
+running_loop: Final[Callable[[], asyncio.AbstractEventLoop | None]] = asyncio._get_running_loop
+"""Returns this thread's running loop, or None."""
+set_running_loop: Final = asyncio._set_running_loop
+enter_task: Final = asyncio._enter_task
+"""Makes a task the current one of a loop."""
+leave_task: Final = asyncio._leave_task
+run_callback: Final = asyncio.Handle._run
+"""Runs a callback of a loop in its context, and reports its exception to the loop."""
+
+
+def abandon(task: asyncio.Task[Any]) -> None:
+    """Let a task be collected unfinished, without a line in the log."""
+    task._log_destroy_pending = False  # type: ignore[attr-defined]
+
+
+def is_closing_generators(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether a loop has begun `shutdown_asyncgens`. Other kinds of loops do not tell."""
+    return getattr(loop, "_asyncgens_shutdown_called", False)
+
+
+def watch_unawaited(dropped: Callable[[Any, FrameType | None], None]) -> None:
+    """Call a function for each coroutine that is dropped before it has begun.
+
+    Unlike the warning, which still follows, the call does not depend on filters.
+
+    dropped: gets the coroutine, and the frame that has dropped it.
+    """
+    name = "_warn_unawaited_coroutine"
+    warn = getattr(warnings, name, lambda _: None)
+
+    def report(coroutine: Any) -> None:
+        dropped(coroutine, sys._getframe().f_back)
+        if coroutine.cr_origin is not None:
+            warn(coroutine)
+        else:  # Python's own function would name this line, and not that of the call
+            text = f"coroutine '{coroutine.__qualname__}' was never awaited"
+            warnings.warn(text, RuntimeWarning, stacklevel=2, source=coroutine)
+
+    setattr(warnings, name, report)
+
+
+# ---- threads
+
+thread_frames: Final = sys._current_frames
+"""Returns the innermost frame of each thread, by its `ident`."""
+
+
+def before_joining_threads(call: Callable[[], object]) -> None:
+    """Call a function when the process ends, before Python waits for the threads of pools."""
+    import concurrent.futures.thread  # noqa: F401 - it registers that wait, and the last is first
+
+    with suppress(RuntimeError):  # the interpreter ends already
+        threading._register_atexit(call)  # type: ignore[attr-defined]
+
+
+def join_threads() -> None:
+    """Wait for all threads but the daemons, as Python does when the process ends."""
+    getattr(threading, "_shutdown", lambda: None)()
+
+
+# ---- pools
+
+_POOL_LOOPS: Final = {
+    ("concurrent.futures.thread", "_worker"),
+    ("multiprocessing.pool", "worker"),
+    ("anyio._backends._asyncio", "run"),
+}
+"""The functions in which the threads of pools wait for calls."""
+
+
+def forget_daemons_of_pools() -> None:
+    """Keep Python from waiting for the daemon threads of pools when the process ends."""
+    from concurrent.futures import thread as pools
+
+    known: Any = pools._threads_queues
+    for thread in [thread for thread in known if thread.daemon]:
+        del known[thread]
+
+
+def has_one_thread(executor: Executor) -> bool:
+    return getattr(executor, "_max_workers", None) == 1
+
+
+def calls_of_process_pool(thread: threading.Thread) -> list[object] | None:
+    """Return the unfinished calls of a pool of processes; None if the thread manages none."""
+    calls = getattr(thread, "pending_work_items", None)
+    return None if calls is None else list(calls.values())
+
+
+def call_in_pool(top: FrameType) -> tuple[bool, FrameType | None]:
+    """Return whether a thread belongs to a pool, and the frame of the call that it runs there.
+
+    top: the thread's innermost frame.
+    """
+    call = None
+    for frame, _ in traceback.walk_stack(top):
+        if (_module(frame), frame.f_code.co_name) in _POOL_LOOPS:
+            is_waiting = call is None or _module(call) == "queue"
+            return True, None if is_waiting else call
+        call = frame
+    return False, None
+
+
+def context_of_call(call: FrameType) -> Context | None:
+    """Return the context in which `asyncio.to_thread` has made a call in a pool."""
+    if _module(call) == "concurrent.futures.thread":
+        with suppress(AttributeError, KeyError, TypeError):
+            item = call.f_locals["self"]
+            submitted = getattr(item, "fn", None) or item.task[0]  # `partial(context.run, …)`
+            context = submitted.func.__self__
+            return context if isinstance(context, Context) else None
+    return None
+
+
+# ---- others
+
+SYSTEM_RANDOMNESS: Final = (random, "_urandom")
+"""The module and the name of the function from which `secrets` and `SystemRandom` draw."""
+
+
+def awaited_program(frames: Iterable[FrameType]) -> int | None:
+    """Return the id of a running program for which these frames wait, as in `subprocess.run`."""
+    import subprocess
+
+    for frame in frames:
+        if _module(frame) in ("subprocess", "asyncio.subprocess"):
+            program = frame.f_locals.get("self")
+            is_program = isinstance(program, subprocess.Popen | asyncio.subprocess.Process)
+            if is_program and getattr(program, "returncode", 0) is None:
+                return getattr(program, "pid", None)
+    return None
+
+
+def has_basic_format(formatter: logging.Formatter) -> bool:
+    """Whether a formatter is like the one that `logging.basicConfig` makes by default."""
+    return formatter._fmt == logging.BASIC_FORMAT
+
+
+def _module(frame: FrameType) -> object:
+    return frame.f_globals.get("__name__")
