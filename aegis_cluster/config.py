@@ -199,7 +199,9 @@ def load_streaming_config(
 
     file: None: `./aegis.toml` if it exists. A file that is named must exist.
     arguments: dotted keys as in the file ("streaming.consumer.max_poll_records"). None values are
-    ignored, so that a caller can pass its options as they are. Raises `ConfigError`.
+        ignored, so that a caller can pass its options as they are.
+
+    Raises `ConfigError`.
     """
     layers: dict[str, _Written] = {}
     if file is not None or os.path.exists(DEFAULT_FILE):  # also where sudo forbids a look
@@ -287,7 +289,10 @@ def _bracketed(host: str) -> str:
 
 
 PORTS_PER_SHARD: Final = 10
-_VIEW, _CONTROL, _DATA, _PEERS = 0, 1, 2, 3
+_VIEW = 0
+_CONTROL = 1
+_DATA = 2
+_PEERS = 3
 BASE_PORT_MIN: Final = 1_024
 PORT_MAX: Final = 65_535
 
@@ -802,7 +807,8 @@ def _node_config(written: dict[str, _Written], file: Path | None) -> NodeConfig:
     _check_security(config, sources)
     _check_gateways(config, sources)
     folder = Path() if file is None else file.parent
-    security, tls = _with_paths_from(folder, config.security), _with_paths_from(folder, config.tls)
+    security = _with_paths_from(folder, config.security)
+    tls = _with_paths_from(folder, config.tls)
     # Release 0.1.0 used "~" as the name of a folder. A node that has its log there keeps it.
     literal = folder / str(written["node.data"].value)
     data = literal if literal.is_dir() else folder / config.data
@@ -813,14 +819,18 @@ def _node_config(written: dict[str, _Written], file: Path | None) -> NodeConfig:
 
 def _found_out(written: dict[str, _Written], file: Path | None) -> dict[str, _Written]:
     """Return the defaults that let all nodes have the same settings. Raises `ConfigError`."""
-    kinds, source = _kinds(NodeConfig, "node"), next(iter(written.values())).source
+    kinds = _kinds(NodeConfig, "node")
+    source = next(iter(written.values())).source
 
     def given(name: str) -> Any:
         key = f"node.{name}"
         return _checked(written[key], kinds[key]) if key in written else None
 
-    host, port, found = given("host"), given("base_port"), dict[str, object]()
-    peers, others = given("peers") or (), given("join") or ()
+    host = given("host")
+    port = given("base_port")
+    found = dict[str, object]()
+    peers = given("peers") or ()
+    others = given("join") or ()
     fitting = [it for it in peers if host in (None, it.host) and port in (None, it.base_port)]
     is_remote = not all(is_loopback(peer.host) for peer in (*peers, *others))
     if host is None and is_remote and any(map(given, ("secret", "secret_file", "insecure"))):

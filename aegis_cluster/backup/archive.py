@@ -25,7 +25,10 @@ MAKE_ROOM: Final = "Make room with `aegis backup prune`, which needs none, and t
 
 
 class Entry(NamedTuple):
-    """A file of an archive. modified_s: by the archive's clock."""
+    """A file of an archive.
+
+    modified_s: by the archive's clock.
+    """
 
     name: str
     size: int

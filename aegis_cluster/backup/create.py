@@ -71,14 +71,18 @@ async def create_backup(
 ) -> Manifest:
     """Add a backup to an archive.
 
-    patience_s: the longest wait for a leader. full: rely on no earlier backup. on_progress: gets
-    the bytes that were read, and an estimate of all. Raises `Refused`, `StorageFailed`.
+    patience_s: the longest wait for a leader.
+    full: rely on no earlier backup.
+    on_progress: gets the bytes that were read, and an estimate of all.
+
+    Raises `Refused`, `StorageFailed`.
     """
     cutter = Cutter(cluster)
     await cluster.refresh([], cluster.deadline_in(patience_s))
     async with Presence(archive, CREATING).kept() as presence:
         await presence.outlast(REMOVING)
-        chunks, copies = await asyncio.to_thread(Chunks, archive), {}
+        chunks = await asyncio.to_thread(Chunks, archive)
+        copies = {}
         if not full:
             copies = await asyncio.to_thread(_earlier, archive, chunks, cluster.metadata.cluster_id)
         async with cutter.pinning():
@@ -110,7 +114,8 @@ def _finish(
     written_bytes: int,
 ) -> Manifest:
     number = 1 + max(map(number_of, backup_names(archive)), default=0)
-    name, cluster_id = f"{number:06}-{cutter.token[:8]}", cutter.cluster.metadata.cluster_id
+    name = f"{number:06}-{cutter.token[:8]}"
+    cluster_id = cutter.cluster.metadata.cluster_id
     manifest = Manifest(
         name,
         cluster_id,
@@ -179,8 +184,10 @@ class _Copying:
         )
 
     def _aim_at(self, cut: Cut) -> None:
-        earlier, self._copies = self._copies, {}
-        self._lost, self._total_bytes = None, self._done_bytes
+        earlier = self._copies
+        self._copies = {}
+        self._lost = None
+        self._total_bytes = self._done_bytes
         for log_id, (log, _) in cut.logs.items():
             copy = earlier[log_id].towards(log) if log_id in earlier else LogCopy.empty(log)
             self._copies[log_id] = copy
@@ -233,7 +240,8 @@ class _Copying:
             copy.compacted_to = runs.compacted_to
 
     async def _ask_leader(self, log: LogCut, request: ReadFrames) -> Reply:
-        cluster, deadline = self._cluster, self._deadline()
+        cluster = self._cluster
+        deadline = self._deadline()
 
         async def find() -> TopicInfo:
             info = await cluster.topic(log.topic, deadline)
@@ -254,7 +262,10 @@ class _Copying:
     # ---- states
 
     async def _copy_state(self, cut: Cut, log: LogCut, shard: str) -> State:
-        package, chunks, number, is_last = b"", [], 0, False
+        package = b""
+        chunks = []
+        number = 0
+        is_last = False
         while not is_last:
             request = ReadState(self._cutter.token, cut.number, log.log, number)
             try:
@@ -265,10 +276,8 @@ class _Copying:
                 if not is_transient(error):
                     raise
                 raise CutLost("its leader did not keep its state") from error
-            slices, is_last = (
-                decode_part(reply, list[bytes]),
-                read(StatePiece, reply.fields).is_last,
-            )
+            slices = decode_part(reply, list[bytes])
+            is_last = read(StatePiece, reply.fields).is_last
             if number == 0:
                 package, *slices = slices
             if slices:

@@ -59,7 +59,10 @@ AGAIN: Final = Backoff(0.05, 1.0)
 
 
 class Cut(NamedTuple):
-    """One instant of a cluster. logs: by id, each with the endpoint that has captured its state."""
+    """One instant of a cluster.
+
+    logs: by id, each with the endpoint that has captured its state.
+    """
 
     number: int
     time_ms: int

@@ -79,11 +79,14 @@ class LogCopy:
 
     def towards(self, cut: LogCut) -> LogCopy:
         """Return the part of this copy from which a later cut can be reached."""
-        begin, runs = self.begin, self._lasting_runs(cut)
-        first, last = point_of(cut.begin), point_of(cut.end)
+        begin = self.begin
+        runs = self._lasting_runs(cut)
+        first = point_of(cut.begin)
+        last = point_of(cut.end)
         deleted = sum(run.end.index <= first.index for run in runs)
         if deleted:
-            begin, runs = runs[deleted - 1].end, runs[deleted:]
+            begin = runs[deleted - 1].end
+            runs = runs[deleted:]
         kept = LogCopy(begin, runs, None, self.compacted_to, cut.doubtful_from)
         is_before = kept.end.index < last.index or kept.end.chain == last.chain
         is_bloated = kept.size > 2 * cut.size + 4 * RUN_BYTES
@@ -137,7 +140,9 @@ class Runs:
 
     def add(self, data: bytes, trusted_to: int) -> list[tuple[Run, bytearray]]:
         """Return the runs that these frames complete. Raises `Diverged`, `CutLost`."""
-        complete, position, view = [], 0, memoryview(data)
+        complete = []
+        position = 0
+        view = memoryview(data)
         while position < len(data):
             try:
                 header = check_received(
@@ -150,7 +155,8 @@ class Runs:
             self._append(header, view[position : position + header.size])
             position += header.size
             if self.is_done or self._ends_run(header):
-                run, self._open = self._open, bytearray()
+                run = self._open
+                self._open = bytearray()
                 complete.append((Run(digest_of(run), len(run), self.end), run))
         if self.is_done and self.end.chain != self._last.chain:
             raise Diverged

@@ -43,7 +43,10 @@ class Chunk(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Run(Chunk, frozen=True):
-    """A chunk of whole frames, as the log has them. end: the log after the last of them."""
+    """A chunk of whole frames, as the log has them.
+
+    end: the log after the last of them.
+    """
 
     end: LogPoint
 
@@ -51,7 +54,8 @@ class Run(Chunk, frozen=True):
 class State(msgspec.Struct, array_like=True, frozen=True):
     """The state of a log up to the index `folded`.
 
-    package: see `broker.replica.snapshots`. chunks: each a compressed list of slices.
+    package: see `broker.replica.snapshots`.
+    chunks: each a compressed list of slices.
     """
 
     folded: int
@@ -62,8 +66,9 @@ class State(msgspec.Struct, array_like=True, frozen=True):
 class SavedLog(msgspec.Struct, array_like=True, frozen=True):
     """One log up to the cut. The cluster's own logs have only their state.
 
-    begin: the log before the first run. compacted_to: no later index is rewritten or a gap, and the
-    state includes it. doubtful_from: no record below this offset is aborted or undecided.
+    begin: the log before the first run.
+    compacted_to: no later index is rewritten or a gap, and the state includes it.
+    doubtful_from: no record below this offset is aborted or undecided.
     """
 
     log_id: LogId
@@ -96,8 +101,11 @@ class SavedLog(msgspec.Struct, array_like=True, frozen=True):
 class Manifest(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True):
     """One backup.
 
-    time_ms: of the cut. release: that at which the cluster was finalized. program: the version that
-    took it. written_bytes: the size of the chunks that it has added. logs: by id.
+    time_ms: of the cut.
+    release: that at which the cluster was finalized.
+    program: the version that took it.
+    written_bytes: the size of the chunks that it has added.
+    logs: by id.
     had_keys: whether native clients needed a key pair; None in backups of release 0.3.
     """
 

@@ -38,7 +38,8 @@ def noticed(cluster: ClusterClient) -> AbstractAsyncContextManager[Any]:
 
 
 async def _hold(cluster: ClusterClient) -> None:
-    name, leases = f"{BACKUP_LEASES}{uuid.uuid4().hex[:8]}", Leases(cluster)
+    name = f"{BACKUP_LEASES}{uuid.uuid4().hex[:8]}"
+    leases = Leases(cluster)
     with suppress(AegisError):
         async with await leases.acquire(
             name, holder=socket.gethostname(), timeout=LEASE_WAIT_S

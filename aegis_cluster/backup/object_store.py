@@ -109,7 +109,8 @@ class ObjectStore:
             # Amazon's Object Lock requires a checksum, which some other stores reject.
             if had_checksum or not re.search("Content-MD5|x-amz-checksum", error.message, re.I):
                 raise
-            self._store, self._sends_checksums = self._open(checksum_algorithm="SHA256"), True
+            self._store = self._open(checksum_algorithm="SHA256")
+            self._sends_checksums = True
             self._retried("written", put, check)
 
     def delete(self, *names: str, check: Callable[[], None] = no_check) -> None:
@@ -130,13 +131,15 @@ class ObjectStore:
     def _retried(
         self, verb: str, request: Callable[[], T], check: Callable[[], None] = no_check
     ) -> T:
-        pauses, since_s = Pauses(RETRIES), None
+        pauses = Pauses(RETRIES)
+        since_s = None
         while True:
             check()
             try:
                 result = request()
             except self._errors as error:
-                failure, since_s = _failure_of(str(error)), since_s or time.monotonic()
+                failure = _failure_of(str(error))
+                since_s = since_s or time.monotonic()
                 if not self._may_retry(failure, since_s) or self._stopped.wait(pauses.next_s()):
                     raise self._failed(verb, failure) from error
             else:
@@ -214,7 +217,8 @@ def _failure_of(text: str) -> _Failure:
         return _Failure(f"no connection ({cause})", f"Check its address. {again}", True, False)
     if kind and "kind: Builder" not in text:
         return _Failure("the connection broke", again, True)
-    status, code = found(r"status code: (\d+)"), found(r"(?:<Code>|\(code: )(\w+)")
+    status = found(r"status code: (\d+)")
+    code = found(r"(?:<Code>|\(code: )(\w+)")
     reason = found(r"<Message>(.+?)</Message>") or found(r"(.*)")
     if status == "507" or "Quota" in code:
         return _Failure(reason, MAKE_ROOM)

@@ -86,7 +86,8 @@ class Presence:
     def renew(self) -> None:
         attempts_s: list[float] = []
         self._archive.write(self._name, b"", lambda: attempts_s.append(time.time()))
-        self._has_lapsed, self._renewed_s = self.has_lapsed, attempts_s[-1]
+        self._has_lapsed = self.has_lapsed
+        self._renewed_s = attempts_s[-1]
 
     def begin_again(self) -> None:
         """Forget a lapse, for a command that then looks for the others again."""
@@ -99,8 +100,10 @@ class Presence:
     def others(self, kind: str) -> dict[str, float]:
         """Return the living commands of a kind, each with the time of its file."""
         times = {entry.name: entry.modified_s for entry in self._archive.entries(FOLDER)}
-        now_s, here_s = times.pop(self._name, float("-inf")), time.monotonic()
-        living, dead = {}, []
+        now_s = times.pop(self._name, float("-inf"))
+        here_s = time.monotonic()
+        living = {}
+        dead = []
         for name, time_s in times.items():
             if name.startswith((f"{FOLDER}/{CREATING}-", f"{FOLDER}/{REMOVING}-")):
                 # Without a file of our own the archive's time is unknown, so we watch the others.

@@ -18,7 +18,8 @@ class ReadAhead:
     """
 
     def __init__(self, source: Source, names: Iterable[str], width: int) -> None:
-        self._source, self._width = source, width
+        self._source = source
+        self._width = width
         self._names = list(dict.fromkeys(names)) if width > 1 else []
         self._numbers = {name: number for number, name in enumerate(self._names)}
         self._next = 0

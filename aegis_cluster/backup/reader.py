@@ -103,7 +103,9 @@ def clusters_of(archive: Archive, names: Sequence[str]) -> dict[str, str]:
 def newest(archive: Archive, cluster: str | None) -> str:
     """Return the name of the newest backup of a cluster. One that cannot be read may be of any.
 
-    cluster: its id, or the beginning of it; None for the only one. Raises `ConfigError`.
+    cluster: its id, or the beginning of it; None for the only one.
+
+    Raises `ConfigError`.
     """
     names = choose(archive, None)
     clusters = clusters_of(archive, names)
@@ -135,22 +137,30 @@ def read_chunk(archive: Source, chunk: Chunk) -> bytes:
 def read_run(archive: Source, log: SavedLog, before: LogPoint, run: Run) -> bytes:
     """Return frames that lead from `before` to the end of the run. Raises `Corruption`."""
     data = read_chunk(archive, run)
-    position, index, chain = 0, before.index, before.chain
+    position = 0
+    index = before.index
+    chain = before.chain
     while position < len(data):
         header = check_frame(log.log_id, data, position, previous_chain=chain)
         if first_index(data, header, position) != index + 1:
             raise CorruptLog(f"{run.path} does not go on after frame {index}")
-        position, index, chain = position + header.size, header.index, header.chain
+        position = position + header.size
+        index = header.index
+        chain = header.chain
     if (index, chain) != (run.end.index, run.end.chain):
         raise CorruptLog(f"{run.path} does not end at frame {run.end.index}")
     return data
 
 
 class Backup:
-    """One backup. Everything here raises `BackupDamaged`, and the errors of its archive."""
+    """One backup. Everything here raises `BackupDamaged`, and the errors of its archive.
+
+    wanted: its number or name; None: the newest.
+
+    Raises `ConfigError` if there is none.
+    """
 
     def __init__(self, archive: Archive, wanted: str | int | None = None) -> None:
-        """wanted: its number or name; None: the newest. Raises `ConfigError` if there is none."""
         self.archive = archive
         self._source: Source = archive
         self._on_used: Callable[[Run], None] | None = None
@@ -170,17 +180,20 @@ class Backup:
         on_used: gets each run that the caller of `frames` has finished with.
         """
         paths = (chunk.path for log in logs for chunk in log.chunks())
-        self._source, self._on_used = ReadAhead(source, paths, self.archive.parallel_reads), on_used
+        self._source = ReadAhead(source, paths, self.archive.parallel_reads)
+        self._on_used = on_used
         try:
             yield
         finally:
-            self._source, self._on_used = self.archive, None
+            self._source = self.archive
+            self._on_used = None
 
     def package(self, log: SavedLog) -> Package:
         """Return the start of the log, and what describes its state. The state may be older than
         the cut; no frame after `folded` is then rewritten or a gap."""
         with self.checking(log):
-            package, begin = decode_package(log.state.package), log.begin
+            package = decode_package(log.state.package)
+            begin = log.begin
         return package._replace(
             index=begin.index, term=begin.term, chain=begin.chain, next_offset=begin.offset
         )

@@ -41,8 +41,9 @@ log = logging.getLogger(__name__)
 class RemovalPlan(NamedTuple):
     """What a removal deletes.
 
-    removed, kept: names of backups, the oldest first. files: those that no kept backup needs, with
-    their sizes. unreadable: kept backups whose manifest is damaged; any file may be theirs.
+    removed, kept: names of backups, the oldest first.
+    files: those that no kept backup needs, with their sizes.
+    unreadable: kept backups whose manifest is damaged; any file may be theirs.
     """
 
     removed: list[str]
@@ -58,7 +59,8 @@ class RemovalPlan(NamedTuple):
 def plan_prune(archive: Archive, keep: int) -> RemovalPlan:
     """Plan to keep the newest backups of each cluster. Raises `BackupDamaged` if a manifest cannot
     be read, or a backup that would stay lacks a file."""
-    sizes, counts = _files(archive), Counter[str]()
+    sizes = _files(archive)
+    counts = Counter[str]()
     plan = RemovalPlan([], [], dict(sizes), [])
     for name, manifest in read_manifests(archive, backup_names(archive)[::-1]):
         if isinstance(manifest, CorruptLog):
@@ -145,7 +147,9 @@ async def _delete_files(
         elif presence.others(CREATING) or not {*backup_names(archive)} <= {*plan.kept}:
             raise _Outdated
 
-    files, done_bytes, total_bytes = iter(plan.files.items()), 0, plan.freed_bytes
+    files = iter(plan.files.items())
+    done_bytes = 0
+    total_bytes = plan.freed_bytes
     while batch := dict(islice(files, BATCH_FILES)):
         await asyncio.to_thread(archive.delete, *batch, check=check)
         done_bytes += sum(batch.values())

@@ -17,8 +17,9 @@ if TYPE_CHECKING:
 class BackupInfo:
     """One finished backup.
 
-    time: of its point. size_bytes: all that a restore reads. written_bytes: what it has added to
-    its place; the rest is shared with earlier backups.
+    time: of its point.
+    size_bytes: all that a restore reads.
+    written_bytes: what it has added to its place; the rest is shared with earlier backups.
     """
 
     number: int

@@ -28,7 +28,8 @@ time."""
 def instance(value: T, kind: type[Any], what: str, hint: str) -> T:
     """Return `value` if it is a `kind`. Raises `Misuse`.
 
-    what: the name of the argument. hint: the end of the message, which says what to give.
+    what: the name of the argument.
+    hint: the end of the message, which says what to give.
     """
     if isinstance(value, kind):
         return value
@@ -44,7 +45,11 @@ def subclass(value: object, base: type[Any], what: str) -> None:
 
 def engine(value: T, taker: str, otherwise: str = "") -> T:
     """Return `value` if it is an engine of `aegis_cluster`, and not one of `aegis_cluster.sync`.
-    Raises `Misuse`. taker: the class that needs it. otherwise: what else it takes."""
+    Raises `Misuse`.
+
+    taker: the class that needs it.
+    otherwise: what else it takes.
+    """
     if isinstance(getattr(value, "is_embedded", None), bool):
         return value
     if type(value).__module__.startswith("aegis_cluster.sync"):

@@ -16,7 +16,10 @@ KEPT_MIN: Final = 8
 
 
 class Changes(Generic[K]):
-    """The keys of a table's latest changes. version: that of the table, which only rises."""
+    """The keys of a table's latest changes.
+
+    version: that of the table, which only rises.
+    """
 
     def __init__(self, version: int = 0) -> None:
         self.version = version
@@ -24,8 +27,12 @@ class Changes(Generic[K]):
         self._kept: deque[tuple[int, K]] = deque()
 
     def note(self, keys: Iterable[K], entries: int) -> None:
-        """Record keys that the present version has changed. entries: the size of the table."""
-        kept, version = self._kept, self.version
+        """Record keys that the present version has changed.
+
+        entries: the size of the table.
+        """
+        kept = self._kept
+        version = self.version
         kept.extend((version, key) for key in keys)
         while len(kept) > max(entries, KEPT_MIN):
             self._complete_after = kept.popleft()[0]
@@ -51,5 +58,6 @@ class Follower:
 
     def take(self, changes: Changes[K]) -> list[K] | None:
         """Return the keys that have changed since the last call; None: any may have."""
-        seen, self._version = self._version, changes.version
+        seen = self._version
+        self._version = changes.version
         return changes.since(seen)

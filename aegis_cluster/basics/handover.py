@@ -29,8 +29,8 @@ def hand_over(
     """Return what the member may read next, and what it has to give up. It reaches the group's
     epoch if the latter is empty.
 
-    released: what it has proved not to read; each protocol has its own proof. free_among: returns
-    those of some partitions that no other member holds.
+    released: what it has proved not to read; each protocol has its own proof.
+    free_among: returns those of some partitions that no other member holds.
     """
     revoking = (revoking | (assigned - target)) - released
     assigned &= target

@@ -9,8 +9,11 @@ from typing import Any
 
 
 def lazy_imports(package: str, homes: Mapping[str, str]) -> tuple[list[str], Callable[[str], Any]]:
-    """Return the `__all__` and the `__getattr__` of a package. homes: by module, the names that
-    programs import from the package. A leading dot means a module beside it."""
+    """Return the `__all__` and the `__getattr__` of a package.
+
+    homes: by module, the names that programs import from the package. A leading dot means a module
+        beside it.
+    """
     modules = {name: module for module, names in homes.items() for name in names.split()}
 
     def find(name: str) -> Any:

@@ -46,7 +46,10 @@ class Kind:
 
 
 def setting(kind: Kind, *, default: Any = MISSING, key: str | None = None) -> Any:
-    """A field for an option. key: its name in files, if that differs from the field's name."""
+    """A field for an option.
+
+    key: its name in files, if that differs from the field's name.
+    """
     return field(default=default, metadata={"kind": kind, "key": key})
 
 

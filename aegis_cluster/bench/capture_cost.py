@@ -37,12 +37,15 @@ PER_TRANSACTION: Final = 4
 async def cost(stage: Stage, seconds: float) -> Sample:
     """Measure all rounds; the figures are their medians."""
     async with database_of(stage) as database:
-        server, opened = database.server, database.connector
+        server = database.server
+        opened = database.connector
         await asyncio.to_thread(_fill, server)
         rows = await asyncio.to_thread(ask, server, "SELECT count(*) FROM pgbench_accounts")
         async with opened() as cdc:
             await until_stored(cdc, rows + SCALE + 10 * SCALE)
-        pairs, behind_s, changes = [], [], 0
+        pairs = []
+        behind_s = []
+        changes = 0
         took_us: dict[bool, list[float]] = {False: [], True: []}
 
         def spent_s() -> float:
@@ -50,7 +53,8 @@ async def cost(stage: Stage, seconds: float) -> Sample:
 
         with Clock(stage) as clock:
             for number in range(ROUNDS):
-                alone, captured = 0, 0
+                alone = 0
+                captured = 0
                 for is_captured in (number % 2 == 1, number % 2 == 0):
                     if is_captured:
                         async with opened() as cdc:

@@ -38,7 +38,8 @@ async def dashboards(stage: Stage, seconds: float) -> Sample:
     async def probe() -> None:
         waits.append(await _get(port, "/health"))
 
-    records, spent_s = [0, 0], [0.0, 0.0]
+    records = [0, 0]
+    spent_s = [0.0, 0.0]
     for turn in range(2 * TURNS):
         is_watched = turn % 4 in (1, 2)
         async with stage.topic() as topic:
@@ -71,7 +72,8 @@ def _viewers(port: int, topic: str) -> list[Coroutine[Any, Any, Any]]:
 
 
 async def _write(stage: Stage, topic: str, seconds: float) -> int:
-    until, count = time.perf_counter() + seconds, 0
+    until = time.perf_counter() + seconds
+    count = 0
     while time.perf_counter() < until:
         await stage.engine.publish_many(topic, _BATCH)
         count += len(_BATCH)
@@ -85,7 +87,12 @@ async def _every(pause_s: float, work: Callable[[], Awaitable[object]]) -> None:
 
 
 async def _get(port: int, path: str, pause_s: float = 0.0) -> float:
-    """The seconds until the end of the answer. pause_s: after each 4 KB. Raises `WrongCount`."""
+    """The seconds until the end of the answer.
+
+    pause_s: after each 4 KB.
+
+    Raises `WrongCount`.
+    """
     began = time.perf_counter()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     with closing(writer):

@@ -112,7 +112,9 @@ async def publish_large(stage: Stage, seconds: float) -> Sample:
     values = values_of(LARGE, 4_000)
     rounds = math.ceil(seconds / ROUND_SECONDS)
     round_s = seconds / rounds
-    clock, count, disk = Clock(stage), 0, []
+    clock = Clock(stage)
+    count = 0
+    disk = []
     async with stage.topic() as topic:
         await stage.engine.publish_many(topic, values)
         for _ in range(rounds):
@@ -288,7 +290,10 @@ async def read_messages(stage: Stage, seconds: float) -> Sample:
 async def _read(
     stage: Stage, seconds: float, read: Callable[[Subscriber, float], Awaitable[int]]
 ) -> Sample:
-    """Read the topic until the time is over. read: returns the number of records that it read."""
+    """Read the topic until the time is over.
+
+    read: returns the number of records that it read.
+    """
     total = 0
     with Clock(stage) as clock:
         end = time.perf_counter() + seconds

@@ -36,8 +36,12 @@ SEED: Final = 20_130_101
 
 
 async def events(stage: Stage, seconds: float) -> Sample:
-    """Measure the event store. seconds: how long to load streams."""
-    store, streams = EventStore(stage.engine), min(STREAMS, int(seconds * STREAMS_PER_S))
+    """Measure the event store.
+
+    seconds: how long to load streams.
+    """
+    store = EventStore(stage.engine)
+    streams = min(STREAMS, int(seconds * STREAMS_PER_S))
     await store.info()
     figures: dict[str, float] = {}
     with Clock(stage) as clock:
@@ -86,7 +90,8 @@ async def _append_to(store: EventStore, numbers: list[int], expected: int) -> No
 
 
 async def _load(store: EventStore, streams: int, seconds: float) -> list[float]:
-    rng, took = random.Random(SEED), []
+    rng = random.Random(SEED)
+    took = []
     end = time.perf_counter() + seconds
     while (begin := time.perf_counter()) < end:
         events = await store.load(_name(rng.randrange(streams)))

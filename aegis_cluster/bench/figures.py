@@ -54,8 +54,13 @@ class WrongCount(AegisError):
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One run. figures: by unit. extra: figures without goals. limits: those of the machine that
-    were measured in turns with this run; they replace the ones from the start."""
+    """One run.
+
+    figures: by unit.
+    extra: figures without goals.
+    limits: those of the machine that were measured in turns with this run; they replace the ones
+        from the start.
+    """
 
     records: int
     seconds: float
@@ -76,8 +81,8 @@ class Sample:
 class Goal:
     """The values that a figure of a scenario must reach, and should reach.
 
-    limit: the limit of the machine to compare the figure with, if there is one. of_limit: must and
-    aim are shares of that limit.
+    limit: the limit of the machine to compare the figure with, if there is one.
+    of_limit: must and aim are shares of that limit.
     """
 
     unit: str
@@ -93,10 +98,13 @@ class Goal:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One thing to measure. goals: by durability; it is measured only with those.
+    """One thing to measure.
 
+    goals: by durability; it is measured only with those.
     apart: it takes minutes and disturbs the nodes. So it gets its own nodes, and runs once and only
-    if it is named. kafka: these nodes serve Kafka clients too. secure: they have keys.
+        if it is named.
+    kafka: these nodes serve Kafka clients too.
+    secure: they have keys.
     """
 
     name: str

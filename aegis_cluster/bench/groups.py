@@ -164,7 +164,8 @@ async def _until(holds: Callable[[], bool]) -> None:
 
 
 async def _acknowledged(stage: Stage, config: PersistentConfig) -> Sample:
-    values, keys = values_of(SMALL), [str(number % KEYS) for number in range(MESSAGES)]
+    values = values_of(SMALL)
+    keys = [str(number % KEYS) for number in range(MESSAGES)]
     async with stage.topic() as topic:
         for start in range(0, MESSAGES, len(values)):
             part = keys[start : start + len(values)]

@@ -168,7 +168,8 @@ def _stream(endpoint: str, seconds: float) -> float:
 
 def one_write(directory: Path, seconds: float) -> float:
     """Median milliseconds of the simplest replicated write: four messages and two syncs."""
-    ahead, behind = directory / "limit-leader", directory / "limit-follower"
+    ahead = directory / "limit-leader"
+    behind = directory / "limit-follower"
     took = []
     with contextlib.ExitStack() as stack:
         for file in (ahead, behind):
@@ -210,7 +211,8 @@ def _checksum(seconds: float) -> float:
 
 def _rate(work: Callable[[], object], seconds: float) -> float:
     """Calls per second."""
-    start, calls = time.perf_counter(), 0
+    start = time.perf_counter()
+    calls = 0
     while (took := time.perf_counter() - start) < seconds or not calls:
         work()
         calls += 1

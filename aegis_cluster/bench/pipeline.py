@@ -71,7 +71,8 @@ async def _pipeline(
     async with stage.engine.subscribe(SOURCE, config) as subscriber:
         steps = pipeline(stage, subscriber, topic, f"bench-pipeline-{number}")
         await anext(steps)  # the first step includes the set-up
-        handled, begin = 0, time.perf_counter()
+        begin = time.perf_counter()
+        handled = 0
         while time.perf_counter() - begin < seconds and handled < RECORDS // 2:
             handled += await anext(steps)
         took = time.perf_counter() - begin

@@ -36,10 +36,13 @@ _RECORDS: Final = TURN_S * RATE // _VALUE_BYTES
 
 async def at_quota(stage: Stage, seconds: float) -> Sample:
     """Write and then read as quickly as the quota allows."""
-    engine, others_keys = stage.engine, await _add_user(stage, "other")
+    engine = stage.engine
+    others_keys = await _add_user(stage, "other")
     changes = [Change(Entity("client"), direction, RATE) for direction in Direction]
     await set_quotas(engine.cluster, changes, engine.deadline(WAIT_S))
-    figures, alone, beside = {}, 0.0, 0.0
+    figures = {}
+    alone = 0.0
+    beside = 0.0
     async with (
         stage.topic(3) as topic,
         stage.topic(3) as others_topic,
@@ -52,12 +55,14 @@ async def at_quota(stage: Stage, seconds: float) -> Sample:
             rate, took_s = await during(work(engine, topic))
             after, _ = await during(asyncio.sleep(TURN_S / 2))
             figures[figure] = _RECORDS * _VALUE_BYTES / took_s / 1e6
-            alone, beside = alone + (before + after) / 2, beside + rate
+            alone = alone + (before + after) / 2
+            beside = beside + rate
     return Sample(_RECORDS, TURN_S, figures | {KEPT: 100 * beside / alone})
 
 
 async def _add_user(stage: Stage, name: str) -> keys.ClientKeys:
-    security, pair = stage.nodes[0].config.security, keys.new_pair(name)
+    security = stage.nodes[0].config.security
+    pair = keys.new_pair(name)
     assert security.clients is not None
     assert security.peers is not None
     secret, public = keys.write_new_pair(pair, stage.directory)
@@ -70,7 +75,8 @@ async def _rate_during(
     engine: StreamingEngine, topic: str, work: Coroutine[None, None, None]
 ) -> tuple[float, float]:
     """Return the single writes a second beside some work, and how long that took."""
-    begun, count = time.perf_counter(), 0
+    begun = time.perf_counter()
+    count = 0
     async with meanwhile(work) as (working,):
         while not working.done():
             await engine.publish(topic, bytes(100))

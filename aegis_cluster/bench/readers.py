@@ -55,7 +55,8 @@ async def wide_reader(stage: Stage, seconds: float) -> Sample:
             clocks[name, count] = clock
             extra[f"ms in nodes, {name}, {count}"] = clock.nodes_cpu_s / messages * 1e3
             extra[f"ms in clients, {name}, {count}"] = clock.client_cpu_s / messages * 1e3
-    few, many = clocks["ours", FEW], clocks["ours", MANY]
+    few = clocks["ours", FEW]
+    many = clocks["ours", MANY]
     figures = {
         OURS: (many.nodes_cpu_s + many.client_cpu_s) / (few.nodes_cpu_s + few.client_cpu_s),
         LIBRDKAFKA: clocks["librdkafka", MANY].nodes_cpu_s / clocks["librdkafka", FEW].nodes_cpu_s,

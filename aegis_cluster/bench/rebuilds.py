@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 
 NEW, REVISION, RESET = KINDS = ("a new application", "a new revision", "a reset")
 RATIOS: Final = {kind: f"times as long after 1,000,000 changes, {kind}" for kind in KINDS}
-ROWS, CHANGES, GROUPS = 100_000, 1_000_000, 100
+ROWS = 100_000
+CHANGES = 1_000_000
+GROUPS = 100
 
 _TABLE: Final = (
     "CREATE TABLE orders (id int PRIMARY KEY, store int, total int)",
@@ -44,7 +46,8 @@ class _Report:
 
     async def run(self, name: str) -> float:
         """Run an application to the end of its feed, and return the time."""
-        engine, state_dir = self.stage.engine, self.stage.directory / "state"
+        engine = self.stage.engine
+        state_dir = self.stage.directory / "state"
         app = StreamProcessor(engine, name, revision=self.revision, state_dir=state_dir)
         orders = app.table(changes(self.database.feed, "orders"))
         orders.group_by("store").aggregate(Sum("total")).sink(self.sink)
@@ -68,9 +71,12 @@ class _Report:
 async def rebuild_tables(stage: Stage, _seconds: float) -> Sample:
     """It takes some minutes. The reset and the new application each follow a history of their own,
     since one would find the snapshot of the other."""
-    began, engine = time.perf_counter(), stage.engine
+    began = time.perf_counter()
+    engine = stage.engine
     async with database_of(stage) as database, stage.topic(1) as sink:
-        report, first, second = _Report(stage, database, sink), f"{sink}-1", f"{sink}-2"
+        report = _Report(stage, database, sink)
+        first = f"{sink}-1"
+        second = f"{sink}-2"
         await asyncio.to_thread(ask, database.server, *_TABLE)
         async with database.connector() as cdc:
 

@@ -39,7 +39,8 @@ _VALUE: Final = bytes(100)
 
 async def many_rules(stage: Stage, seconds: float) -> Sample:
     """Write and read the same records in both modes."""
-    engine, turns = stage.engine, max(2, round(seconds * TURNS_PER_S))
+    engine = stage.engine
+    turns = max(2, round(seconds * TURNS_PER_S))
     await change_rules(engine.cluster, _rules(), (), engine.deadline(WAIT_S))
     spent_s: defaultdict[tuple[str, Mode], float] = defaultdict(float)
     async with stage.topic(1) as topic, engine.subscribe(topic) as subscriber:

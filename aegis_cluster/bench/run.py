@@ -32,7 +32,10 @@ DURABILITIES: Final = (FSYNC, MEMORY)
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The settings of a run. only: names of scenarios; empty: all that do not run `apart`."""
+    """The settings of a run.
+
+    only: names of scenarios; empty: all that do not run `apart`.
+    """
 
     seconds: float = 10.0
     repeats: int = 3
@@ -81,8 +84,10 @@ async def run(
 ) -> Report:
     """Measure what the plan says, with all files in `directory`.
 
-    machine_limits: measured just before. tell: is called with a sentence about each step. Raises
-    `WrongCount` if records are missing.
+    machine_limits: measured just before.
+    tell: is called with a sentence about each step.
+
+    Raises `WrongCount` if records are missing.
     """
     report = Report(plan, describe_machine(), machine_limits)
     limits = {limit.name: limit.value for limit in machine_limits}
@@ -94,7 +99,8 @@ async def run(
             tell(f"starting three nodes, durability = {durability}")
             folder = directory / f"{durability}-{number}"
             folder.mkdir()
-            kafka, secure = group[0].kafka, group[0].secure
+            kafka = group[0].kafka
+            secure = group[0].secure
             nodes = running_stage(
                 folder.absolute(),
                 durability,

@@ -47,7 +47,8 @@ async def scale(stage: Stage, seconds: float) -> Sample:
     """Create the partitions, leave them idle for `seconds`, restart all nodes, kill one."""
     figures: dict[str, float] = {}
     extra: dict[str, float] = {}
-    before_s, start = stage.nodes_cpu_s(), time.perf_counter()
+    before_s = stage.nodes_cpu_s()
+    start = time.perf_counter()
     config = TopicConfig(partitions=PARTITIONS, replication_factor=NODES)
     await stage.engine.create_topic(TOPIC, config, timeout=WAIT_S)
     await stage.engine.offsets(TOPIC, timeout=WAIT_S)  # every leader has answered

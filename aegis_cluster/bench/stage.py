@@ -117,8 +117,8 @@ async def running_stage(
 ) -> AsyncIterator[Stage]:
     """Start three nodes with their data in `directory`, and stop them at the end.
 
-    kafka: whether they serve Kafka clients, too. secure: whether they have keys; the settings
-    must then name those of the client.
+    kafka: whether they serve Kafka clients, too.
+    secure: whether they have keys; the settings must then name those of the client.
     """
     cluster = LocalCluster(directory, probe=probe, tell=lambda _: None)
     base_port = free_base_port(NODES)

@@ -12,7 +12,9 @@ from aegis_cluster.stream import StreamProcessor, Sum, changes, delete_applicati
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
 
-DIMENSIONS, REPORTS, PARTITIONS = 6, 22, 3
+DIMENSIONS = 6
+REPORTS = 22
+PARTITIONS = 3
 REPARTITIONS: Final = 2 * DIMENSIONS + 4 * REPORTS
 """A join by a foreign key takes two repartition topics, and a grouping one."""
 
@@ -38,7 +40,8 @@ async def start(stage: Stage, _seconds: float) -> Sample:
         stack.push_async_callback(delete_application, stage.engine, app.application_id)
         began = time.perf_counter()
         running = await stack.enter_async_context(await app.start())
-        took_s, tasks = time.perf_counter() - began, len(running.stats.tasks)
+        took_s = time.perf_counter() - began
+        tasks = len(running.stats.tasks)
     if tasks != PARTITIONS * (1 + REPARTITIONS):
         raise WrongCount(f"The worker has started with {tasks} tasks.")
     return Sample(tasks, took_s, {START_S: took_s})

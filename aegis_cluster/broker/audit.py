@@ -72,13 +72,15 @@ class Audit:
         return topic.partitions[0].log_id if topic and not topic.role.is_writable else None
 
     def _tick(self) -> None:
-        env, log_id = self._env, self._log_id()
+        env = self._env
+        log_id = self._log_id()
         if log_id is None:
             if env.table.acls.mode is not Mode.OFF or self._queue:
                 self._have_topic()
         elif self._send_ms is not None and env.now_ms >= self._send_ms:
             if not self._entries and self._queue:
-                self._entries, self._taken_ms = self._queue.take(env.now_ms), env.now_ms
+                self._entries = self._queue.take(env.now_ms)
+                self._taken_ms = env.now_ms
             if self._entries:
                 self._send(log_id)
 
@@ -95,7 +97,8 @@ class Audit:
 
     def _send(self, log_id: LogId) -> None:
         env = self._env
-        local, replicas = env.partitions.get(log_id), env.replicas_of(log_id)
+        local = env.partitions.get(log_id)
+        replicas = env.replicas_of(log_id)
         leader = (local and local.replica.linked_leader) or replicas[self._tries % len(replicas)]
         waited_ms = env.now_ms - self._taken_ms
         entries = [entry._replace(age_ms=entry.age_ms + waited_ms) for entry in self._entries]
@@ -108,7 +111,8 @@ class Audit:
             self._tries += 1
             self._send_ms = self._env.now_ms + RETRY_MS
         else:
-            self._entries, self._send_ms = [], 0
+            self._entries = []
+            self._send_ms = 0
 
     def _append(self, exchange: Exchange, request: RecordAudit) -> None:
         log_id = self._log_id()

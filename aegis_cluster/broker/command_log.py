@@ -39,7 +39,10 @@ class CommandTable(Protocol):
     """The state that the commands of a log build up."""
 
     def apply(self, command: Any, time_ms: int) -> None:
-        """Apply one committed command. time_ms: the append time of its frame."""
+        """Apply one committed command.
+
+        time_ms: the append time of its frame.
+        """
 
     def slices(self) -> Iterator[list[Any]]:
         """Yield the table as it is at the time of the call, in pieces for `add`."""
@@ -61,13 +64,15 @@ A = TypeVar("A", bound=TableAhead)
 
 
 class CommandFold(Fold, Generic[T]):
-    """The committed table of one partition."""
+    """The committed table of one partition.
+
+    new: creates an empty table.
+    encode, decode: write and read a command.
+    """
 
     def __init__(
         self, new: Callable[[], T], encode: Callable[[Any], bytes], decode: Callable[[bytes], Any]
     ) -> None:
-        """new: creates an empty table.
-        encode, decode: write and read a command."""
         self.table = new()
         self.encode = encode
         self._new = new
@@ -80,13 +85,17 @@ class CommandFold(Fold, Generic[T]):
             self.table.apply(self._decode(record.value), header.time_ms)
 
     def transaction_ended(self, header: FrameHeader, marker: Marker) -> None:
-        producer, epoch = ProducerId(marker.producer_id), marker.ended_epoch
+        producer = ProducerId(marker.producer_id)
+        epoch = marker.ended_epoch
         self.end_transaction(producer, epoch, header.time_ms, committed=marker.committed)
 
     def end_transaction(
         self, producer: ProducerId, epoch: int, time_ms: int, *, committed: bool
     ) -> None:
-        """Handle the end of a transaction that wrote into this log. epoch: that of its writes."""
+        """Handle the end of a transaction that wrote into this log.
+
+        epoch: that of its writes.
+        """
 
     def slices(self) -> Iterator[list[Any]]:
         return self.table.slices()
@@ -164,7 +173,10 @@ class Coordinator(Generic[F]):
         """Handle timeouts."""
 
     def client_gone(self, origin: object, *, was_silent: bool) -> None:
-        """Handle a closed connection. was_silent: its client may still be alive."""
+        """Handle a closed connection.
+
+        was_silent: its client may still be alive.
+        """
 
     def close(self) -> None:
         """Called when leadership is lost; refers waiting clients to the next coordinator."""
@@ -182,7 +194,10 @@ class Coordinator(Generic[F]):
     def answer_at(
         self, index: LogIndex, exchange: Exchange, fields: Iterable[Any], *, own: bool = True
     ) -> None:
-        """Reply once this index is committed. own: this request appended the entry."""
+        """Reply once this index is committed.
+
+        own: this request appended the entry.
+        """
         self.partition.on_commit(index, partial(exchange.reply, fields), exchange.refuse, own=own)
 
     def refuse_at(self, index: LogIndex, exchange: Exchange, error: AegisError) -> None:
@@ -194,7 +209,11 @@ class Coordinator(Generic[F]):
         self, exchange: Exchange, producer: ProducerId, epoch: int, what: str, serial: int = 0
     ) -> bool:
         """Whether a producer's transaction may still write here. If not, its request is refused
-        with `ProducerFenced`. what: the group or subscription. serial: see `wire.markers`."""
+        with `ProducerFenced`.
+
+        what: the group or subscription.
+        serial: see `wire.markers`.
+        """
         producers = self.partition.state.producers
         has_ended = producers.has_ended(producer, epoch, serial)
         if has_ended:
@@ -258,7 +277,10 @@ class Coordinators(Generic[C]):
         env.parts.register(tick=self.tick, on_client_gone=self.client_gone)
 
     def make(self, partition: Partition, clients_are_gone: bool) -> C:
-        """Create a coordinator. clients_are_gone: all clients that the log knows have ended."""
+        """Create a coordinator.
+
+        clients_are_gone: all clients that the log knows have ended.
+        """
         raise NotImplementedError
 
     def of(self, request: ToCoordinator[Any]) -> C:

@@ -33,7 +33,10 @@ class Timeouts(NamedTuple):
 
     @classmethod
     def of(cls, election_ms: int, link_ms: int | None) -> Timeouts:
-        """link_ms: None: long enough not to cut the election timeout short."""
+        """Derive the timeouts of a node from its settings.
+
+        link_ms: None: long enough not to cut the election timeout short.
+        """
         return cls(election_ms, link_ms or max(LINK_TIMEOUT_MS_DEFAULT, 2 * election_ms))
 
     @property
@@ -47,13 +50,13 @@ class ShardContext:
     """The identity and the fixed settings of one shard.
 
     founders: the nodes that found `__cluster` together; empty on a node that joins an existing
-    cluster.
+        cluster.
     peers: addresses from the node's configuration file; node n is at position n - 1.
     join: other addresses from that file, of any nodes.
     book: the addresses that the node has stored.
     in_memory: `durability = "memory"`: users' writes are acknowledged before they are synced.
     event_index: the file for the index of event streams, beside which those of delayed messages
-    are. None keeps them in memory, for simulations.
+        are. None keeps them in memory, for simulations.
     embedded: no client can remain from an earlier run.
     finalized: the release that this node's data directory is finalized at; see `versions`.
     listeners: where Kafka clients reach this node.
@@ -97,7 +100,9 @@ class ShardContext:
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""
-        me, peers, join = self.me.node, self.peers, self.join
+        me = self.me.node
+        peers = self.peers
+        join = self.join
         return at_start(
             self.book, me=me, name=self.name, address=self.address, peers=peers, join=join
         )

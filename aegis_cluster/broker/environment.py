@@ -153,7 +153,8 @@ class Environment:
         """
         if request.api in RELAYED and (third := self._relay_to(key)) is not None:
             self.ensure_link(key)
-            request, key = Relay(key.node, key.shard, request.api, list(request)), third
+            request = Relay(key.node, key.shard, request.api, list(request))
+            key = third
         self.call_directly(key, request.api, list(request), done, wait_ms, parts)
 
     def call_directly(
@@ -199,7 +200,8 @@ class Environment:
 
         While the controller is unknown, each failed call moves on to the next node.
         """
-        key, number = self.controller, self._candidate
+        key = self.controller
+        number = self._candidate
         if key is None:
             candidates = [link for link in self.links.ups() if link.shard == 0]
             if not candidates:

@@ -37,13 +37,18 @@ class IndexUnavailable(Exception):
 
 
 class IndexFile:
-    """A SQLite file that can be rebuilt. path: None keeps it in memory, for tests and simulations.
+    """A SQLite file that can be rebuilt.
+
+    path: None keeps it in memory, for tests and simulations.
     pragmas: run at each opening.
-    tables: creates those of an empty file, which then has this version."""
+    tables: creates those of an empty file, which then has this version.
+    """
 
     def __init__(self, path: str | None, *, pragmas: str, tables: str, version: int) -> None:
         self._path = path
-        self._pragmas, self._tables, self._version = pragmas, tables, version
+        self._pragmas = pragmas
+        self._tables = tables
+        self._version = version
         self._connection: sqlite3.Connection | None = None
         self._freed_pages = 0
 
@@ -95,7 +100,8 @@ class IndexFile:
 
     def close(self) -> None:
         """Close the file. The next call opens it again."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             with contextlib.suppress(sqlite3.Error):
                 connection.close()

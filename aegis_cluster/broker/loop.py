@@ -62,7 +62,12 @@ def monotonic_ms() -> int:
 
 
 class ShardLoop:
-    """Drives one `Shard` with real sockets, a real disk and the real clock."""
+    """Drives one `Shard` with real sockets, a real disk and the real clock.
+
+    supervisor: the connection to the process that started this one, if there is one.
+    compact: makes one pass of compaction, in a helper thread.
+    note_release: see `Finalizing`; also called in a helper thread, as is `store_book`.
+    """
 
     def __init__(
         self,
@@ -77,16 +82,14 @@ class ShardLoop:
         note_release: Callable[[int], None],
         store_book: Callable[[AddressBook], None] = lambda _: None,
     ) -> None:
-        """supervisor: the connection to the process that started this one, if there is one.
-        compact: makes one pass of compaction, in a helper thread.
-        note_release: see `Finalizing`; also called in a helper thread, as is `store_book`.
-        """
         self._compact_pass = compact
         self._store = store
         self._sockets = sockets
         self._workers = workers
-        self.open_peer, self.close_peer = sockets.open_peer, sockets.close_peer
-        self.send_peer, self.reply = sockets.send_peer, sockets.reply
+        self.open_peer = sockets.open_peer
+        self.close_peer = sockets.close_peer
+        self.send_peer = sockets.send_peer
+        self.reply = sockets.reply
         self._supervisor = supervisor
         self._syncing = False
         self._pace = SyncPace()
@@ -134,10 +137,12 @@ class ShardLoop:
             self._store.rounds.sync(self._unsynced)
 
     def _turn(self) -> None:
-        shard, sockets = self.shard, self._sockets
+        shard = self.shard
+        sockets = self._sockets
         pause_ms = 0 if shard.has_more_to_do else shard.next_turn_ms - monotonic_ms()
         sockets.poll(pause_ms if pause_ms > 0 else 0)
-        unread, has_other_input = sockets.unread, sockets.has_other_input
+        unread = sockets.unread
+        has_other_input = sockets.has_other_input
         if has_other_input and sockets.is_ready(self._workers_fd):
             self._workers.drain()
         if unread[_PEERS]:
@@ -179,7 +184,9 @@ class ShardLoop:
         produced. If we read fewer than arrive, replies queue up until their requests have timed
         out, and elections never finish.
         """
-        sockets, size, taken = self._sockets, 0, 0
+        sockets = self._sockets
+        size = 0
+        taken = 0
         until_ms = None
         while (received := sockets.receive(listener)) is not None:
             origin, message = received
@@ -190,7 +197,8 @@ class ShardLoop:
                 self.shard.client_api.handle(listener, origin, message, sockets.proof)
             if not sockets.unread[listener]:
                 return
-            size, taken = size + sum(map(len, message)), taken + 1
+            size = size + sum(map(len, message))
+            taken = taken + 1
             if size >= SHARD_DRAIN_BYTES or taken >= SHARD_DRAIN_MESSAGES:
                 return
             if until_ms is not None and monotonic_ms() >= until_ms:
@@ -292,7 +300,8 @@ class ShardLoop:
         if self._checkpointing or not self._store.checkpoints.is_due(now_ms):
             return
         self._checkpointing = True
-        store, begun = self._store, self._store.checkpoints.begin()
+        store = self._store
+        begun = self._store.checkpoints.begin()
 
         def done(_: object) -> None:
             store.checkpoints.end(begun)

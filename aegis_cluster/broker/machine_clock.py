@@ -48,7 +48,8 @@ class MachineClock:
         steady_ms = self.steady_ms()
         distance_ms = self.read_wall_ms() - steady_ms
         if abs(distance_ms - self._distance_ms) < JUMP_MS or self._has_lasted(distance_ms):
-            self._distance_ms, self._doubted = distance_ms, None
+            self._distance_ms = distance_ms
+            self._doubted = None
         return steady_ms + self._distance_ms
 
     def _has_lasted(self, distance_ms: int) -> bool:

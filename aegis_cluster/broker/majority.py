@@ -44,7 +44,8 @@ def wanted_voters(env: Environment) -> list[NodeId]:
 
 
 def _voters(env: Environment) -> list[NodeId]:
-    partition, table = env.partitions.get(METADATA_LOG), env.table
+    partition = env.partitions.get(METADATA_LOG)
+    table = env.table
     if partition is not None and not is_left_out(table, env.here.node):
         voters = partition.replica.membership.voters
         if voters and partition.replica.log.last_index:
@@ -57,7 +58,8 @@ def _voters(env: Environment) -> list[NodeId]:
 
 
 def _name(env: Environment, node: NodeId) -> str:
-    info, address = env.table.nodes.get(node), env.addresses.get(node)
+    info = env.table.nodes.get(node)
+    address = env.addresses.get(node)
     if info is not None:
         return info.name
     return f"node {node}" if address is None else f"node {node} ({address})"

@@ -64,9 +64,13 @@ class Parts:
         on_metadata: Callable[[], None] | None = None,
         on_client_gone: Callable[..., None] | None = None,
     ) -> None:
-        """Register the work of a part. tick: runs at every tick. jobs: each with its interval in
-        ms. report: returns problems for a status answer. on_client_gone: see
-        `Coordinators.client_gone`."""
+        """Register the work of a part.
+
+        tick: runs at every tick.
+        jobs: each with its interval in ms.
+        report: returns problems for a status answer.
+        on_client_gone: see `Coordinators.client_gone`.
+        """
         for kind, method in (handlers or {}).items():
             invariant(kind.api not in self.handlers, "one part handles a request", api=kind.api)
             self.kinds[kind.api] = kind

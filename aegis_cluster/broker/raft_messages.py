@@ -83,11 +83,9 @@ class RaftMessages:
 
     def receive(self, exchange: Exchange, request: SendRaft) -> None:
         """Handle the Raft messages that another shard has sent in one turn."""
-        sender, parts, partitions = (
-            exchange.client.member,
-            exchange.request.parts,
-            self.env.partitions,
-        )
+        sender = exchange.client.member
+        parts = exchange.request.parts
+        partitions = self.env.partitions
         assert sender is not None, "a peer has greeted"
         self.heard(exchange.client)
         for item in request.messages:

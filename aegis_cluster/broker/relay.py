@@ -33,7 +33,8 @@ def register(env: Environment) -> None:
             else:
                 exchange.reply(reply.fields, reply.parts)
 
-        key, api = PeerKey(NodeId(request.node), ShardId(request.shard)), Api(request.relayed)
+        key = PeerKey(NodeId(request.node), ShardId(request.shard))
+        api = Api(request.relayed)
         env.call_directly(key, api, request.fields, answered, exchange.wait_ms, exchange.parts)
 
     env.parts.register(peer_handlers={Relay: relay})

@@ -53,7 +53,8 @@ class Witness:
 
     def _read(self) -> Marks:
         """A shard that has lost its marks cannot prove its age, and counts as a copy."""
-        disk, version = self._env.store.disk, versions.DISK_MARKS.since
+        disk = self._env.store.disk
+        version = versions.DISK_MARKS.since
         try:
             return read_typed(disk, self._path, kind=MARKS_NAME, version=version, shape=Marks)
         except (FileNotFoundError, CorruptLog):
@@ -113,7 +114,8 @@ class Witness:
             self._marks = self._marks.advanced(env.context.me, env.context.boot_id)
         if self._marks is self._stored:
             return
-        marks, self._is_storing = self._marks, True
+        marks = self._marks
+        self._is_storing = True
 
         def done(is_stored: bool) -> None:
             self._is_storing = False

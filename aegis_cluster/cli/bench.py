@@ -91,7 +91,8 @@ def bench(
       aegis bench --quick --only publish_many --only latency
     """
     if quick:
-        seconds, repeats = QUICK_SECONDS, 1
+        seconds = QUICK_SECONDS
+        repeats = 1
     durabilities = DURABILITIES if durability == "both" else (durability,)
     plan = Plan(seconds, repeats, only, durabilities, partitions)
     for name in durabilities:

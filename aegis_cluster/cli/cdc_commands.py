@@ -107,7 +107,8 @@ async def status(engine: StreamingEngine, feed: str | None) -> Output:
         raise _no_feed(feed, feeds)
     known = await statuses(engine)
     skipped = await skipped_changes(engine)
-    entries, seen = [], " that this user may see" * engine.cluster.metadata.has_acls
+    entries = []
+    seen = " that this user may see" * engine.cluster.metadata.has_acls
     for name in feeds if feed is None else [feed]:
         offsets = await engine.offsets(name)
         records = sum(bounds.high_watermark - bounds.log_start for bounds in offsets.values())

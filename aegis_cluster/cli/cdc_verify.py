@@ -25,7 +25,9 @@ class Steps:
     """Shows the current step on standard error."""
 
     def __init__(self, bars: Bars) -> None:
-        self._bars, self._step, self._said_at = bars, "", time.monotonic()
+        self._bars = bars
+        self._step = ""
+        self._said_at = time.monotonic()
 
     def show(self, progress: VerifyProgress) -> None:
         """Show a step, in the place of the one before."""

@@ -74,8 +74,9 @@ def on_cluster(
 ) -> Callable[[Callable[..., Coroutine[Any, Any, Any]]], Callable[..., None]]:
     """Make a command of a coroutine function: `--bootstrap`, keys, `--timeout` and `--json`.
 
-    with_engine: the open engine is its first argument. with_json: it returns `Output`, which is
-    printed after the engine is closed; a command without this prints by itself.
+    with_engine: the open engine is its first argument.
+    with_json: it returns `Output`, which is printed after the engine is closed; a command without
+        this prints by itself.
     """
 
     def decorate(work: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., None]:

@@ -190,7 +190,8 @@ async def list_streams(
       aegis event list account- --limit 10
     """
     await engine.describe_topic(topic)  # the store would create a topic with a mistyped name
-    store, streams = EventStore(engine, topic), list[StreamInfo]()
+    store = EventStore(engine, topic)
+    streams = list[StreamInfo]()
     while len(streams) != limit:
         size = LIST_PAGE if limit is None else min(LIST_PAGE, limit - len(streams))
         streams += (page := await store.streams(prefix, after=after or "", limit=size))

@@ -101,7 +101,8 @@ def _for_metrics(address: str | None) -> AbstractContextManager[socket.socket | 
 
 def _open(link: str, folder: Path) -> None:
     """By way of a file that only this user can read: all users see the arguments of a browser."""
-    page, quoted = folder / "open.html", html.escape(link)
+    page = folder / "open.html"
+    quoted = html.escape(link)
     page.write_text(
         f'<!doctype html><meta http-equiv="refresh" content="0;url={quoted}">'
         f'<title>Aegis Cluster</title><a href="{quoted}">Open the dashboard</a>\n',

@@ -20,7 +20,10 @@ ANSWER_S: Final = 5.0
 
 
 class Auditor:
-    """One for each process. tasks: their owner ends the sending."""
+    """One for each process.
+
+    tasks: their owner ends the sending.
+    """
 
     def __init__(self, cluster: ClusterClient, tasks: Tasks) -> None:
         self._cluster = cluster

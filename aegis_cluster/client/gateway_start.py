@@ -42,8 +42,12 @@ class GatewayStart:
         return self.arguments.advertised
 
     def tls_context(self, *, asks_clients: bool = True) -> RenewedContext | None:
-        """What a server needs for TLS; None: connections are not encrypted. asks_clients: for
-        their certificates, if the node has authorities for them. Raises `ConfigError`."""
+        """What a server needs for TLS; None: connections are not encrypted.
+
+        asks_clients: for their certificates, if the node has authorities for them.
+
+        Raises `ConfigError`.
+        """
         given = self.arguments
         if not given.certificate:
             return None
@@ -52,7 +56,10 @@ class GatewayStart:
 
 
 def cluster_of(given: GatewayArguments, caller: Caller | None = None) -> ClusterClient:
-    """A gateway's client of the cluster, for the running event loop. caller: for whom it acts."""
+    """A gateway's client of the cluster, for the running event loop.
+
+    caller: for whom it acts.
+    """
     return ClusterClient(
         given.nodes,
         routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,

@@ -20,8 +20,10 @@ PROBE_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The result of `healthy()`, which is true if `ok` is. reason: a sentence that says what is
-    wrong; "" if nothing is."""
+    """The result of `healthy()`, which is true if `ok` is.
+
+    reason: a sentence that says what is wrong; "" if nothing is.
+    """
 
     ok: bool
     reason: str = ""

@@ -22,13 +22,15 @@ POLL_S: Final = 0.02
 
 
 class HomeLoop:
-    """The running event loop, to which an engine and its parts belong."""
+    """The running event loop, to which an engine and its parts belong.
+
+    close: closes the engine; called at the end of the event loop, unless `leave` was called before.
+    is_sending: tells whether messages wait for their outcome.
+    """
 
     def __init__(
         self, close: Callable[[], Coroutine[None, None, None]], is_sending: Callable[[], bool]
     ) -> None:
-        """close: closes the engine; called at the end of the event loop, unless `leave` was called
-        before. is_sending: tells whether messages wait for their outcome."""
         system.notice_fork()
         self._stands: AsyncGenerator[None] | None = None
         self.loop = asyncio.get_running_loop()
@@ -80,7 +82,8 @@ class HomeLoop:
             raise Misuse(
                 "This engine belongs to another event loop, which is still open. Close it there."
             )
-        stands, self._stands = self._stands, None
+        stands = self._stands
+        self._stands = None
         if stands is not None:
             await stands.aclose()
 

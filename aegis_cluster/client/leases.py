@@ -106,8 +106,10 @@ class Lease:
             await is_set_within(self._ended, min(left_s, _LOOK_S))
 
     async def renew(self, *, timeout: Timeout = None) -> None:
-        """Extend the lease. Raises `LeaseLost`, and the errors of `acquire` if no node can
-        decide. timeout: default: its `ttl`."""
+        """Extend the lease. Raises `LeaseLost`, and the errors of `acquire` if no node can decide.
+
+        timeout: default: its `ttl`.
+        """
         self.check()
         if not await self._renewed(self.ttl if timeout is None else arguments.seconds(timeout)):
             self._is_end_known = True
@@ -177,9 +179,9 @@ class Leases:
     ) -> Lease:
         """Acquire the lease for the job `name`.
 
-        ttl: the time after which it ends without a renewal, 5 s to 5 minutes. holder: a name for
-        `aegis cluster status`; a unique suffix is added. wait: wait for the end of another lease,
-        as long as `timeout` allows.
+        ttl: the time after which it ends without a renewal, 5 s to 5 minutes.
+        holder: a name for `aegis cluster status`; a unique suffix is added.
+        wait: wait for the end of another lease, as long as `timeout` allows.
 
         Raises `LeaseHeld`, which names the holder; `OutcomeUnknown` if this process may have got
         the lease, which then ends by itself; `Unavailable` or `NotReady` if no node can decide in
@@ -239,7 +241,8 @@ class PendingLease:
         return await self._kept.__aenter__()
 
     async def __aexit__(self, *raised: object) -> None:
-        kept, self._kept = self._kept, None
+        kept = self._kept
+        self._kept = None
         if kept is not None:
             await kept.__aexit__(*raised)
 

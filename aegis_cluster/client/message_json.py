@@ -79,12 +79,16 @@ def is_wrapped(value: Any) -> bool:
 
 
 def message_to_json(message: ReceivedMessage, *, is_exact: bool = True) -> dict[str, Any]:
-    """All fields of a message, and what a search has decoded. is_exact: False: bytes that are
-    UTF-8 as text."""
+    """All fields of a message, and what a search has decoded.
+
+    is_exact: False: bytes that are UTF-8 as text.
+    """
     stored = message.stored if isinstance(message, FoundMessage) else message
-    key, payload = stored.key, stored.payload
+    key = stored.key
+    payload = stored.payload
     if not is_exact:
-        key, payload = readable(key), readable(payload)
+        key = readable(key)
+        payload = readable(payload)
     fields = {
         "topic": message.topic,
         "partition": message.partition,

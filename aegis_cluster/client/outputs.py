@@ -10,11 +10,14 @@ from aegis_cluster.limits import REPORT_NAMES_MAX, TOPIC_NAME_CHARS_MAX
 
 
 class Outputs:
-    """Gets the topics that this task, and those that it starts, publish to until `close`."""
+    """Gets the topics that this task, and those that it starts, publish to until `close`.
+
+    tell: called once for each topic, in any thread.
+    """
 
     def __init__(self, tell: Callable[[str], None]) -> None:
-        """tell: called once for each topic, in any thread."""
-        self.tell, self.outer = tell, _CURRENT.get()
+        self.tell = tell
+        self.outer = _CURRENT.get()
         while self.outer is not None and self.outer.topics is None:
             self.outer = self.outer.outer
         self.topics: set[str] | None = set()
@@ -34,7 +37,10 @@ _CURRENT: Final[ContextVar[Outputs | None]] = ContextVar("outputs", default=None
 
 
 def note_output(topic: object) -> None:
-    """topic: as a program has given it."""
+    """Tell the current `Outputs` of a topic that the program publishes to.
+
+    topic: as a program has given it.
+    """
     if (outputs := _CURRENT.get()) is None or (known := outputs.topics) is None:
         return
     if isinstance(topic, str) and topic not in known and len(known) < REPORT_NAMES_MAX:

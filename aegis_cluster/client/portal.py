@@ -49,14 +49,16 @@ Method = Callable[Concatenate[Any, P], T]
 
 class Portal:
     """Runs coroutines on an event loop in a separate thread, which an engine shares with all
-    objects that it creates."""
+    objects that it creates.
+
+    parent: the portal whose loop it shares, and keeps open; None: start a loop.
+    """
 
     _working: ClassVar[set[Portal]] = set()
     """The portals of processors and other background work, which goes on without a reference."""
     _owns_loop = False
 
     def __init__(self, parent: Portal | None = None) -> None:
-        """parent: the portal whose loop it shares, and keeps open; None: start a loop."""
         self._parent = parent
         self._close: Callable[[], Awaitable[object]] | None = None
         self.loop: PortalLoop = PortalLoop() if parent is None else parent.loop
@@ -74,7 +76,10 @@ class Portal:
             self.loop.end_soon()
 
     def branch(self, close: Callable[[], Awaitable[object]] | None = None) -> Portal:
-        """A portal for one object. close: called when nothing refers to that portal any more."""
+        """A portal for one object.
+
+        close: called when nothing refers to that portal any more.
+        """
         portal = Portal(self)
         portal._close = close
         return portal
@@ -116,7 +121,8 @@ class Portal:
     def drop_test(self) -> Callable[[], bool]:
         """A function that tells whether the program has dropped the engine. If only background work
         keeps the engine open, the function ends that."""
-        itself, loop = weakref.ref(self), self.loop
+        itself = weakref.ref(self)
+        loop = self.loop
 
         def is_dropped() -> bool:
             working = weakref.WeakSet(Portal._let_go(loop))
@@ -400,7 +406,10 @@ class Read(Generic[T]):
 
 
 def reads(of: Callable[[Any], T]) -> Read[T]:
-    """Turn a property into one that is read on the loop. of: the property of the inner class."""
+    """Turn a property into one that is read on the loop.
+
+    of: the property of the inner class.
+    """
     inner: Any = of
 
     def read(self: Blocking[Any]) -> Any:

@@ -52,7 +52,11 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Consumer:
-    """looks: one for each running instance. end, fault, outputs: what is still to be sent."""
+    """A consumer of this process, on which the reporter reports.
+
+    looks: one for each running instance.
+    end, fault, outputs: what is still to be sent.
+    """
 
     looks: list[Look] = field(default_factory=list)
     end: Report | None = None
@@ -64,24 +68,30 @@ class _Consumer:
 
 
 class Reporter:
-    """The reports of one engine. It belongs to the engine's event loop."""
+    """The reports of one engine. It belongs to the engine's event loop.
+
+    cluster: returns the engine's client; None while the engine is not open.
+    """
 
     def __init__(self, cluster: Callable[[], ClusterClient | None]) -> None:
-        """cluster: returns the engine's client; None while the engine is not open."""
         self._cluster = cluster
         self._consumers: dict[Subject, _Consumer] = {}
         self._tasks = Tasks()
         self._sending: asyncio.Task[None] | None = None
-        self._closing, self._news = asyncio.Event(), asyncio.Event()
+        self._closing = asyncio.Event()
+        self._news = asyncio.Event()
         self._is_unheard = False
 
     @contextmanager
     def running(
         self, subject: Subject, look: Look, failure: Failure | None = None
     ) -> Iterator[None]:
-        """Report a consumer during the block, and then how it has ended. failure: has its error, if
-        the block does not raise that."""
-        consumer, raised = self._of(subject), None
+        """Report a consumer during the block, and then how it has ended.
+
+        failure: has its error, if the block does not raise that.
+        """
+        consumer = self._of(subject)
+        raised = None
         consumer.looks.append(look)
         self._news.set()
         try:
@@ -133,7 +143,8 @@ class Reporter:
         if self._cluster() is None:
             return _Consumer()
         if self._sending is None or self._sending.done():
-            self._closing, self._news = asyncio.Event(), asyncio.Event()
+            self._closing = asyncio.Event()
+            self._news = asyncio.Event()
             # In the context of a job, it would count as work that the handler has left behind.
             self._sending = self._tasks.start_awaited(self._keep_sending(), context=Context())
         return self._consumers.setdefault(subject, _Consumer())
@@ -149,11 +160,15 @@ class Reporter:
                 await is_set_within(self._news, LOOK_S - GAP_S)
 
     async def _send(self, subject: Subject) -> None:
-        consumer, cluster = self._consumers[subject], self._cluster()
+        consumer = self._consumers[subject]
+        cluster = self._cluster()
         if cluster is None or cluster.now() < consumer.refused_until:
             return
         report = _looked(consumer.looks[0]) if consumer.looks else consumer.end
-        end, fault, outputs, now = consumer.end, consumer.fault, consumer.outputs, cluster.now()
+        end = consumer.end
+        fault = consumer.fault
+        outputs = consumer.outputs
+        now = cluster.now()
         if not (report or fault or outputs):
             del self._consumers[subject]
         elif (
@@ -164,7 +179,8 @@ class Reporter:
                 named, report and _fitted(report, subject, cluster), fault, outputs
             )
             if await self._is_taken(cluster, request, consumer):
-                consumer.sent, consumer.sent_at = report, now
+                consumer.sent = report
+                consumer.sent_at = now
                 consumer.end = None if consumer.end is end else consumer.end
                 consumer.fault = None if consumer.fault is fault else consumer.fault
                 consumer.outputs = consumer.outputs[len(outputs) :]
@@ -201,7 +217,10 @@ class Reporter:
 
 
 def fault_of(error: BaseException | str, *, is_fatal: bool = False) -> Fault:
-    """error: an exception, or the reason that a program has given for rejecting a message."""
+    """Describe an error for a report.
+
+    error: an exception, or the reason that a program has given for rejecting a message.
+    """
     if isinstance(error, str):
         return Fault("Rejected", _sentence(error))
     try:

@@ -41,7 +41,8 @@ def has_views(new: NewMessage) -> bool:
 async def apply_edits(new: NewMessage, topic: str, codec: Codec) -> list[str]:
     """Encode the edits of `decoded` and `decoded_key` as the bytes beside them are encoded. Returns
     doubts, which the user has to see. Raises `ValueError` with the end of a sentence."""
-    topic, doubts = new.topic or topic, list[str]()
+    topic = new.topic or topic
+    doubts = list[str]()
     try:
         _check_copies(new)
         for name in ("decoded", "decoded_key"):
@@ -57,7 +58,8 @@ async def apply_edits(new: NewMessage, topic: str, codec: Codec) -> list[str]:
 
 
 def _apply(new: NewMessage, name: str, topic: str, codec: Codec, doubts: list[str]) -> None:
-    is_key, value = name == "decoded_key", getattr(new, name)
+    is_key = name == "decoded_key"
+    value = getattr(new, name)
     data: Any = bytes_of(new.key) if is_key else new.payload
     subject = f"{topic}-key" if is_key else f"{topic}-value"
     if not isinstance(data, bytes):
@@ -120,10 +122,14 @@ def _check_copies(new: NewMessage) -> None:
 
 
 class Partitions:
-    """Chooses the partitions of messages in a topic. describe: finds another topic."""
+    """Chooses the partitions of messages in a topic.
+
+    describe: finds another topic.
+    """
 
     def __init__(self, target: TopicInfo, describe: Callable[[str], Awaitable[TopicInfo]]) -> None:
-        self._name, self._count = target.name, len(target.partitions)
+        self._name = target.name
+        self._count = len(target.partitions)
         self._describe = describe
         self._topics: dict[str, TopicInfo | None] = {target.name: target}
 

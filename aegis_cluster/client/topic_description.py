@@ -7,8 +7,10 @@ from aegis_cluster.wire.descriptions import TopicSettings
 
 @dataclass(frozen=True, slots=True)
 class TopicDescription:
-    """The settings and replicas of a topic. replicas: by partition, the names of the nodes that
-    have it, the preferred leader first."""
+    """The settings and replicas of a topic.
+
+    replicas: by partition, the names of the nodes that have it, the preferred leader first.
+    """
 
     name: str
     partitions: int

@@ -35,16 +35,16 @@ TOPIC_KIND: Final = "topic"
 class TopicConfig(Options):
     """The options of a topic. None means the default, which is given here in brackets.
 
-    partitions: the number of partitions (1). replication_factor: the number of replicas (3, or the
-    number of nodes if that is less). retention: the time for which messages are stored (`"7d"`;
-    `"unlimited"` for events). retention_bytes: the largest size of each partition (`"unlimited"`).
-    compression: how producers without this option compress batches (`"none"`). max_message_size:
-    the largest size of a message (`"1MB"`).
-
+    partitions: the number of partitions (1).
+    replication_factor: the number of replicas (3, or the number of nodes if that is less).
+    retention: the time for which messages are stored (`"7d"`; `"unlimited"` for events).
+    retention_bytes: the largest size of each partition (`"unlimited"`).
+    compression: how producers without this option compress batches (`"none"`).
+    max_message_size: the largest size of a message (`"1MB"`).
     cleanup: (`"delete"`) removes messages older than `retention`, `"compact"` keeps the latest
-    message of each key, whatever its age, and `"compact,delete"` does both. In a compacted topic
-    every message has a key. A message with the payload None, a tombstone, deletes its key, and is
-    itself removed after `tombstone_retention` (`"1d"`), so that readers see it.
+        message of each key, whatever its age, and `"compact,delete"` does both. In a compacted
+        topic every message has a key. A message with the payload None, a tombstone, deletes its
+        key, and is itself removed after `tombstone_retention` (`"1d"`), so that readers see it.
     """
 
     partitions: int | None = option(integer(1, WHOLE_MAX))

@@ -19,9 +19,12 @@ if TYPE_CHECKING:
 
 
 class KeyUsers(NamedTuple):
-    """Who can reach a cluster with keys. users: the owners of its clients' keys. host: an address
-    from which a request has just come. has_secret: whoever has the cluster's secret administers
-    it."""
+    """Who can reach a cluster with keys.
+
+    users: the owners of its clients' keys.
+    host: an address from which a request has just come.
+    has_secret: whoever has the cluster's secret administers it.
+    """
 
     users: Collection[str]
     host: str
@@ -46,7 +49,8 @@ def change_rules(
     """
     for rule in added:
         check_rule(rule)
-    rules, staying = table.acls.rules, set(added)
+    rules = table.acls.rules
+    staying = set(added)
     new = tuple(rule for rule in dict.fromkeys(added) if rule not in rules)
     gone = tuple(rule for rule in dict.fromkeys(removed) if rule in rules and rule not in staying)
     if not new and not gone:

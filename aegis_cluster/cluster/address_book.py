@@ -16,8 +16,9 @@ from aegis_cluster.wire.descriptions import NodeInfo
 
 
 class AddressBook(msgspec.Struct, frozen=True):
-    """The addresses that a node remembers. name: that of the node that keeps it.
+    """The addresses that a node remembers.
 
+    name: that of the node that keeps it.
     listed: the addresses of other nodes that its file had.
     nodes: all that it has heard of, itself and removed ones too; None: the address is unknown.
     voters: those that should vote on the cluster view; empty before release 0.3 is finalized.
@@ -53,8 +54,11 @@ def at_start(
     peers: Sequence[NodeAddress],
     join: Sequence[NodeAddress],
 ) -> AddressBook:
-    """Return the book with which a node starts. peers: node n is at position n - 1. join: addresses
-    of any nodes."""
+    """Return the book with which a node starts.
+
+    peers: node n is at position n - 1.
+    join: addresses of any nodes.
+    """
     listed = tuple(other for other in dict.fromkeys([*peers, *join]) if other != address)
     nodes: dict[NodeId, NodeAddress | None] = {
         NodeId(number): peer for number, peer in enumerate(peers, start=1)

@@ -70,8 +70,11 @@ def register_node(
     table: MetadataTable, info: NodeInfo, noted: int = versions.FIRST
 ) -> RegisterNode | ReplaceMember | None:
     """Return the command that registers a node, or None if the table already has the same data.
+
     noted: the release of the node's data, for a node that has not read the table yet.
-    Raises `WrongCluster` for a node that was removed."""
+
+    Raises `WrongCluster` for a node that was removed.
+    """
     if info.node in table.removed:
         raise was_removed(table.removed[info.node])
     if not versions.may_write(versions.RACKS, max(table.release, noted)):
@@ -112,7 +115,7 @@ def create_topic(
     """Choose logs and replicas for a new topic. `None` means the default.
 
     founders: number of nodes that the cluster began with. They count for the default even before
-    they register; a topic created during the first start would otherwise keep too few replicas.
+        they register; a topic created during the first start would otherwise keep too few replicas.
     down: nodes that cannot be reached now, or whose disk is full.
 
     Raises `InvalidTopic`, `TopicExists`, `NotEnoughReplicas`, `NotReady`.
@@ -163,9 +166,12 @@ def alter_topic(
     Returns None if nothing would change, so that a repeated request succeeds. Leaders then move
     their partitions to the new members, one at a time.
 
-    changes: fields of `TopicSettings`. down: as in `create_topic`. must_keep: raise `Forbidden` if
-    the topic would keep less. Raises `TopicNotFound`, `InvalidTopic`, `NotEnoughReplicas`;
-    `PeerViolation` for an unknown setting.
+    changes: fields of `TopicSettings`.
+    down: as in `create_topic`.
+    must_keep: raise `Forbidden` if the topic would keep less.
+
+    Raises `TopicNotFound`, `InvalidTopic`, `NotEnoughReplicas`; `PeerViolation` for an unknown
+    setting.
     """
     info = _users(table, name)
     settings = settings_with(info.settings, changes)
@@ -268,8 +274,10 @@ def internal_topic(
     """Create one of the cluster's own topics on first use. Returns None if it exists.
 
     founders: number of nodes that the cluster began with; 0 if the controller joined later and does
-    not know. The topic is created only when enough nodes have registered, because it would
-    otherwise keep too few replicas. Raises `InvalidTopic`, `NotReady`.
+        not know. The topic is created only when enough nodes have registered, because it would
+        otherwise keep too few replicas.
+
+    Raises `InvalidTopic`, `NotReady`.
     """
     if name not in INTERNAL_TOPICS:
         raise InvalidTopic(f"{name!r} is not one of the cluster's own topics.")
@@ -291,7 +299,10 @@ def internal_topic(
 
 
 def delete_topic(table: MetadataTable, name: str, seen_term: int = 0) -> DeleteTopic:
-    """Delete a user's topic. seen_term: the highest known term of its partitions."""
+    """Delete a user's topic.
+
+    seen_term: the highest known term of its partitions.
+    """
     info = _users(table, name)
     if name == SCHEMAS_TOPIC:
         raise InvalidTopic(
@@ -329,8 +340,8 @@ def assign_replicas(
 class Running(NamedTuple):
     """The program of one process.
 
-    newest: the newest protocol that it speaks, which is the number of its release. program: its
-    version.
+    newest: the newest protocol that it speaks, which is the number of its release.
+    program: its version.
     """
 
     newest: int
@@ -345,8 +356,11 @@ def finalize(
 ) -> Finalize | None:
     """Finalize the cluster at a release, so that no node can go back to an older one.
 
-    Returns None if that is already done. running: the processes of each node, by shard; None for
-    one that does not reply. without: names of nodes that need not reply.
+    Returns None if that is already done.
+
+    running: the processes of each node, by shard; None for one that does not reply.
+    without: names of nodes that need not reply.
+
     Raises `NotReady`, `UnsupportedVersion`.
     """
     if table.release >= release:

@@ -40,8 +40,9 @@ class Seen(NamedTuple):
 class Marks(msgspec.Struct, frozen=True):
     """What one shard stores.
 
-    own: its last mark of each run, the oldest first. forgotten: the number of the last mark that is
-    no longer among them. seen: the oldest first.
+    own: its last mark of each run, the oldest first.
+    forgotten: the number of the last mark that is no longer among them.
+    seen: the oldest first.
     """
 
     own: tuple[Mark, ...] = ()

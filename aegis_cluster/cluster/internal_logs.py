@@ -48,7 +48,10 @@ def _widest(table: MetadataTable) -> int:
 
 def keepers(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[NodeId]:
     """Return the nodes that should vote on `__cluster` and on the cluster view: the oldest of each
-    rack in turn. first: nodes that count even if they have not registered yet."""
+    rack in turn.
+
+    first: nodes that count even if they have not registered yet.
+    """
     racks = {info.node: info.rack for info in table.holders()}
     racks |= {node: "" for node in first if node not in table.nodes and node not in table.removed}
     taken: Counter[str] = Counter()
@@ -66,7 +69,9 @@ def is_left_out(table: MetadataTable, node: NodeId) -> bool:
 
 
 def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Member]:
-    """Return the members that `__cluster/0` should have. now: its voters and learners.
+    """Return the members that `__cluster/0` should have.
+
+    now: its voters and learners.
 
     A single voter gets no second one without a third, because then both would have to be alive.
     """
@@ -85,7 +90,8 @@ def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Memb
 def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
     """Yield the own topics that should have another number of replicas, each with that number."""
     nodes = len(table.holders())
-    size, widest = size_for(table, nodes), min(nodes, _widest(table))
+    size = size_for(table, nodes)
+    widest = min(nodes, _widest(table))
     for topic in [table.topics[name] for name in sorted(table.own_topics)] if nodes else ():
         counts = {len(partition.replicas) for partition in topic.partitions}
         if topic.name in INTERNAL_TOPICS:

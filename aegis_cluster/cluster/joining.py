@@ -34,7 +34,8 @@ def admitted(
 ) -> NodeInfo:
     """Return the node with its id. Raises `ConfigError`, `UnsupportedVersion`.
 
-    running: the nodes that answer. reserved: ids of nodes that may not have registered yet.
+    running: the nodes that answer.
+    reserved: ids of nodes that may not have registered yet.
     unstarted: the founders that never have.
     """
     if not versions.may_write(versions.MOVES, table.release):

@@ -21,7 +21,10 @@ BASE_MAX: Final = 2**30
 
 
 def base_after(table: MetadataTable, deleted: TopicInfo, seen_term: int) -> int:
-    """Return the base for new topics. seen_term: the highest known term of the deleted one."""
+    """Return the base for new topics.
+
+    seen_term: the highest known term of the deleted one.
+    """
     recoveries = filter(None, (table.recoveries.get(each.log_id) for each in deleted.partitions))
     term = max([seen_term, *(recovery.term for recovery in recoveries)])
     base = max(table.epoch_base, deleted.epoch_base + term + UNSEEN_TERMS)

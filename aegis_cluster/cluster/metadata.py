@@ -66,7 +66,10 @@ class AlterTopic(Command, frozen=True, tag="alter_topic"):
 
 
 class DeleteTopic(Command, frozen=True, tag="delete_topic"):
-    """Deletes a topic. epoch_base: for later ones, see `leader_epochs`; 0 leaves it as it is."""
+    """Deletes a topic.
+
+    epoch_base: for later ones, see `leader_epochs`; 0 leaves it as it is.
+    """
 
     name: str
     epoch_base: int = 0
@@ -149,8 +152,11 @@ class RemoveNode(Command, frozen=True, tag="remove_node"):
 
 
 class MoveReplicas(Command, frozen=True, tag="move_replicas"):
-    """Begins and ends moves. begun: partitions with their new members. ended: logs that have their
-    members by now."""
+    """Begins and ends moves.
+
+    begun: partitions with their new members.
+    ended: logs that have their members by now.
+    """
 
     begun: tuple[Placement, ...]
     ended: tuple[LogId, ...] = ()
@@ -163,8 +169,10 @@ class SetRebalancing(Command, frozen=True, tag="set_rebalancing"):
 
 
 class SetMoveRate(Command, frozen=True, tag="set_move_rate"):
-    """Throttles moves. rate: bytes per second and node; 0 for the default. It ends with the last
-    move."""
+    """Throttles moves.
+
+    rate: bytes per second and node; 0 for the default. It ends with the last move.
+    """
 
     rate: int
     version = versions.MOVES.since
@@ -174,7 +182,7 @@ class Recovery(NamedTuple):
     """A log goes on from the replica of `member`, in `term`, and from `next_offset` at least.
 
     lost_ms, first_producer: the time and the next producer id when the log may last have lost
-    frames; 0 if it never has.
+        frames; 0 if it never has.
     """
 
     log_id: LogId
@@ -186,7 +194,10 @@ class Recovery(NamedTuple):
 
 
 class Recover(Command, frozen=True, tag="recover"):
-    """Logs go on without their majorities. moved: partitions that get other members for it."""
+    """Logs go on without their majorities.
+
+    moved: partitions that get other members for it.
+    """
 
     recoveries: tuple[Recovery, ...]
     moved: tuple[Placement, ...]

@@ -338,7 +338,10 @@ class MetadataTable:
         self.put_topic(altered, added if settings == info.settings else altered.partitions)
 
     def put_topic(self, info: TopicInfo, changed: Collection[PartitionInfo]) -> None:
-        """Add or replace a topic. changed: its partitions that are new or different."""
+        """Add or replace a topic.
+
+        changed: its partitions that are new or different.
+        """
         before = self.topics[info.name].partitions if info.name in self.topics else ()
         if before:
             self._count_topic(self.topics[info.name], -1)
@@ -403,7 +406,8 @@ class MetadataTable:
         A topic with many partitions is split over several pieces. `TableLoader` reads them.
         """
         now = self.copy()
-        topics, acls = now.topic_slices(), _acls_to_pieces(now.acls)
+        topics = now.topic_slices()
+        acls = _acls_to_pieces(now.acls)
         return write_slices(now, SLICE_ENTRIES, topics=topics, rights=acls)
 
     def topic_slices(self) -> Iterator[list[Any]]:
@@ -413,7 +417,8 @@ class MetadataTable:
             for piece in _topic_pieces(topic):
                 if run and size + len(piece.partitions) > SLICE_ENTRIES:
                     yield ["topics", *map(topic_to_fields, run)]
-                    run, size = [], 0
+                    run = []
+                    size = 0
                 run.append(piece)
                 size += len(piece.partitions)
         yield ["topics", *map(topic_to_fields, run)]

@@ -89,7 +89,9 @@ def change_node(
     """
     require_finalized(table)
     info = node_named(table, name)
-    node, name, state = info.node, info.name, table.state_of(info.node)
+    node = info.node
+    name = info.name
+    state = table.state_of(info.node)
     if node in table.removed:
         if act == "decommission":
             return None
@@ -152,7 +154,8 @@ def _check_others_lead(table: MetadataTable, drained: NodeInfo, *, force: bool) 
 def check_can_leave(table: MetadataTable, node: NodeId, plan: Plan, up: Container[NodeId]) -> None:
     """Raise `NotEnoughReplicas` if a replica cannot leave the node. A partition that merely elects
     its leader is no reason."""
-    name, stuck = table.nodes[node].name, []
+    name = table.nodes[node].name
+    stuck = []
     for log_id, why in plan.blocked.items():
         placed = table.partition_of(log_id)
         assert placed is not None, "the plan is of this table"
@@ -198,10 +201,14 @@ def set_rate(table: MetadataTable, rate: int) -> SetMoveRate | None:
 
 
 def take_back(table: MetadataTable, away_from: NodeId | None = None) -> MoveReplicas | None:
-    """Send running moves back, as far as their nodes stay. away_from: only those off this node."""
+    """Send running moves back, as far as their nodes stay.
+
+    away_from: only those off this node.
+    """
     back = []
     for log_id, origin in sorted(table.moves.items()):
-        now, members = replicas_of(table, log_id), _way_back(table, log_id)
+        now = replicas_of(table, log_id)
+        members = _way_back(table, log_id)
         leaves = {member.node for member in origin} - {member.node for member in now}
         if members not in ((), now) and (away_from is None or away_from in leaves):
             back.append(Placement(log_id, members))
@@ -219,7 +226,10 @@ def _way_back(table: MetadataTable, log_id: LogId) -> tuple[Member, ...]:
 
 
 class Reassignment(NamedTuple):
-    """The decision about a reassignment. results: as in `Reassigned`."""
+    """The decision about a reassignment.
+
+    results: as in `Reassigned`.
+    """
 
     command: MoveReplicas | None
     results: list[list[str]]

@@ -62,7 +62,8 @@ def resize(
     """
     if all(len(partition.replicas) == replicas for partition in topic.partitions):
         return ()
-    resized, leaderless = _Topic(table, replicas, down), []
+    resized = _Topic(table, replicas, down)
+    leaderless = []
     for partition in topic.partitions:
         held = partition.replicas
         if len(held) <= replicas:
@@ -83,7 +84,10 @@ def rack_of(table: MetadataTable, node: NodeId) -> str | NodeId:
 
 
 class _Tally:
-    """Counts the replicas, or the leaders, of one topic. others: those of the whole cluster."""
+    """Counts the replicas, or the leaders, of one topic.
+
+    others: those of the whole cluster.
+    """
 
     def __init__(self, table: MetadataTable, others: Counter[Member]) -> None:
         self.nodes: Counter[NodeId] = Counter()
@@ -117,7 +121,11 @@ class _Tally:
 
 
 class _Draft(NamedTuple):
-    """The replicas of a partition so far. fixed: so many stay. pool: where others may be."""
+    """The replicas of a partition so far.
+
+    fixed: so many stay.
+    pool: where others may be.
+    """
 
     partition: PartitionInfo
     replicas: list[Member]
@@ -135,9 +143,11 @@ class _Topic:
     def __init__(self, table: MetadataTable, replicas: int, down: Container[NodeId]) -> None:
         self.members = _members(table, replicas)
         self.fit = {member for member in self.members if member.node not in down}
-        self._table, self._replicas = table, replicas
+        self._table = table
+        self._replicas = replicas
         self._ranks = {member: rank for rank, member in enumerate(self.members)}
-        self._leads, self._holds = _Tally(table, table.leads), _Tally(table, table.holds)
+        self._leads = _Tally(table, table.leads)
+        self._holds = _Tally(table, table.holds)
         self._heirs: Counter[tuple[Member, Member]] = Counter()
         """How often a follower is the first after a leader, and so takes over from it."""
         self._pairs: Counter[tuple[Member, Member]] = Counter()
@@ -153,7 +163,10 @@ class _Topic:
     def keep(
         self, partition: PartitionInfo, members: Sequence[Member], pool: Sequence[Member] = ()
     ) -> None:
-        """Fix the first replicas of a partition. pool: where further ones may be."""
+        """Fix the first replicas of a partition.
+
+        pool: where further ones may be.
+        """
         self._drafts[partition.log_id] = _Draft(partition, [*members], len(members), pool)
         self._leads.add(partition, members[0])
         for member in members:
@@ -186,7 +199,9 @@ class _Topic:
         return tuple(p._replace(replicas=(*self._drafts[p.log_id].replicas,)) for p in partitions)
 
     def _fill(self, draft: _Draft) -> None:
-        partition, replicas, leader = draft.partition, draft.replicas, draft.replicas[0]
+        partition = draft.partition
+        replicas = draft.replicas
+        leader = draft.replicas[0]
 
         while len(replicas) < self._replicas:
             able = _least(draft.free(), self._is_unfit, self._crowd(replicas))

@@ -39,8 +39,11 @@ NEAR: Final = 2
 
 
 class Facts(NamedTuple):
-    """What the metadata does not know. sizes: of the logs that have a leader. room: the bytes that
-    each node which answers can still take."""
+    """What the metadata does not know.
+
+    sizes: of the logs that have a leader.
+    room: the bytes that each node which answers can still take.
+    """
 
     sizes: Mapping[LogId, int]
     room: Mapping[NodeId, int]
@@ -60,8 +63,11 @@ class Step(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """A plan of moves. blocked: the logs that have to leave a node and cannot, each with the
-    reason. leaderless: those of them that lack a leader."""
+    """A plan of moves.
+
+    blocked: the logs that have to leave a node and cannot, each with the reason.
+    leaderless: those of them that lack a leader.
+    """
 
     steps: list[Step]
     blocked: dict[LogId, str]
@@ -114,7 +120,9 @@ class _Layout:
         ]
         self._topic_of = {log_id: topic for topic in self._topics for log_id in topic.logs}
         self.replicas = {log_id: list(members) for log_id, members in logs.items()}
-        self._table, self._sizes, self._room = table, sizes, room
+        self._table = table
+        self._sizes = sizes
+        self._room = room
         self._racks = {node: rack_of(table, node) for node in table.nodes}
         self._members = {info.node: info.member for info in table.holders()}
         self._even = [node for node in self._members if node in room and table.may_lead(node)]
@@ -300,8 +308,8 @@ class _Layout:
     ) -> None:
         """Shift load from the fullest nodes to the emptiest, while that makes them more even.
 
-        shift: does it once, and takes out of the candidates what it has tried. slack: the
-        difference that counts as even, unless it is the usual share.
+        shift: does it once, and takes out of the candidates what it has tried.
+        slack: the difference that counts as even, unless it is the usual share.
         """
         slack = slack or self._slack(load)
         has_shifted = any(self._uneven(load, slack))
@@ -377,7 +385,8 @@ class _Layout:
 
     def _swap_bytes(self, logs: list[LogId], full: NodeId, empty: NodeId) -> bool:
         """Exchange a log for a clearly smaller one of its topic, which so stays as it is spread."""
-        gap, weight_of = self._bytes[full] - self._bytes[empty], self._weights.__getitem__
+        gap = self._bytes[full] - self._bytes[empty]
+        weight_of = self._weights.__getitem__
         offers: defaultdict[LogId, list[LogId]] = defaultdict(list)  # by their topic's first log
         for other in sorted(self._movable(empty), key=weight_of):
             if self._may_move(other, empty, full):

@@ -50,15 +50,15 @@ PER_LEAP: Final = 1_000
 
 def recover(table: MetadataTable, choices: Iterable[Choice], now_ms: int) -> Recover | None:
     """Return the command for these choices; None if all are stored already. Raises `Refused`."""
-    recoveries, moved = [], []
+    recoveries = []
+    moved = []
     for choice in {choice.log: choice for choice in choices}.values():
-        located, last = table.partition_of(choice.log), table.recoveries.get(choice.log)
+        located = table.partition_of(choice.log)
+        last = table.recoveries.get(choice.log)
         if located is None or (last and (last.member, last.term) == (choice.member, choice.term)):
             continue
-        name, node = (
-            f"{located[0].name}/{located[1].partition}",
-            table.nodes.get(choice.member.node),
-        )
+        name = f"{located[0].name}/{located[1].partition}"
+        node = table.nodes.get(choice.member.node)
         if node is None or node.member != choice.member:
             raise Refused(
                 f"The node that was chosen for {name} has changed. Run the command again."
@@ -94,7 +94,8 @@ def new_start(
     The leap follows the time of day. So a second recovery from the same old table, after the first
     survivor was lost too, passes what that one has handed out.
     """
-    table, leap = old.copy(), max(LEAP_MIN, now_ms // 1_000)
+    table = old.copy()
+    leap = max(LEAP_MIN, now_ms // 1_000)
     table.index = LogIndex(table.index + leap * PER_LEAP)
     table.next_log_id = LogId(table.next_log_id + leap)
     table.next_producer_id = ProducerId(table.next_producer_id + leap * PER_LEAP**2)
@@ -111,7 +112,8 @@ def new_start(
         for node in [node for node, state in table.states.items() if state is NodeState.LEAVING]:
             apply(SetNodeState(node, NodeState.ACTIVE))
     apply(recover(table, choices, now_ms))
-    moved, orphans = [], []
+    moved = []
+    orphans = []
     for name, topic in sorted(table.topics.items()):
         for _, log_id, replicas in topic.partitions:
             left = tuple(member for member in replicas if member.node in table.nodes)

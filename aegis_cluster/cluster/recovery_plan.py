@@ -57,7 +57,10 @@ class Held(NamedTuple):
 
 
 class Survivors:
-    """What the nodes that answer have. surveys: those of each node's shards, in their order."""
+    """What the nodes that answer have.
+
+    surveys: those of each node's shards, in their order.
+    """
 
     def __init__(self, surveys: Iterable[tuple[NodeInfo, Sequence[Survey]]]) -> None:
         self.nodes: dict[Member, NodeInfo] = {}
@@ -67,7 +70,8 @@ class Survivors:
         self.positions: defaultdict[LogId, int] = defaultdict(int)
         self.is_ready = True
         for info, shards in surveys:
-            self.nodes[info.member], self.indexes[info.member] = info, shards[0].index
+            self.nodes[info.member] = info
+            self.indexes[info.member] = shards[0].index
             for survey in shards:
                 self.is_ready &= survey.is_ready
                 for replica in survey.replicas:
@@ -88,7 +92,10 @@ class Survivors:
         return any(each.is_serving and each.term >= term for _, each in self.logs[log_id])
 
     def has_majority(self, log_id: LogId, founders: Collection[Member] = ()) -> bool:
-        """Whether the log has a leader, or can elect one. founders: for a log that nobody has."""
+        """Whether the log has a leader, or can elect one.
+
+        founders: for a log that nobody has.
+        """
         if any(replica.is_led for _, replica in self.logs[log_id]):
             return True
         best = self.best(log_id)
@@ -99,8 +106,11 @@ class Survivors:
         return len((self.nodes.keys() - damaged) & {*voters}) >= quorum_size(len(voters))
 
     def has_all(self, log_id: LogId, wanted: Collection[Member]) -> bool:
-        """Whether the best replica must have all that was committed. wanted: the members that the
-        log should have; if these are on other nodes, it may have changed its voters unnoticed."""
+        """Whether the best replica must have all that was committed.
+
+        wanted: the members that the log should have; if these are on other nodes, it may have
+            changed its voters unnoticed.
+        """
         best = self.best(log_id)
         if best is None or is_leap(best.replica.last_term, self.term(log_id)):
             return False
@@ -134,8 +144,9 @@ class Survivors:
 class Step(NamedTuple):
     """How one partition goes on.
 
-    end_offset, time_ms: of the chosen replica; see `Surveyed`. is_empty: no replica with a frame is
-    left. missing: the members that have no intact replica that answers.
+    end_offset, time_ms: of the chosen replica; see `Surveyed`.
+    is_empty: no replica with a frame is left.
+    missing: the members that have no intact replica that answers.
     """
 
     name: TopicPartition
@@ -148,10 +159,11 @@ class Step(NamedTuple):
 
 @dataclass(slots=True)
 class Plan:
-    """A plan of a recovery. source, start: for `__cluster`, if it has lost its majority.
+    """A plan of a recovery.
 
-    left: partitions without a majority that cannot go on, each with the reason. forgotten: replicas
-    of topics that the surviving metadata does not have.
+    source, start: for `__cluster`, if it has lost its majority.
+    left: partitions without a majority that cannot go on, each with the reason.
+    forgotten: replicas of topics that the surviving metadata does not have.
     """
 
     table: MetadataTable
@@ -181,9 +193,12 @@ class Plan:
 
 
 class RecoveryOptions(NamedTuple):
-    """The operator's options. only: the logs to look at; None for all. allows_empty: a partition
-    without any replica may begin again. skip: so many offsets are left out where records may be
-    lost."""
+    """The operator's options.
+
+    only: the logs to look at; None for all.
+    allows_empty: a partition without any replica may begin again.
+    skip: so many offsets are left out where records may be lost.
+    """
 
     only: Collection[LogId] | None = None
     allows_empty: bool = False
@@ -193,7 +208,10 @@ class RecoveryOptions(NamedTuple):
 def make_plan(
     table: MetadataTable, survivors: Survivors, source: Member, wishes: RecoveryOptions
 ) -> Plan:
-    """Plan a recovery. table: that of `source`, the node with the newest one."""
+    """Plan a recovery.
+
+    table: that of `source`, the node with the newest one.
+    """
     plan = Plan(table, survivors, source)
     if not survivors.has_majority(METADATA_LOG):
         answering = {member.node for member in survivors.nodes}
@@ -220,8 +238,11 @@ def make_plan(
 def _add(
     plan: Plan, name: TopicPartition, partition: PartitionInfo, wishes: RecoveryOptions
 ) -> None:
-    table, survivors, log_id = plan.table, plan.survivors, partition.log_id
-    held, best = survivors.logs[log_id], survivors.best(log_id)
+    table = plan.table
+    survivors = plan.survivors
+    log_id = partition.log_id
+    held = survivors.logs[log_id]
+    best = survivors.best(log_id)
     is_empty = best is None or not best.replica.last_index
     member = _empty_member(plan, partition) if best is None else best.member
     if member is None:

@@ -70,14 +70,19 @@ def slice_fields(table: Any) -> dict[str, dict[str, Declaration]]:
 
 
 def write_slices(table: Any, rows_max: int, **own: Iterator[list[Any]]) -> Iterator[list[Any]]:
-    """Yield the slices in the order of the fields. own: those that have another form."""
+    """Yield the slices in the order of the fields.
+
+    own: those that have another form.
+    """
     for kind, members in slice_fields(table.__class__).items():
         if kind in own:
             yield from own[kind]
             continue
         if all(getattr(table, name) == declared.default for name, declared in members.items()):
             continue
-        head, rows, size = [kind], [], rows_max
+        head = [kind]
+        rows = []
+        size = rows_max
         for name, declared in members.items():
             value = getattr(table, name)
             if declared.rows:

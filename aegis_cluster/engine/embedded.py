@@ -44,7 +44,11 @@ system.after_fork(_OPEN.clear)
 
 
 class EmbeddedNode:
-    """The node of `StreamingEngine.open`. Belongs to one event loop."""
+    """The node of `StreamingEngine.open`. Belongs to one event loop.
+
+    kafka: the address at which it also serves Kafka clients, with these settings.
+    is_dropped: whether nothing refers to its engine any more, which then closes itself.
+    """
 
     def __init__(
         self,
@@ -54,8 +58,6 @@ class EmbeddedNode:
         settings: KafkaSettings,
         is_dropped: Callable[[], bool],
     ) -> None:
-        """kafka: the address at which it also serves Kafka clients, with these settings.
-        is_dropped: whether nothing refers to its engine any more, which then closes itself."""
         system.require_nodes()
         self._directory = directory
         self.path = os.path.realpath(os.path.expanduser(directory))
@@ -152,7 +154,8 @@ class EmbeddedNode:
         self._ended.set()
 
     def _end_gateway(self) -> None:
-        gateway, self._gateway = self._gateway, None
+        gateway = self._gateway
+        self._gateway = None
         if gateway is not None:
             gateway.close()
 

@@ -78,7 +78,8 @@ class SharedDirectory:
         self._folder = Path(self.path, SHARED_NAME)
         self._asyncio = asyncio.get_running_loop()
         self._thread: threading.Thread | None = None
-        self._has_server, self._ends = threading.Event(), threading.Event()
+        self._has_server = threading.Event()
+        self._ends = threading.Event()
         self._socket_path = contextlib.ExitStack()
         self._opened: os.stat_result | None = None
         """The directory that was at the path when this engine opened it."""

@@ -54,7 +54,10 @@ class AggregateRoot:
         return self._recorded
 
     def saved(self, version: int) -> None:
-        """Note that the recorded events are stored. version: that of the last one."""
+        """Note that the recorded events are stored.
+
+        version: that of the last one.
+        """
         self.recorded.clear()
         self.version = version
 

@@ -28,7 +28,10 @@ SHARED_BYTES: Final = 32 * KIB
 
 @dataclass(slots=True)
 class Write:
-    """What an append asks of one stream. size: about that of its records in a batch."""
+    """What an append asks of one stream.
+
+    size: about that of its records in a batch.
+    """
 
     partition: int
     append: StreamAppend
@@ -37,7 +40,10 @@ class Write:
 
 
 class Call:
-    """One append, from its call until its result. partitions: how many its store has."""
+    """One append, from its call until its result.
+
+    partitions: how many its store has.
+    """
 
     def __init__(
         self,
@@ -66,7 +72,10 @@ class Call:
 
 @dataclass(slots=True)
 class Part:
-    """The batch of one partition. ranks: see `Annotation`."""
+    """The batch of one partition.
+
+    ranks: see `Annotation`.
+    """
 
     streams: list[StreamAppend] = field(default_factory=list)
     records: list[Row] = field(default_factory=list)
@@ -119,7 +128,8 @@ class Group:
 
     def chain(self, call: Call) -> bool:
         """Add the next append to the stream of the last one, if possible."""
-        last, write = self.calls[-1], call.writes[0]
+        last = self.calls[-1]
+        write = call.writes[0]
         is_alike = len(call.writes) == 1 and call.needs_transaction == last.needs_transaction
         if not is_alike or len(last.writes) > 1 or call.is_alone or not self.fits(call):
             return False
@@ -133,7 +143,8 @@ class Group:
         part.records += write.records
         part.size += write.size
         self.calls.append(call)
-        call.group, self.has_chains = self, True
+        call.group = self
+        self.has_chains = True
         return True
 
     def results(self, answers: Mapping[int, events.Appended]) -> Iterator[list[Appended]]:
@@ -146,7 +157,8 @@ class Group:
         for call in self.calls:
             results = []
             for write in call.writes:
-                name, count = write.append.stream, len(write.records)
+                name = write.append.stream
+                count = len(write.records)
                 if count and write.append.marks is None:
                     first, offset = starts[name]
                     starts[name] = first + count, offset + count

@@ -97,7 +97,8 @@ class AppendQueue:
             return
         self._opening = opened = asyncio.Event()
         try:
-            partitions, now = len((await find(deadline)).partitions), self._loop.time()
+            partitions = len((await find(deadline)).partitions)
+            now = self._loop.time()
             until = now + min(FIRST_STAMPS_S, (deadline - now) / 2)
             await self.link.learn_stamps(partitions, until)
             self._has_stamps = True
@@ -137,7 +138,8 @@ class AppendQueue:
 
     def _remove(self, call: Call) -> None:
         self._ready[call.needs_transaction].pop(call, None)
-        writes, call.writes = call.writes, ()
+        writes = call.writes
+        call.writes = ()
         for write in writes:
             calls = self._streams[write.append.stream]
             calls.remove(call)
@@ -176,7 +178,8 @@ class AppendQueue:
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._is_woken, now = False, self._loop.time()
+        now = self._loop.time()
+        self._is_woken = False
         for ready, in_flight in zip(self._ready, self._in_flight, strict=True):
             if not ready:
                 continue
@@ -187,7 +190,8 @@ class AppendQueue:
                 self._start(list(ready))
 
     def _start(self, calls: Iterable[Call]) -> None:
-        now, shared = self._loop.time(), dict[int, Group]()
+        now = self._loop.time()
+        shared = dict[int, Group]()
         for call in calls:
             del self._ready[call.needs_transaction][call]
             if call.future.done():

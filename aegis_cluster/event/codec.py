@@ -56,7 +56,8 @@ _metadata_of: Final = attrgetter("metadata")
 def to_rows(stream: str, events: Sequence[Event], keys: SubjectKeys | None = None) -> list[Row]:
     """Encode events as the records of one append to a stream. Raises `UnsupportedPayload`,
     `MessageTooLarge`, `SubjectErased`, `Misuse`."""
-    key, now_ms = stream.encode(), int(time.time() * 1000)
+    key = stream.encode()
+    now_ms = int(time.time() * 1000)
     rows: list[Row] = []
     for event in events:
         value, headers = _encoded(event, keys)
@@ -74,7 +75,8 @@ def ids_of(stream: str, events: Sequence[Event]) -> bytes:
 
 def checked_size(records: Sequence[Row], info: TopicInfo) -> int:
     """Return the approximate size of a batch with these records. Raises `MessageTooLarge`."""
-    limit, together = info.settings.max_message_bytes, 0
+    limit = info.settings.max_message_bytes
+    together = 0
     for _, key, value, headers in records:
         size = len(key or b"") + len(value or b"")
         for _, content in headers:
@@ -191,7 +193,8 @@ def _decrypt(
 ) -> None:
     data = None if keys is None else keys.decrypt(subject, event.event_id, value)
     if keys is None or data is None:
-        event.data, event._types = ERASED, None
+        event.data = ERASED
+        event._types = None
         return
     sealed = [(PAYLOAD_HEADER, mark) for name, mark in headers if name == SEALED_HEADER]
     if types := dict(headers).get(SEALED_TYPES_HEADER):
@@ -205,18 +208,26 @@ def events_of(
     wanted: Callable[[str], bool] | None = None,
     keys: SubjectKeys | None = None,
 ) -> list[Event]:
-    """Decode the events of one batch, with the versions from its annotation. wanted: whether to
-    return the events of a stream. Raises `CorruptRecord`."""
+    """Decode the events of one batch, with the versions from its annotation.
+
+    wanted: whether to return the events of a stream.
+
+    Raises `CorruptRecord`.
+    """
     events: list[Event] = []
     placed = decode_annotation(batch.annotation)
-    offsets, times, values, headers = batch.offsets, batch.timestamps, batch.values, batch.headers
+    offsets = batch.offsets
+    times = batch.timestamps
+    values = batch.values
+    headers = batch.headers
     offset = batch.base_offset
     for span in placed:
         count = span.count
         if wanted is None or wanted(span.stream):
             # The batch may begin in the middle of an append, because reading started there.
             row = bisect_left(offsets, offset)
-            stream, first = span.stream, span.first - offset
+            stream = span.stream
+            first = span.first - offset
             while row < len(offsets) and (at := offsets[row]) < offset + count:
                 events.append(
                     _made(

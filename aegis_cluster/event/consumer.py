@@ -98,7 +98,7 @@ class EventConsumer:
     async context manager and iterator.
 
     subscription: the `PersistentSubscription` that it uses, for `describe`, `parked`,
-    `replay_parked` and `delete`.
+        `replay_parked` and `delete`.
     """
 
     def __init__(
@@ -179,7 +179,9 @@ class EventConsumer:
         and so are those whose events were deleted from their streams. In an outage there are none,
         and the messages come again."""
         events: list[LeasedEvent] = []
-        others, lost, rest = [], [], messages[:0]
+        others = []
+        lost = []
+        rest = messages[:0]
         unreadable: LeasedMessage | None = None
         try:
             for number, message in enumerate(messages):

@@ -65,7 +65,8 @@ def _inside(value: Any) -> list[Any]:
 
 def _used(function: FunctionType) -> dict[str, Any]:
     """The globals of its module that a function uses, by name."""
-    waiting, names = [function.__code__], set[str]()
+    waiting = [function.__code__]
+    names = set[str]()
     for code in waiting:
         names.update(code.co_names)
         waiting += [constant for constant in code.co_consts if isinstance(constant, CodeType)]

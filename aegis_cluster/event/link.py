@@ -90,7 +90,10 @@ log_ = logging.getLogger(__name__)
 
 
 class Within(NamedTuple):
-    """The transaction of an append. reserved: the stamps that its partitions have reserved."""
+    """The transaction of an append.
+
+    reserved: the stamps that its partitions have reserved.
+    """
 
     name: str
     identity: Identity
@@ -129,7 +132,8 @@ class EventLink:
     ) -> Appended:
         """Append a group's events of one partition, all of them or none. Raises
         `WrongExpectedVersion`, `StreamDeleted`, …; `RequestTimeout`, `OutcomeUnknown`."""
-        part, builder = group.parts[partition], BatchBuilder()
+        part = group.parts[partition]
+        builder = BatchBuilder()
         builder.append_rows(part.records)
         ranks = tuple(part.ranks) if group.has_ranks else ()
         append = Append(LogId(0), tuple(part.streams), None, self._seen, ranks)
@@ -270,7 +274,8 @@ class EventLink:
     async def _read_together(self, partition: int, reads: list[_Read]) -> None:
         """Make one attempt for all. Errors and retries are left to each read by itself."""
         self._waiting_reads.pop(partition, None)
-        metadata, now = self._cluster.metadata, self._cluster.now()
+        metadata = self._cluster.metadata
+        now = self._cluster.now()
         info = metadata.topics.get(self.topic)
         if info is None or partition >= len(info.partitions):
             return
@@ -391,8 +396,10 @@ class EventLink:
         count: int = 0,
         append_failed: Callable[[AegisError], None] | None = None,
     ) -> T:
-        """Send a request to the leader of a partition; see `ask_leader`. count: the number of
-        partitions that the caller has assumed."""
+        """Send a request to the leader of a partition; see `ask_leader`.
+
+        count: the number of partitions that the caller has assumed.
+        """
 
         async def find() -> TopicInfo:
             nonlocal count

@@ -93,8 +93,10 @@ class EventLog:
         stream does not exist.
 
         from_version: the version of the first event to return (default: the oldest; backwards: the
-        newest). limit: the largest number of events to return. Raises `Misuse`, `RequestTimeout`,
-        `Corruption`.
+            newest).
+        limit: the largest number of events to return.
+
+        Raises `Misuse`, `RequestTimeout`, `Corruption`.
         """
         until = self._engine.deadline(timeout)
         events = self._read(stream, from_version, backwards, limit, lambda: until)
@@ -110,7 +112,10 @@ class EventLog:
         timeout: Timeout = None,
     ) -> AsyncIterator[Event]:
         """Iterate over the events of a long stream, with the arguments of `load`. Events are loaded
-        page by page. timeout: the limit for each page."""
+        page by page.
+
+        timeout: the limit for each page.
+        """
         deadline = partial(self._engine.deadline, timeout)
         return self._read(stream, from_version, backwards, limit, deadline)
 
@@ -122,7 +127,8 @@ class EventLog:
         limit: int | None,
         deadline: Callable[[], float],
     ) -> AsyncIterator[Event]:
-        start, left = whole("from_version", from_version), whole("limit", limit)
+        start = whole("from_version", from_version)
+        left = whole("limit", limit)
         partition = await self._partition(stream, deadline())
         asked = left
         while left is None or left > 0:
@@ -177,11 +183,14 @@ class EventLog:
         """The streams whose names begin with a prefix (`"cart-"` or `"cart-*"`), sorted by name.
         Deleted streams are left out, and those whose events retention has removed.
 
-        after: continue behind this name. Raises `Misuse`, `RequestTimeout`.
+        after: continue behind this name.
+
+        Raises `Misuse`, `RequestTimeout`.
         """
         if not is_prefix(prefix) or not is_prefix(after):
             raise Misuse(f"{prefix!r:.80} and {after!r:.80} must be beginnings of streams' names.")
-        deadline, prefix = self._engine.deadline(timeout), prefix.removesuffix("*")
+        deadline = self._engine.deadline(timeout)
+        prefix = prefix.removesuffix("*")
         limit = whole("limit", limit)
         partitions = len((await self._info(deadline)).partitions)
         size = NAMES_MAX if limit is None else min(NAMES_MAX, 2 * limit // partitions + 16)
@@ -242,8 +251,12 @@ class EventLog:
     def decode_all(
         self, partition: int, batch: RecordColumns, wanted: Callable[[str], bool] | None = None
     ) -> list[Event]:
-        """Decode the events of one batch, and run their upcasters. wanted: whether to return the
-        events of a stream. Raises the errors of `decode`."""
+        """Decode the events of one batch, and run their upcasters.
+
+        wanted: whether to return the events of a stream.
+
+        Raises the errors of `decode`.
+        """
         events = events_of(partition, batch, wanted, self.subject_keys)
         return list(map(self._upcast, events)) if self.upcasters else events
 
@@ -252,7 +265,8 @@ class EventLog:
             upcaster = self.upcasters.get(event.event_type)
             if upcaster is None:
                 return event
-            before, stored = event.event_type, event
+            before = event.event_type
+            stored = event
             earlier = getattr(stored, "_upcast_from", ())
             try:
                 event = upcaster(event)
@@ -291,7 +305,8 @@ class EventLog:
         return await self._info(self._engine.deadline(None))
 
     async def _create(self, deadline: float, *, writes: bool) -> None:
-        cluster, topic = self._engine.cluster, self._topic
+        cluster = self._engine.cluster
+        topic = self._topic
         config = TopicConfig(partitions=self._partitions, kind=EVENT_STORE)
         async with advising(cluster, "producer" if writes else "consumer", topic=[topic]):
             try:

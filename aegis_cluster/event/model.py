@@ -45,9 +45,11 @@ class ExpectedVersion(IntEnum):
 class Event:
     """An event of a stream, with its type and data.
 
-    event_type: the name of what happened. data: a JSON-like value, text or bytes, which a reader
-    gets equal; or a model, which it gets from `data_as`. metadata: a JSON-like mapping with further
-    information. event_id: a UUID by which a repeated append is recognised; default: a new one.
+    event_type: the name of what happened.
+    data: a JSON-like value, text or bytes, which a reader gets equal; or a model, which it gets
+        from `data_as`.
+    metadata: a JSON-like mapping with further information.
+    event_id: a UUID by which a repeated append is recognised; default: a new one.
 
     An event that was read also has `version`, `aggregate_id` (the name of its stream), `timestamp`,
     `partition` and `offset`. They are None in a new event.
@@ -84,9 +86,10 @@ class Event:
         """Raises `Misuse` for an empty type, for metadata that is not a mapping, and for an invalid
         id.
 
-        correlation_id, causation_id: stored in the metadata; see `caused_by`. subject: the person
-        that the data is about. The data is encrypted with that person's key (`SubjectKeys`), so
-        that it can be erased. Type, metadata and the name of the stream are not encrypted.
+        correlation_id, causation_id: stored in the metadata; see `caused_by`.
+        subject: the person that the data is about. The data is encrypted with that person's key
+            (`SubjectKeys`), so that it can be erased. Type, metadata and the name of the stream are
+            not encrypted.
         """
         if not isinstance(event_type, str) or not event_type or not is_unicode(event_type):
             raise Misuse(
@@ -199,7 +202,8 @@ class Event:
 def _new_id() -> bytes:
     """The bytes of a random UUID, at a third of the cost of `uuid4`."""
     made = bytearray(os.urandom(16))
-    made[6], made[8] = made[6] & 0x0F | 0x40, made[8] & 0x3F | 0x80
+    made[6] = made[6] & 0x0F | 0x40
+    made[8] = made[8] & 0x3F | 0x80
     return bytes(made)
 
 
@@ -233,9 +237,10 @@ class Appended:
 class StreamInfo:
     """The versions of a stream, and whether it was deleted.
 
-    version: the version of the newest event; -1: there is none. first_version: the oldest version
-    that `load` returns, unless `max_age` hides it. deleted: whether the stream is deleted until the
-    next append. tombstone: whether it is deleted permanently.
+    version: the version of the newest event; -1: there is none.
+    first_version: the oldest version that `load` returns, unless `max_age` hides it.
+    deleted: whether the stream is deleted until the next append.
+    tombstone: whether it is deleted permanently.
     """
 
     stream: str

@@ -67,13 +67,15 @@ class Outbox:
     def __init__(
         self, session: Session, messages: Sequence[Encoded], within: InTransaction
     ) -> None:
-        self._session, self._messages = session, messages
+        self._session = session
+        self._messages = messages
         options = ProducerConfig(acks="quorum").options(session.settings)
         self._accumulator = Accumulator(session.cluster, options, within=within)
 
     def partitions(self) -> set[TopicPartition]:
         """Where the messages go, as far as it is known; these join together with the events."""
-        known, partition_of = self._session.cluster.metadata.topics, self._accumulator.partition_of
+        known = self._session.cluster.metadata.topics
+        partition_of = self._accumulator.partition_of
         return {
             TopicPartition(topic, partition_of(known[topic], row[1]))
             for topic, row, when in self._messages
@@ -82,7 +84,8 @@ class Outbox:
 
     async def send(self, deadline: float) -> None:
         """Return when all are stored in the transaction. Raises the errors of `publish`."""
-        session, accumulator = self._session, self._accumulator
+        session = self._session
+        accumulator = self._accumulator
         try:
             await accumulator.sender.start(deadline)
             for topic, row, when in self._messages:

@@ -36,8 +36,11 @@ KEPT_S: Final = 5.0
 
 
 class Page(NamedTuple):
-    """Some events of a stream, each with its version, in the requested order. following: the
-    version from which to read the rest; None: there is no more. batches: those that were read."""
+    """Some events of a stream, each with its version, in the requested order.
+
+    following: the version from which to read the rest; None: there is no more.
+    batches: those that were read.
+    """
 
     head: StreamRead
     records: list[tuple[int, Record]]
@@ -46,7 +49,10 @@ class Page(NamedTuple):
 
 
 class Decoded(NamedTuple):
-    """The records of some frames. scavenged: offsets that were hidden and then removed."""
+    """The records of some frames.
+
+    scavenged: offsets that were hidden and then removed.
+    """
 
     records: dict[int, Record]
     scavenged: set[int]
@@ -64,7 +70,8 @@ class FrameDecoder:
         self._alarm = Alarm(self._loop, self._forget)
 
     def _forget(self, _: float = 0) -> None:
-        self._kept, self._size = {}, 0
+        self._kept = {}
+        self._size = 0
 
     def decode(self, frames: bytes) -> Decoded:
         whole = Decoded({}, set(), [])
@@ -104,7 +111,8 @@ def page_from(
     by_offset, scavenged, batches = decoded
     records = []
     for span in head.spans:
-        first, offset = span.first, span.offset
+        first = span.first
+        offset = span.offset
         for number in range(span.count):
             record = by_offset.get(offset + number)
             if record is not None:
@@ -121,7 +129,8 @@ def page_from(
         if limit and following is None and not head.deleted and low + limit <= head.last:
             following = low + limit  # some of the requested events may be too old or deleted
     if limit is not None and len(records) >= limit:
-        records, following = records[:limit], None
+        records = records[:limit]
+        following = None
     return Page(head, records, following, batches)
 
 
@@ -129,7 +138,8 @@ def batches_from(
     frames: bytes, offset: int, result: FetchResult
 ) -> tuple[list[RecordColumns], int]:
     """The visible batches in these frames from an offset on, and the offset after the frames."""
-    batches, start = [], offset
+    batches = []
+    start = offset
     for position, header in iter_frames(frames):
         if header.kind is not FrameKind.DATA:
             continue

@@ -73,7 +73,8 @@ class PostgresConnection:
     """The connection that projections get: that of psycopg2, with the shortcuts of `sqlite3`."""
 
     def __init__(self, database: Postgres) -> None:
-        self._database, self._plain = database, _guarded(library().extensions.cursor)
+        self._database = database
+        self._plain = _guarded(library().extensions.cursor)
 
     def cursor(self, name: str | None = None, cursor_factory: Any = None, **options: Any) -> Any:
         kind = self._plain if cursor_factory is None else _guarded(cursor_factory)
@@ -110,11 +111,14 @@ class PostgresConnection:
 
 class PostgresTarget(OwnTarget):
     """A PostgreSQL database as the target of projections; see `Target`. Tables and positions are in
-    the first schema of the search path."""
+    the first schema of the search path.
+
+    dsn: an address, as libpq takes it.
+    rebuild_in_place: a rebuild begins with `drop`, as in SQLite; for projections that write to
+        tables which they do not create.
+    """
 
     def __init__(self, dsn: str, *, rebuild_in_place: bool = False) -> None:
-        """dsn: an address, as libpq takes it. rebuild_in_place: a rebuild begins with `drop`, as in
-        SQLite; for projections that write to tables which they do not create."""
         self._address = Address(dsn, True)
         self.rebuilds_in_place = rebuild_in_place
         self._database: Any = None
@@ -152,7 +156,8 @@ class PostgresTarget(OwnTarget):
             self._execute(f"CREATE TABLE IF NOT EXISTS {self._table} ({columns})")
 
     def close(self) -> None:
-        database, self._database = self._database, None
+        database = self._database
+        self._database = None
         self._schema = self._staged = ""
         self._is_held = False
         if database is not None:
@@ -166,7 +171,8 @@ class PostgresTarget(OwnTarget):
         if self._in_transaction:
             yield
             return
-        database, is_held = self._database, self._is_held
+        database = self._database
+        is_held = self._is_held
         undo = "ROLLBACK TO aegis_held; RELEASE aegis_held" if is_held else "ROLLBACK"
         try:
             with database.guarding(undo):
@@ -182,7 +188,8 @@ class PostgresTarget(OwnTarget):
                 close = "CLOSE aegis_guard;" if first else ""
                 self._execute(close + ("RELEASE aegis_held" if is_held else "COMMIT"))
         finally:
-            self._in_transaction, self._read = False, {}
+            self._in_transaction = False
+            self._read = {}
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[PostgresConnection]:
@@ -270,11 +277,9 @@ class PostgresTarget(OwnTarget):
         return bool(self._staged)
 
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
-        name, revision, create = (
-            projection.name,
-            projection.revision,
-            partial(projection.create, db),
-        )
+        name = projection.name
+        revision = projection.revision
+        create = partial(projection.create, db)
         if self._staged:
             create()
             return

@@ -24,8 +24,11 @@ TRY_S: Final = 5.0
 
 
 class Present(NamedTuple):
-    """The present in one partition. end: of its log. pending: the first offsets of the batches
-    before it whose transactions are open."""
+    """The present in one partition.
+
+    end: of its log.
+    pending: the first offsets of the batches before it whose transactions are open.
+    """
 
     end: int
     pending: frozenset[int] = frozenset()
@@ -59,7 +62,8 @@ async def _pending(
     request = DescribeProducers(info.partitions[number].log_id)
     known = await ask_partition(cluster, info, number, request, deadline, try_s=TRY_S)
     since = {it.producer: it.open_since for it in known.producers if it.open_since is not None}
-    take, ranges = Fetcher.next_stored, {number: offsets}
+    take = Fetcher.next_stored
+    ranges = {number: offsets}
     return [
         header.base_offset
         async for piece in scan(

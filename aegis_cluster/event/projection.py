@@ -137,9 +137,10 @@ def _target_of(given: Any) -> Target:
 class Projection:
     """Base class of projections, which write events to tables.
 
-    name: identifies the projection's progress in the target. streams, event_types: the events to
-    apply, as in `EventStore.subscribe`. revision: increase it when `create` or `apply` change, so
-    that the projection is rebuilt."""
+    name: identifies the projection's progress in the target.
+    streams, event_types: the events to apply, as in `EventStore.subscribe`.
+    revision: increase it when `create` or `apply` change, so that the projection is rebuilt.
+    """
 
     name: ClassVar[str] = ""
     streams: ClassVar[str] = "*"
@@ -147,8 +148,11 @@ class Projection:
     revision: ClassVar[int] = 1
 
     def create(self, db: Any) -> None:
-        """Create the tables of the projection. db: the target's connection, for SQLite a
-        `sqlite3.Connection`; for PostgreSQL it has `execute`, `executemany` and `cursor`."""
+        """Create the tables of the projection.
+
+        db: the target's connection, for SQLite a `sqlite3.Connection`; for PostgreSQL it has
+            `execute`, `executemany` and `cursor`.
+        """
 
     def drop(self, db: Any) -> None:
         """Drop the tables of the projection, if they exist."""
@@ -229,7 +233,17 @@ class StateProjection(Projection):
 
 class ProjectionRunner(Part, Work):
     """Runs a projection on a target; an async context manager. Several runners may run the same
-    projection at the same time."""
+    projection at the same time.
+
+    target: the path of a SQLite file, a `postgresql://` address, or a `Target`.
+    on_error: what to do with an event at which `apply` fails. `"stop"` raises its error; `"skip"`
+        undoes its writes and logs it; `"dead_letter"` also sends it to the topic `dead_letter`, by
+        default `<name>.dead`.
+    strict_upcasters: raise `Misuse`, instead of a warning, if the upcasters of events in the tables
+        have changed without a new `revision`.
+
+    Raises `ConfigError`, and `Misuse` for a projection without a name or with async methods.
+    """
 
     def __init__(
         self,
@@ -241,17 +255,6 @@ class ProjectionRunner(Part, Work):
         dead_letter: str | None = None,
         strict_upcasters: bool = False,
     ) -> None:
-        """target: the path of a SQLite file, a `postgresql://` address, or a `Target`.
-
-        on_error: what to do with an event at which `apply` fails. `"stop"` raises its error;
-        `"skip"` undoes its writes and logs it; `"dead_letter"` also sends it to the topic
-        `dead_letter`, by default `<name>.dead`.
-
-        strict_upcasters: raise `Misuse`, instead of a warning, if the upcasters of events in the
-        tables have changed without a new `revision`.
-
-        Raises `ConfigError`, and `Misuse` for a projection without a name or with async methods.
-        """
         if not hasattr(store, "info"):
             arguments.instance(store, EventStore, "store", "give an aegis_cluster.event.EventStore")
         if isinstance(projection, type) or not hasattr(projection, "apply"):
@@ -269,7 +272,8 @@ class ProjectionRunner(Part, Work):
         self._own = self._target if isinstance(self._target, OwnTarget) else None
         self._postgres = self._own if isinstance(self._own, PostgresTarget) else None
         self._decoding = Decoding.of(store) if self._own else Decoding("", {})
-        self._on_error, self._is_strict = on_error, strict_upcasters
+        self._on_error = on_error
+        self._is_strict = strict_upcasters
         self._dead_topic = dead_letter or re.sub(r"[^A-Za-z0-9._-]", "-", projection.name) + ".dead"
         self._failed: dict[tuple[str, int], Failed] = {}
         """The events to skip in the next transaction, by stream and version."""
@@ -370,7 +374,8 @@ class ProjectionRunner(Part, Work):
         The iteration waits through outages, and does not end automatically."""
         shown: list[tuple[Any, ...]] | None = None
         while True:
-            news, stamp = self._news, await self._last_commit()
+            news = self._news
+            stamp = await self._last_commit()
             try:
                 query = partial(self.query, sql, parameters)
                 rows = query() if self._postgres is None else await in_thread_to_end(query)
@@ -411,8 +416,9 @@ class ProjectionRunner(Part, Work):
         return self._projection
 
     async def catch_up(self, progress: Progress | None = None) -> int:
-        """Apply all events that exist now, and return their number. progress: called with the
-        number of finished offsets and the total number.
+        """Apply all events that exist now, and return their number.
+
+        progress: called with the number of finished offsets and the total number.
 
         Raises `OffsetOutOfRange` if the store has lost events that the tables have or need;
         `Misuse` if they are of a higher revision; `Corruption`, `RequestTimeout`.
@@ -460,7 +466,8 @@ class ProjectionRunner(Part, Work):
             await self._on_target(self._apply, [], begin, status.next)
 
     def _look(self) -> Report:
-        at, reads = self._checkpoint.offsets, self._reads
+        at = self._checkpoint.offsets
+        reads = self._reads
         is_partial = Filter.of(self._projection.streams, None).name is not None
         if reads is not None and not is_partial:
             reads = sorted({*reads, *at})  # the store may have got further partitions
@@ -480,8 +487,10 @@ class ProjectionRunner(Part, Work):
     async def _keep_following(
         self, progress: Progress | None, ends: dict[int, int], *, live: bool
     ) -> None:
-        name, revision = self._projection.name, self._projection.revision
-        catch_up, postgres = partial(self._subscribe, progress, ends, live=False), self._postgres
+        name = self._projection.name
+        revision = self._projection.revision
+        catch_up = partial(self._subscribe, progress, ends, live=False)
+        postgres = self._postgres
         while True:
             try:
                 await self._require_revision()
@@ -523,7 +532,8 @@ class ProjectionRunner(Part, Work):
 
     def _try_switch(self, target: PostgresTarget) -> str:
         """Return why the switch has to wait, if it has to."""
-        name, revision = self._projection.name, self._projection.revision
+        name = self._projection.name
+        revision = self._projection.revision
         try:
             target.switch(name, revision, self._projection.drop, str(self._checkpoint))
         except SourceUnavailable as error:
@@ -534,7 +544,9 @@ class ProjectionRunner(Part, Work):
         self, progress: Progress | None, ends: dict[int, int], *, live: bool
     ) -> None:
         """Apply events from the projection's present position until the subscription ends."""
-        streams, types, is_done = self._projection.streams, self._projection.event_types, False
+        streams = self._projection.streams
+        types = self._projection.event_types
+        is_done = False
         while not is_done:
             await (outlast(self._warn_of_expired) if live else self._warn_of_expired())
             begin = self._checkpoint
@@ -563,11 +575,13 @@ class ProjectionRunner(Part, Work):
         look_at = now() + positions.LOOK_S
         while True:
             polled = await events._poll_whole(EVENTS_PER_COMMIT, PASS_S)
-            end, is_done = events.checkpoint, events.has_ended and not polled
+            end = events.checkpoint
+            is_done = events.has_ended and not polled
             if end != begin or is_done:
                 is_next = await self._apply_or_skip(polled, begin, end)
                 self._news.set()
-                self._news, look_at = asyncio.Event(), now() + positions.LOOK_S
+                self._news = asyncio.Event()
+                look_at = now() + positions.LOOK_S
                 if not is_next:
                     return False
                 self._report(progress, ends)
@@ -622,7 +636,8 @@ class ProjectionRunner(Part, Work):
         self, events: list[Event], begin: Checkpoint, end: Checkpoint
     ) -> bool:
         """Call `_apply`, with states in a format that the cluster's release can read."""
-        projection, cluster = self._projection, self._store.engine.cluster
+        projection = self._projection
+        cluster = self._store.engine.cluster
         if not isinstance(projection, StateProjection):
             return await self._on_target(self._apply, events, begin, end)
         allowed = {
@@ -678,7 +693,8 @@ class ProjectionRunner(Part, Work):
         return blamed
 
     def _commit(self, events: list[Event], begin: Checkpoint, end: Checkpoint) -> bool:
-        projection, target = self._projection, self._target
+        projection = self._projection
+        target = self._target
         with target.transaction() as db:
             if not self._is_at(begin):
                 return False
@@ -724,7 +740,8 @@ class ProjectionRunner(Part, Work):
 
     def _is_at(self, begin: Checkpoint) -> bool:
         """Take up the target's position, whether it is ahead of `begin`, behind it, or equal."""
-        name, revision = self._projection.name, self._projection.revision
+        name = self._projection.name
+        revision = self._projection.revision
         if not self._take_up():
             stored = self._target.progress(name)
             left = self._own.read_row(note_name("left revision", name)) if self._own else None
@@ -747,8 +764,11 @@ class ProjectionRunner(Part, Work):
         """Raises `Misuse` if this store cannot decode these events as the tables need them."""
         if self._own is None:
             return
-        name, revision, own = self._projection.name, self._projection.revision, self._decoding
-        text, coming = self._own.note("decoding", name, revision), types_in(events, own)
+        name = self._projection.name
+        revision = self._projection.revision
+        own = self._decoding
+        text = self._own.note("decoding", name, revision)
+        coming = types_in(events, own)
         stored = own if text is None else Decoding.read(text)
         lack = stored.lack(own, coming)
         if difference := lack or stored.difference(own, coming):
@@ -791,9 +811,14 @@ class ProjectionRunner(Part, Work):
         return True
 
     def _begin(self, *, force: bool = False) -> None:
-        """Create empty tables and reset the position. force: also if the projection has started."""
-        projection, target = self._projection, self._target
-        name, revision = projection.name, projection.revision
+        """Create empty tables and reset the position.
+
+        force: also if the projection has started.
+        """
+        projection = self._projection
+        target = self._target
+        name = projection.name
+        revision = projection.revision
         with target.transaction() as db:
             stored = target.progress(name)
             if not force and stored is not None and stored[0] >= projection.revision:
@@ -814,7 +839,9 @@ class ProjectionRunner(Part, Work):
                 if stored is not None and stored[0] > revision:  # which is no loss of commits
                     self._own.write_row(note_name("left revision", name), stored[0], "")
             target.note_progress(name, revision, "")
-        self._checkpoint, self.applied, self.skipped = Checkpoint(), 0, 0
+        self._checkpoint = Checkpoint()
+        self.applied = 0
+        self.skipped = 0
 
     # ---- whether the tables fit the store and the program
 
@@ -827,7 +854,8 @@ class ProjectionRunner(Part, Work):
 
     async def _objection(self) -> Misuse | OffsetOutOfRange | None:
         """Why this revision may not replace the stored one unasked."""
-        name, revision = self._projection.name, self._projection.revision
+        name = self._projection.name
+        revision = self._projection.revision
         if (stored := await self._on_target(self._target.progress, name)) is None:
             return None
         if stored[0] > revision:
@@ -869,11 +897,13 @@ class ProjectionRunner(Part, Work):
         return range(len((await self._store.info()).partitions))
 
     async def _status(self, checkpoint: Checkpoint) -> CheckpointStatus:
-        info, engine = await self._store.info(), self._store.engine
+        info = await self._store.info()
+        engine = self._store.engine
         return await check(engine.cluster, info, checkpoint, engine.deadline(None))
 
     async def _has_lost(self, partitions: Collection[int]) -> bool:
-        info, engine = await self._store.info(), self._store.engine
+        info = await self._store.info()
+        engine = self._store.engine
         return await has_lost_records(engine.cluster, info, partitions, engine.deadline(None))
 
 

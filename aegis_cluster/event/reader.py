@@ -52,9 +52,13 @@ class Piece:
 
 
 class Bounds(NamedTuple):
-    """The bounds of a read. ends: the offsets at which to stop; None: never. stamp: in the global
-    order, the highest one at the start. from_now: skip everything up to that. present: in the order
-    of partitions, what to skip."""
+    """The bounds of a read.
+
+    ends: the offsets at which to stop; None: never.
+    stamp: in the global order, the highest one at the start.
+    from_now: skip everything up to that.
+    present: in the order of partitions, what to skip.
+    """
 
     ends: Mapping[int, int] | None = None
     stamp: int = 0
@@ -63,7 +67,10 @@ class Bounds(NamedTuple):
 
 
 class _Frame(NamedTuple):
-    """A frame of events. batch: None if it has none of the wanted streams."""
+    """A frame of events.
+
+    batch: None if it has none of the wanted streams.
+    """
 
     partition: int
     span: Span
@@ -101,7 +108,10 @@ class Reader:
     def __init__(
         self, store: EventLog, info: TopicInfo, chosen: Filter, bounds: Bounds, buffer_bytes: int
     ) -> None:
-        self._store, self._info, self._filter, self._bounds = store, info, chosen, bounds
+        self._store = store
+        self._info = info
+        self._filter = chosen
+        self._bounds = bounds
         self._fetcher = Fetcher(store.engine.cluster, required=[info.name])
         self._fetcher.buffer_bytes_max = buffer_bytes
         self._positions: dict[int, int] = {}
@@ -138,7 +148,8 @@ class Reader:
             self._due.append([frame])
 
     def _take(self) -> Iterable[Iterable[_Frame]]:
-        due, self._due = self._due, []
+        due = self._due
+        self._due = []
         return due
 
     # ---- reading
@@ -161,7 +172,8 @@ class Reader:
     def _arrived(self, partition: int, batches: Sequence[RecordColumns]) -> None:
         wants = self._filter.wants_stream
         for batch in batches:
-            noted, span = read_annotation(batch.annotation, batch.appended_ms or 0), Span.of(batch)
+            noted = read_annotation(batch.annotation, batch.appended_ms or 0)
+            span = Span.of(batch)
             is_wanted = any(wants(events.stream) for events in noted.streams)
             if self._bounds.from_now and noted.stamp <= self._bounds.stamp:
                 is_wanted = False
@@ -172,7 +184,8 @@ class Reader:
             self._positions[partition] = span.end
 
     async def _read_indexed(self, partition: int) -> None:
-        cursor, link = self._indexed[partition], self._store.link
+        cursor = self._indexed[partition]
+        link = self._store.link
         size = self._fetcher.buffer_bytes_max // len(self._positions)
         read, batches = await outlast(
             partial(link.read_prefix, partition, self._filter, cursor.point, cursor.frames, size)
@@ -181,7 +194,8 @@ class Reader:
             self._follow_log(partition)
             return
         if not cursor.frames:
-            cursor.end, cursor.is_last = read.end, read.is_last
+            cursor.end = read.end
+            cursor.is_last = read.is_last
         cursor.frames = read.frames
         self._arrived(partition, batches)
         if batches:
@@ -198,7 +212,8 @@ class Reader:
         self._fetcher.add_at(self._info, at)
 
     async def _point_at(self, partition: int, offset: int) -> Point:
-        engine, at = self._store.engine, Checkpoint.of({partition: offset})
+        engine = self._store.engine
+        at = Checkpoint.of({partition: offset})
         status = await check(engine.cluster, self._info, at, engine.deadline(None))
         return status.require().points[partition]
 
@@ -254,8 +269,10 @@ class Reader:
 
 @dataclass(slots=True)
 class _IndexCursor:
-    """A position in the index. frames: those that the index has named before the offset `end`, and
-    that are not read yet."""
+    """A position in the index.
+
+    frames: those that the index has named before the offset `end`, and that are not read yet.
+    """
 
     point: Point
     end: int = 0
@@ -281,7 +298,8 @@ class MergingReader(Reader):
         return self._held.next_due >= self._wanted and super()._is_done()
 
     def _wanted_partitions(self) -> set[int]:
-        slowest, held = self._merge.slowest, self._held.counts
+        slowest = self._merge.slowest
+        held = self._held.counts
         stamps = self._merge.stamps.items()
         return {p for p, at in stamps if at == slowest < self._wanted or held[p] < HELD_BATCHES}
 

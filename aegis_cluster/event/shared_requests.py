@@ -31,8 +31,10 @@ DEADLINE_S: Final = 0.1
 
 
 class Item(Value):
-    """One part of a shared request. fields_bytes: the most that `fields` take, if they have
-    names."""
+    """One part of a shared request.
+
+    fields_bytes: the most that `fields` take, if they have names.
+    """
 
     fields: Message
     batch: bytes | None
@@ -48,7 +50,8 @@ class SharedRequests(Generic[R]):
         self, cluster: ClusterClient, request: Callable[[Any], Request[Results]], result: type[R]
     ) -> None:
         self._cluster = cluster
-        self._request, self._result = request, result
+        self._request = request
+        self._result = result
         self._waiting: dict[tuple[Link, float], list[Item]] = {}
 
     async def ask(
@@ -61,7 +64,8 @@ class SharedRequests(Generic[R]):
     ) -> tuple[R, bytes]:
         """Return the item's result and raw part. Raises its error, `Unavailable` if nothing was
         sent, and `OutcomeUnknown`."""
-        link, loop = self._cluster.link(leader.endpoint), asyncio.get_running_loop()
+        link = self._cluster.link(leader.endpoint)
+        loop = asyncio.get_running_loop()
         if not link.is_ready:
             await link.ready(min(deadline, loop.time() + CONNECT_S))
         if not self._waiting:
@@ -72,12 +76,14 @@ class SharedRequests(Generic[R]):
         return await future
 
     def _flush(self) -> None:
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for (link, _), items in waiting.items():
             for some in split([item for item in items if not item.future.done()]):
                 request = self._request(tuple([item.fields for item in some]))
                 batches = [item.batch for item in some if item.batch is not None]
-                deadline, done = max([item.deadline for item in some]), partial(self._settle, some)
+                deadline = max([item.deadline for item in some])
+                done = partial(self._settle, some)
                 try:
                     link.begin(request.api, request, batches, deadline=deadline, done=done)
                 except AegisError as error:
@@ -108,8 +114,11 @@ def split(items: list[Item]) -> Iterator[list[Item]]:
         is_full = size + more > REQUEST_BYTES or fields + item.fields_bytes > FIELDS_BYTES
         if chosen and (len(chosen) == REQUEST_PARTS_MAX or is_full):
             yield chosen
-            chosen, size, fields = [], 0, 0
+            chosen = []
+            size = 0
+            fields = 0
         chosen.append(item)
-        size, fields = size + more, fields + item.fields_bytes
+        size = size + more
+        fields = fields + item.fields_bytes
     if chosen:
         yield chosen

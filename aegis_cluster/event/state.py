@@ -20,8 +20,12 @@ BYTES_AS_TEXT: Final = "\\x"
 
 
 def packed(state: Any, name: str) -> str | bytes:
-    """Encode a state as JSON text if possible, else as bytes. name: describes the state in errors.
-    Raises `UnsupportedPayload`."""
+    """Encode a state as JSON text if possible, else as bytes.
+
+    name: describes the state in errors.
+
+    Raises `UnsupportedPayload`.
+    """
     try:
         return to_json(state, name, same_types=True).decode()
     except UnsupportedPayload:

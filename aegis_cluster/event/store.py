@@ -77,8 +77,11 @@ log = logging.getLogger(__name__)
 
 
 class _Snapshot(NamedTuple):
-    """A stored state of an aggregate. is_current: whether the aggregate had the present attributes
-    and upcasters when the snapshot was taken."""
+    """A stored state of an aggregate.
+
+    is_current: whether the aggregate had the present attributes and upcasters when the snapshot was
+        taken.
+    """
 
     version: int
     state: Any
@@ -86,7 +89,10 @@ class _Snapshot(NamedTuple):
 
 
 class _History(NamedTuple):
-    """What an aggregate is computed from. missing: the versions that both lack."""
+    """What an aggregate is computed from.
+
+    missing: the versions that both lack.
+    """
 
     snapshot: _Snapshot | None
     events: list[Event]
@@ -95,7 +101,16 @@ class _History(NamedTuple):
 
 class EventStore(EventLog):
     """Appends, reads and subscribes to streams of events, which are stored in one topic of an
-    engine. Belongs to the engine's event loop."""
+    engine. Belongs to the engine's event loop.
+
+    topic: created on first use, with `partitions` partitions. An existing topic keeps its number of
+        partitions.
+    upcasters: by event type, a function that turns a stored event into its current form. If it
+        changes the type, the upcaster of the new type runs next.
+    snapshot_every: `save` stores a snapshot of an aggregate each time its stream has grown by this
+        many events.
+    subject_keys: the encryption keys of the persons that events are about.
+    """
 
     def __init__(
         self,
@@ -107,14 +122,6 @@ class EventStore(EventLog):
         snapshot_every: int | None = None,
         subject_keys: SubjectKeys | None = None,
     ) -> None:
-        """topic: created on first use, with `partitions` partitions. An existing topic keeps its
-        number of partitions.
-
-        upcasters: by event type, a function that turns a stored event into its current form. If it
-        changes the type, the upcaster of the new type runs next. snapshot_every: `save` stores a
-        snapshot of an aggregate each time its stream has grown by this many events. subject_keys:
-        the encryption keys of the persons that events are about.
-        """
         if snapshot_every is not None:
             arguments.whole(snapshot_every, "snapshot_every", least=1)
         super().__init__(
@@ -139,9 +146,10 @@ class EventStore(EventLog):
         """Append events to a stream, all of them or none. They get the next versions of the stream.
 
         expected_version: the version of the stream's last event, or an `ExpectedVersion`. An append
-        of events with the same ids stores nothing and returns the first result, as long as the
-        events are among the newest 65,536 of the partition. publish: messages, also for later, that
-        commit together with the events; a repeated append does not publish them again.
+            of events with the same ids stores nothing and returns the first result, as long as the
+            events are among the newest 65,536 of the partition.
+        publish: messages, also for later, that commit together with the events; a repeated append
+            does not publish them again.
 
         Raises `WrongExpectedVersion` (`.expected`, `.actual`), `StreamDeleted`, `MessageTooLarge`,
         `UnsupportedPayload`, `Misuse`, `RequestTimeout`, `OutcomeUnknown`.
@@ -162,10 +170,12 @@ class EventStore(EventLog):
         """Append events to several streams, all of them or none.
 
         expected_versions: by stream. A stream that is not in it may have any version. A stream that
-        is in it and not in `events` is only a condition. Streams of one partition (`partition_of`)
-        need one commit. Streams of several partitions, and `publish`, need a transaction: reads of
-        these streams and appends to them wait until it ends, which takes milliseconds. Raises the
-        errors of `append`.
+            is in it and not in `events` is only a condition. Streams of one partition
+            (`partition_of`) need one commit. Streams of several partitions, and `publish`, need a
+            transaction: reads of these streams and appends to them wait until it ends, which takes
+            milliseconds.
+
+        Raises the errors of `append`.
         """
         deadline = self._engine.deadline(timeout)
         queue = self._queue
@@ -238,8 +248,9 @@ class EventStore(EventLog):
         versions.
 
         for_ever: delete the stream permanently, so that it accepts no more events. Positions and
-        other streams do not change; subscriptions that read the log still get the events. Raises
-        `WrongExpectedVersion`, `RequestTimeout`, `OutcomeUnknown`.
+            other streams do not change; subscriptions that read the log still get the events.
+
+        Raises `WrongExpectedVersion`, `RequestTimeout`, `OutcomeUnknown`.
         """
         marks = {TOMBSTONE: True} if for_ever else {DELETED: True}
         await self._decide(stream, marks, _version(expected_version), timeout)
@@ -301,13 +312,17 @@ class EventStore(EventLog):
         (`"*"`): first the stored events, then new ones, without a gap or a duplicate.
 
         Events of one stream come in the order of their versions, and events of one partition in the
-        order of its log. order="global": all events come in one order, which is the same for every
-        reader and has causes before their effects.
+        order of its log.
 
-        event_types: only events of these types. position: continue from the
-        `checkpoint` or `position` of an earlier subscription, which may have had other streams.
-        from_now: skip stored events. live=False: end at the present end of the log. Raises
-        `Misuse`.
+        order="global": all events come in one order, which is the same for every reader and has
+            causes before their effects.
+        event_types: only events of these types.
+        position: continue from the `checkpoint` or `position` of an earlier subscription, which may
+            have had other streams.
+        from_now: skip stored events.
+        live=False: end at the present end of the log.
+
+        Raises `Misuse`.
         """
         if isinstance(position, str):
             position = Checkpoint.of(position)
@@ -335,8 +350,11 @@ class EventStore(EventLog):
         acknowledged separately.
 
         All consumers of a subscription have to use the same streams and types, because a consumer
-        acknowledges the events that its filter excludes. config: the options of the subscription;
-        by default the events of one stream are delivered one after the other.
+        acknowledges the events that its filter excludes.
+
+        config: the options of the subscription; by default the events of one stream are delivered
+            one after the other.
+
         Raises `Misuse` and `ConfigError`; entering it raises the errors of
         `engine.persistent_subscription`.
         """
@@ -362,7 +380,8 @@ class EventStore(EventLog):
         """
         if isinstance(kind, str) and isinstance(stream, type):
             kind, stream = stream, kind
-        kind, stream = cast("type[A]", kind), cast("str", stream)
+        kind = cast("type[A]", kind)
+        stream = cast("str", stream)
         arguments.subclass(kind, AggregateRoot, "kind")
         check_stream(stream)
         history = await self._best_history(kind, stream, self._engine.deadline(timeout))
@@ -406,8 +425,10 @@ class EventStore(EventLog):
     async def _history(
         self, stream: str, snapshot: _Snapshot | None, deadline: float, page: Page | None = None
     ) -> _History:
-        """The events after a snapshot, or those since the stream was last deleted. page: the first
-        of them, if they were read."""
+        """The events after a snapshot, or those since the stream was last deleted.
+
+        page: the first of them, if they were read.
+        """
         partition = await self._partition(stream, deadline)
         first = snapshot.version + 1 if snapshot else 0
         page = page or await self._page(stream, first, deadline)
@@ -434,8 +455,10 @@ class EventStore(EventLog):
     ) -> None:
         """Append the events that an aggregate has recorded, unless the stream has got other events
         since the aggregate was loaded. Raises the errors of `append`. After `WrongExpectedVersion`,
-        load the aggregate and decide again. publish: as in `append`; if the aggregate has recorded
-        nothing, nothing is published."""
+        load the aggregate and decide again.
+
+        publish: as in `append`; if the aggregate has recorded nothing, nothing is published.
+        """
         arguments.instance(aggregate, AggregateRoot, "aggregate", "give what `load_aggregate` gave")
         stored = list(aggregate.recorded)
         if not stored:
@@ -465,7 +488,8 @@ class EventStore(EventLog):
         if aggregate.recorded or aggregate.version < 0:
             raise Misuse("The aggregate has events that are not stored; save it first.")
         check_stream(stream)
-        kind, version = type(aggregate), aggregate.version
+        kind = type(aggregate)
+        version = aggregate.version
         data = {
             "kind": kind.__name__,
             "revision": kind.snapshot_revision,
@@ -481,7 +505,8 @@ class EventStore(EventLog):
             event = Event(PACKED_SNAPSHOT_TYPE, data, subject=aggregate.subject)
         # Encoded now: the aggregate may change while this waits.
         records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
-        deadline, cluster = self._engine.deadline(timeout), self._engine.cluster
+        deadline = self._engine.deadline(timeout)
+        cluster = self._engine.cluster
         is_new = isinstance(kept, bytes) and addition_for(state) is versions.STORED_TYPES
         if is_new and not await cluster.may_write(versions.STORED_TYPES, deadline):
             raise versions.not_finalized(
@@ -508,7 +533,8 @@ class EventStore(EventLog):
         self, stream: str, limit: int | None, deadline: float
     ) -> AsyncGenerator[Event]:
         """The settings and snapshots of a stream, newest first."""
-        partition, name = await self._partition(stream, deadline), SETTINGS_PREFIX + stream
+        partition = await self._partition(stream, deadline)
+        name = SETTINGS_PREFIX + stream
         start = None
         while True:
             page = await self.link.read(partition, name, start, limit, deadline, backwards=True)
@@ -531,7 +557,8 @@ class EventStore(EventLog):
         made_from = self._made_from(kind)
         async with aclosing(self._decisions(stream, limit, deadline)) as decisions:
             async for event in decisions:
-                data, is_packed = event.data, event.event_type == PACKED_SNAPSHOT_TYPE
+                data = event.data
+                is_packed = event.event_type == PACKED_SNAPSHOT_TYPE
                 if event.event_type == CONDITION_TYPE:
                     continue
                 if event.event_type != SNAPSHOT_TYPE and not is_packed:

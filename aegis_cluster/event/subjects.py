@@ -97,7 +97,8 @@ class SubjectKeys:
         key = self._key(subject, make=False)
         if key is None:
             return None
-        nonce, sealed = data[:NONCE_BYTES], data[NONCE_BYTES:]
+        nonce = data[:NONCE_BYTES]
+        sealed = data[NONCE_BYTES:]
         try:
             plain: bytes = self._cipher(key).decrypt(nonce, sealed, _bound_to(subject, event_id))
         except Exception as error:

@@ -191,7 +191,8 @@ class EventSubscription(Work):
         """Make the next piece of `_ahead` ready."""
         self._all_handed_out()
         piece = self._ahead.popleft()
-        self._ready, self._spans = iter(piece.events), piece.spans
+        self._ready = iter(piece.events)
+        self._spans = piece.spans
 
     async def _read_on(self, until: float | None) -> bool:
         """Add a piece to `_ahead`; False at the end, or if none comes before the time `until`."""
@@ -210,7 +211,8 @@ class EventSubscription(Work):
             return False
         if length_hint(self._ready) and self._coming.exception() is not None:
             return False  # the error is raised once the events before it are returned
-        coming, self._coming = self._coming, None
+        coming = self._coming
+        self._coming = None
         piece = None
         try:
             piece = coming.result()
@@ -247,11 +249,14 @@ class EventSubscription(Work):
     async def close(self) -> None:
         """Stop reading, and end calls that wait for an event."""
         self._closed = True
-        self._points, self._ready, self._spans = dict(self.checkpoint.points), iter(()), {}
+        self._points = dict(self.checkpoint.points)
+        self._ready = iter(())
+        self._spans = {}
         self._ahead.clear()
         self._store.engine.session.users.discard(self)
         await self._tasks.close()
-        pieces, self._pieces = self._pieces, None
+        pieces = self._pieces
+        self._pieces = None
         if pieces is not None:
             await pieces.aclose()
 
@@ -302,7 +307,8 @@ class EventSubscription(Work):
                 await asyncio.sleep(RETRY.pause_s(0))
 
     async def _checked(self, checkpoint: Checkpoint, partitions: Iterable[int] = ()) -> Checkpoint:
-        info, engine = await self._store.info(), self._store.engine
+        info = await self._store.info()
+        engine = self._store.engine
         status = await check(
             engine.cluster, info, checkpoint, engine.deadline(None), also=partitions
         )
@@ -315,8 +321,11 @@ class EventSubscription(Work):
         """Note the end of the log at the start of the subscription, if it is needed."""
         if self._bounds is not None or (self._live and not (self._from_now or self._is_global)):
             return
-        info, engine = await self._store.info(), self._store.engine
-        link, stamp, present = self._store.link, 0, dict[int, Present]()
+        info = await self._store.info()
+        engine = self._store.engine
+        link = self._store.link
+        stamp = 0
+        present = dict[int, Present]()
         if self._is_global:
             stamped = await link.stamps(len(info.partitions), engine.deadline(None))
             starts = ends = {number: answer.end for number, answer in enumerate(stamped)}
@@ -331,21 +340,27 @@ class EventSubscription(Work):
             if stamp:  # or a later append could get a lower one, and be skipped
                 await link.seal(list(ends), stamp)
             self._points = dict((await self._checked(Checkpoint.of(starts))).points)
-            self._offsets, ends = dict(starts), starts
+            self._offsets = dict(starts)
+            ends = starts
         skips = self._from_now and stamp > 0
         self._bounds = Bounds(None if self._live else ends, stamp, skips, present)
 
     async def _stream_so_far(self, name: str, partition: int) -> AsyncGenerator[Piece]:
         """Read the events of a stream through its index, up to the last version at the time of the
         first reply."""
-        start, end, last, behind = 0, 0, -1, 0
+        start = 0
+        end = 0
+        last = -1
+        behind = 0
         while not self._closed:
             page = await outlast(partial(self._store.page, name, start))
             if not end and last < 0:
-                end, last = page.head.stable, page.head.last
+                end = page.head.stable
+                last = page.head.last
             # Events that were appended since then are read from the log.
             records = [(version, record) for version, record in page.records if version <= last]
-            events, failure = [], None
+            events = []
+            failure = None
             try:
                 for version, record in records:
                     events.append(self._store.decode(name, version, partition, record))

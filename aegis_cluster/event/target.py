@@ -163,7 +163,8 @@ class _Connection(sqlite3.Connection):
     def executescript(self, sql_script: str) -> sqlite3.Cursor:
         """Run statements in the open transaction. The original method of `sqlite3` would commit it
         first."""
-        cursor, statement = _Cursor(self), ""
+        cursor = _Cursor(self)
+        statement = ""
         for piece in sql_script.split(";"):
             statement += piece + ";"
             if sqlite3.complete_statement(statement):
@@ -221,7 +222,8 @@ class SQLiteTarget(OwnTarget):
             return db.execute(sql, converted(parameters, for_sqlite)).fetchall()
 
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
-        name, revision = projection.name, projection.revision
+        name = projection.name
+        revision = projection.revision
         layout = sqlite_rebuild.rebuild(
             db,
             (lambda: None) if old_revision is None else partial(projection.drop, db),

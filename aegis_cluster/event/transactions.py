@@ -63,8 +63,9 @@ WRITERS_MAX: Final = 32
 class _Writer:
     """A transactional id, which is used for one transaction after the other.
 
-    identity: that of the next transaction; None: ask the coordinator. last: the identity of the
-    last transaction. aborting: whether the last one may still be open.
+    identity: that of the next transaction; None: ask the coordinator.
+    last: the identity of the last transaction.
+    aborting: whether the last one may still be open.
     """
 
     name: str
@@ -81,7 +82,8 @@ class EventTransactions:
     """Runs the transactions of one topic; belongs to one event loop."""
 
     def __init__(self, session: Session, link: EventLink) -> None:
-        self._session, self._cluster = session, session.cluster
+        self._session = session
+        self._cluster = session.cluster
         self._link = link
         self._idle: list[_Writer] = []
         self._free_writers = asyncio.Semaphore(WRITERS_MAX)
@@ -98,7 +100,8 @@ class EventTransactions:
             f"{WRITERS_MAX} other appends with a transaction were under way until the"
             " deadline; nothing is appended."
         )
-        too_slow, until = 0, self._cluster.delays.moving(deadline)
+        too_slow = 0
+        until = self._cluster.delays.moving(deadline)
         async with self._cluster.delays.held(self._free_writers, deadline, late):
             while True:
                 writer = self._idle.pop() if self._idle else _new_writer()
@@ -177,7 +180,9 @@ class EventTransactions:
                 deadline=deadline,
                 known=writer.last,
             )
-        identity, writer.identity, writer.last = writer.identity, None, writer.identity
+        identity = writer.identity
+        writer.last = writer.identity
+        writer.identity = None
         return identity
 
     async def _reserve(self, group: Group, hold_ms: int, deadline: float) -> dict[int, int]:

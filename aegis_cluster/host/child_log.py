@@ -41,7 +41,8 @@ class PipeHandler(logging.Handler):
             return
         if self._dropped:
             line = f"WARNING {self._dropped} lines were dropped, because nobody read them.\n{line}"
-        self._rest, self._dropped = f"{line}\n".encode(errors="backslashreplace"), 0
+        self._rest = f"{line}\n".encode(errors="backslashreplace")
+        self._dropped = 0
         self.flush()
 
     def flush(self) -> None:

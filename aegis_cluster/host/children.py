@@ -71,7 +71,10 @@ def _python() -> str:
 
 def environment(given: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return a child's environment, with which it also finds libraries that are only on `sys.path`,
-    as under Bazel, pex and shiv. given: None: that of this process."""
+    as under Bazel, pex and shiv.
+
+    given: None: that of this process.
+    """
     variables = dict(os.environ if given is None else given)
     named = [path for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
     known = {*named, *site.getsitepackages(), site.USER_SITE, _STANDARD}
@@ -112,7 +115,8 @@ async def start_async(command: Sequence[str], **options: Any) -> asyncio.subproc
     """Start a child whose pipes belong to the running event loop."""
     import asyncio
 
-    pipe, options["env"] = subprocess.PIPE, environment(options.get("env"))
+    pipe = subprocess.PIPE
+    options["env"] = environment(options.get("env"))
     return await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, **options)
 
 

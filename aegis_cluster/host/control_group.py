@@ -18,7 +18,10 @@ _NO_LIMIT: Final = 1 << 60
 
 
 class ControlGroup:
-    """root: the directory with `proc` and `sys`."""
+    """The control group of this process.
+
+    root: the directory with `proc` and `sys`.
+    """
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root

@@ -32,7 +32,8 @@ class Inbox(Generic[Event]):
 
     def close(self) -> None:
         """Close the pipe. Later events do not wake anyone."""
-        writer, self._writer = self._writer, -1
+        writer = self._writer
+        self._writer = -1
         os.close(writer)
         os.close(self._reader)
 

@@ -86,12 +86,14 @@ async def end_tasks() -> None:
 
 
 class LoopThread:
-    """A thread that runs an event loop until `stop`."""
+    """A thread that runs an event loop until `stop`.
+
+    last: runs on the event loop before it is closed.
+    """
 
     def __init__(
         self, last: Callable[[], Coroutine[Any, Any, None]] = end_tasks, *, name: str = "aegis-loop"
     ) -> None:
-        """last: runs on the event loop before it is closed."""
         greenlets.prepare()
         self.loop = _Loop()
         self._last = last

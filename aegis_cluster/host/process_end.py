@@ -75,7 +75,8 @@ def stopped_by_sigterm(stop: Callable[[], object]) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    stops, watcher = _ENDS.stops, object()
+    stops = _ENDS.stops
+    watcher = object()
     stops.append(stop)
     watch(watcher)
     try:

@@ -29,8 +29,12 @@ _LOOKS_MAX: Final = 1_000
 
 
 class ProcessTree(NamedTuple):
-    """A process with its descendants. variable: set in their environment. since_ticks: none of them
-    is older. session: the id of their session; 0 if they have none of their own."""
+    """A process with its descendants.
+
+    variable: set in their environment.
+    since_ticks: none of them is older.
+    session: the id of their session; 0 if they have none of their own.
+    """
 
     variable: str
     since_ticks: int
@@ -164,7 +168,8 @@ class _Reaper:
     def forked(self) -> None:
         """Leave the pipe to the parent, with which it has to end."""
         self._close()
-        self._lock, self._trees = threading.Lock(), {}
+        self._lock = threading.Lock()
+        self._trees = {}
 
 
 _reaper: Final = _Reaper()

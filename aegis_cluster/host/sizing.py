@@ -37,7 +37,10 @@ def least_bytes(shards: int, gateways: int) -> int:
 
 
 def share_of(memory_bytes: int | None, shards: int, gateways: int) -> float:
-    """The factor for all caches and buffers, up to 1. memory_bytes: None: there is no limit."""
+    """The factor for all caches and buffers, up to 1.
+
+    memory_bytes: None: there is no limit.
+    """
     if memory_bytes is None:
         return 1.0
     wanted = shards * SHARD_BUFFERS_BYTES + gateways * GATEWAY_BUFFERS_BYTES

@@ -80,7 +80,8 @@ class ThreadWatcher:
         with bell, ear:
             while True:
                 with self._changing:
-                    readers, writers = dict(self._readers), dict(self._writers)
+                    readers = dict(self._readers)
+                    writers = dict(self._writers)
                     if not (readers or writers) or self._loop.is_closed():
                         self._bell = None
                         return

@@ -722,7 +722,8 @@ def write_parts(descriptor: int, parts: Sequence[Buffer]) -> int:
 
 def _first_bytes(parts: Sequence[Buffer]) -> bytes:
     """Join only as much as a socket may take, or a long queue would be copied again and again."""
-    joined, room = [], _JOINED_BYTES_MAX
+    joined = []
+    room = _JOINED_BYTES_MAX
     for part in parts:
         joined.append(memoryview(part)[:room])
         room -= len(joined[-1])

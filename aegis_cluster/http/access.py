@@ -71,7 +71,10 @@ Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
 
 
 class Declared(Route):
-    """A route. methods: for each, what it needs and its handler."""
+    """A route.
+
+    methods: for each, what it needs and its handler.
+    """
 
     def __init__(self, path: str, methods: Mapping[str, tuple[Needs, Handler]]) -> None:
         super().__init__(path, self._respond, methods=list(methods))
@@ -86,7 +89,10 @@ class Declared(Route):
 
 
 class Visit(NamedTuple):
-    """One request, by its method and route, and who has sent it. need: the route's own."""
+    """One request, by its method and route, and who has sent it.
+
+    need: the route's own.
+    """
 
     authorizer: Authorizer
     caller: Caller
@@ -117,7 +123,8 @@ def visit_of(request: Request) -> Visit:
 
 async def still_admitted(request: Request) -> None:
     """Check the login and permission of a stream again. Raises `Refusal`, `Forbidden`."""
-    visit, entrance = visit_of(request), request.app.state.entrance
+    visit = visit_of(request)
+    entrance = request.app.state.entrance
     await entrance.caller_of(request)
     if not visit.authorizer.permits(visit.caller, visit.need):
         visit.require(visit.need)
@@ -158,8 +165,11 @@ class Gate:
 
 
 class Entrance(NamedTuple):
-    """One address of a gateway. has_users: the node has `http_users`; without that, logins are
-    passed over. is_monitor: it is the address for metrics, where a client need not log in."""
+    """One address of a gateway.
+
+    has_users: the node has `http_users`; without that, logins are passed over.
+    is_monitor: it is the address for metrics, where a client need not log in.
+    """
 
     gate: Gate
     has_users: bool
@@ -170,7 +180,8 @@ class Entrance(NamedTuple):
         """Give the request its `Visit`. Raises `Refusal`, `Forbidden`, `Unavailable`."""
         if needs is Open.TO_ALL:
             return
-        caller, acls = await self.caller_of(request), self.gate.acls
+        caller = await self.caller_of(request)
+        acls = self.gate.acls
         need = needs.need(request) if isinstance(needs, Right) else SEE_NODES
         visit = request.state.visit = Visit(acls.authorizer, caller, name, need, self.is_monitor)
         if needs is not Open.TO_MONITORS:

@@ -67,7 +67,8 @@ def application(table: Sequence[Declared], entrance: Entrance, *, host: str) -> 
     app = Starlette(routes=table, exception_handlers=handlers)
     app.router.redirect_slashes = False
     app.state.entrance = entrance
-    proxy, prefix = entrance.proxy, entrance.proxy.public.prefix
+    proxy = entrance.proxy
+    prefix = entrance.proxy.public.prefix
     if any(f"{route.path}/".startswith(f"{prefix}/") for route in table):
         prefix = ""  # a path with it would be ambiguous, so the proxy has to take it off
     guards = Guards(app, host=host, has_users=entrance.has_users, proxy=proxy, prefix=prefix)

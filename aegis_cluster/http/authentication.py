@@ -46,14 +46,22 @@ CHALLENGE: Final = {
 
 
 class Login(NamedTuple):
-    """What a client has sent. name: None with a bearer token. secret: a password or a token."""
+    """What a client has sent.
+
+    name: None with a bearer token.
+    secret: a password or a token.
+    """
 
     name: str | None
     secret: bytes
 
 
 class _Proved(NamedTuple):
-    """A valid login. credential: None for a token. until: when it has to be checked again."""
+    """A valid login.
+
+    credential: None for a token.
+    until: when it has to be checked again.
+    """
 
     user: str
     credential: Credential | None
@@ -80,8 +88,10 @@ def unauthorized(why: str) -> Refusal:
 
 
 class Logins:
-    """The logins of one gateway. failed: gets the name, if there is one, and the client's
-    address."""
+    """The logins of one gateway.
+
+    failed: gets the name, if there is one, and the client's address.
+    """
 
     def __init__(self, session: Session, failed: Callable[[str, str], None]) -> None:
         self._session = session
@@ -154,9 +164,16 @@ class Logins:
                 del self._waiting[host], self._lines[host]
 
     async def _prove(self, login: Login, earlier: Credential | None) -> _Proved | None:
-        """Check a login. earlier: a credential that it is known to match. Raises `Unavailable`."""
-        cluster, (name, secret) = self._session.cluster, login
-        until, deadline = cluster.now() + RECHECK_S, cluster.deadline_in(ANSWER_S)
+        """Check a login.
+
+        earlier: a credential that it is known to match.
+
+        Raises `Unavailable`.
+        """
+        cluster = self._session.cluster
+        (name, secret) = login
+        until = cluster.now() + RECHECK_S
+        deadline = cluster.deadline_in(ANSWER_S)
         if token_id := tokens.id_in(secret):  # also as a password, for clients that have only Basic
             now_ms = time.time_ns() // 1_000_000
             for token in await tokens_of(cluster, token_id, deadline):

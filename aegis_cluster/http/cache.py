@@ -15,8 +15,9 @@ T = TypeVar("T")
 class Cached(Generic[T]):
     """A value that is found again only when it is old.
 
-    fresh_s: the seconds for which it is used at least. share: the largest part of the time that
-    searching may take. So a search that takes longer runs less often.
+    fresh_s: the seconds for which it is used at least.
+    share: the largest part of the time that searching may take. So a search that takes longer runs
+        less often.
     """
 
     def __init__(

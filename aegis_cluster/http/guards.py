@@ -44,13 +44,17 @@ CONTAINER_NAMES: Final = frozenset({"host.docker.internal", "host.containers.int
 
 
 class Guards:
-    """Refuses requests that no route should see. host: the host at which the gateway listens."""
+    """Refuses requests that no route should see.
+
+    host: the host at which the gateway listens.
+    prefix: is taken off the paths that have it.
+    """
 
     def __init__(
         self, app: ASGIApp, *, host: str, has_users: bool, proxy: Proxy, prefix: str
     ) -> None:
-        """prefix: is taken off the paths that have it."""
-        self._proxy, self._prefix = proxy, prefix
+        self._proxy = proxy
+        self._prefix = prefix
         self._has_users = has_users
         self._app = app
         self._is_local = is_loopback(host)
@@ -142,7 +146,8 @@ def refused(
 def refused_data(headers: Mapping[str, str], *, has_users: bool, proxy: Proxy) -> str | None:
     """The reason to refuse even a GET of data, which would tell a page which topics exist, and keep
     a reader busy."""
-    is_link, name = headers.get("sec-fetch-dest") == "document", name_in(headers.get("host", ""))
+    is_link = headers.get("sec-fetch-dest") == "document"
+    name = name_in(headers.get("host", ""))
     is_allowed = is_link or headers.get("origin") in proxy.origins
     if headers.get("sec-fetch-site") in OTHER_SITES and not is_allowed:
         return f"A web page of another origin must not read anything here. {OTHER_ORIGINS}"

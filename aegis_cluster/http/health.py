@@ -65,7 +65,8 @@ class HealthRoutes:
         return not_answering(shards, self._node.stuck_ms())
 
     async def _against_use(self) -> list[str]:
-        cluster, own = self._session.cluster, self._node.shards[0]
+        cluster = self._session.cluster
+        own = self._node.shards[0]
         deadline = cluster.deadline_in(ANSWER_S)
         shards = await self._node.status(cluster, deadline, brief=True)
         if silent := not_answering(shards, self._node.stuck_ms()):
@@ -110,8 +111,10 @@ def not_answering(shards: Sequence[Status | None], stuck_ms: Sequence[int]) -> l
 
 
 def not_ready(shards: Sequence[Status | None], nodes: int) -> list[str]:
-    """The reasons against readiness of a node whose shards all answer. nodes: the number of nodes
-    in the cluster."""
+    """The reasons against readiness of a node whose shards all answer.
+
+    nodes: the number of nodes in the cluster.
+    """
     reasons: dict[str, Any] = {}
     for shard in filter(None, shards):
         heard = len(set(shard.linked) - {shard.identity["node"]}) + 1

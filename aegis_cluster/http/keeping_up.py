@@ -34,6 +34,7 @@ class KeepingUp:
         counted = {Blame.NODE} if self._was_ready else {Blame.NODE, Blame.UNCLEAR}
         self._since = {it: self._since.get(it, now) for it in found if it.blame in counted}
         if not self._since:
-            self._was_ready, self._calm_until = True, now + AGAIN_S
+            self._was_ready = True
+            self._calm_until = now + AGAIN_S
         patience_s = LASTING_S if self._was_ready else 0.0
         return [it for it, since in self._since.items() if now - since >= patience_s]

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class OwnNode(NamedTuple):
-    """The node of a gateway. shards: their control endpoints."""
+    """The node of a gateway.
+
+    shards: their control endpoints.
+    """
 
     id: NodeId
     shards: tuple[str, ...]
@@ -29,7 +32,10 @@ class OwnNode(NamedTuple):
     async def status(
         self, cluster: ClusterClient, deadline: float, *, brief: bool = False
     ) -> list[Status | None]:
-        """The status of every shard; None for one that does not answer. brief: without replicas."""
+        """The status of every shard; None for one that does not answer.
+
+        brief: without replicas.
+        """
         logs = () if brief else None
 
         async def ask(shard: str, stuck_ms: int) -> Status | None:

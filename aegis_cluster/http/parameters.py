@@ -41,9 +41,14 @@ _HEADER_ASKS_OF_A_WRITE: Final = re.compile(
 def check(
     request: Request, taken: Collection[str], lists: Collection[str], *, stores: bool = False
 ) -> None:
-    """Reject what a route would ignore. taken: the route's parameters, and its headers, which begin
-    with a capital letter. lists: those that may be repeated. stores: a repeat would store something
-    again. Raises `Refusal`."""
+    """Reject what a route would ignore.
+
+    taken: the route's parameters, and its headers, which begin with a capital letter.
+    lists: those that may be repeated.
+    stores: a repeat would store something again.
+
+    Raises `Refusal`.
+    """
     _check_query(request, [name for name in taken if name[0].islower()], lists, stores)
     _check_headers(request, [name for name in taken if name[0].isupper()], stores)
 
@@ -64,7 +69,8 @@ def _check_query(request: Request, taken: list[str], lists: Collection[str], sto
 
 
 def _check_headers(request: Request, taken: list[str], stores: bool) -> None:
-    headers, known = request.headers, [name.lower() for name in taken]
+    headers = request.headers
+    known = [name.lower() for name in taken]
     for name, value in dict(headers.items()).items():
         word = _letters(name)
         if name in known:

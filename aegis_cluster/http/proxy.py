@@ -36,7 +36,8 @@ class Proxy:
 
     def client(self, peer: str, forwarded_for: Sequence[str]) -> str:
         """The client's address. Each proxy appends its own peer, so only the end is reliable."""
-        hops, client = ",".join(forwarded_for).split(","), plain_host(peer)
+        hops = ",".join(forwarded_for).split(",")
+        client = plain_host(peer)
         with suppress(ValueError):
             while hops and any(ip_address(client) in network for network in self._trusted):
                 client = plain_host(str(ip_address(hops.pop().strip())))

@@ -70,7 +70,10 @@ def why_not_json(body: bytes, error: Exception) -> str:
 
 
 async def posted(request: Request, failed: Callable[[str], Exception]) -> dict[str, Any]:
-    """The JSON object in the body. failed: makes the error for another body."""
+    """The JSON object in the body.
+
+    failed: makes the error for another body.
+    """
     body = (await request.body()).removeprefix(BOM_UTF8)
     try:
         if len(body) > STRUCTURE_BYTES_MAX and _structure_bytes(body) > STRUCTURE_BYTES_MAX:

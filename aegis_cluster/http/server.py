@@ -159,8 +159,10 @@ def config_of(app: ASGIApp) -> uvicorn.Config:
 
 async def serve(start: GatewayStart) -> None:
     """Serve until SIGTERM. Raises `ConfigError`."""
-    given, tasks = start.arguments, Tasks()
-    session, workers = session_of(given), Workers()
+    given = start.arguments
+    tasks = Tasks()
+    session = session_of(given)
+    workers = Workers()
     gateway = HttpGateway(session, given, Examiner(workers.answer))
     gc.freeze()  # or probes wait while a collection looks through all modules
 

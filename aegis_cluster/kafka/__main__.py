@@ -30,7 +30,8 @@ _log = logging.getLogger("aegis_cluster.kafka")
 
 async def serve(start: GatewayStart, tls: RenewedContext | None) -> None:
     """Serve clients until SIGTERM."""
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
     system.on_signal(loop, signal.SIGTERM, stop.set)
     server = assemble(start.arguments)
     server.gateway.brokers.watch()

@@ -47,7 +47,10 @@ STARTING_S: Final = 3.0
 
 
 class Broker(NamedTuple):
-    """A node with a gateway. listeners: the host and port of each, by its name."""
+    """A node with a gateway.
+
+    listeners: the host and port of each, by its name.
+    """
 
     node: NodeId
     listeners: Mapping[str, tuple[str, int]]
@@ -60,10 +63,13 @@ class Broker(NamedTuple):
 
 
 class Brokers:
-    """The brokers of the cluster, as one gateway knows them."""
+    """The brokers of the cluster, as one gateway knows them.
+
+    own: this gateway.
+    endpoint: the control endpoint of its node.
+    """
 
     def __init__(self, own: Broker, cluster: ClusterClient, endpoint: str) -> None:
-        """own: this gateway. endpoint: the control endpoint of its node."""
         self.endpoint = endpoint
         self.tasks = Tasks()
         self.is_cut_off = False
@@ -93,7 +99,8 @@ class Brokers:
 
     def lately_reached_by(self, listener: str) -> list[tuple[NodeId, str, int]]:
         """Return the same for the brokers that are down, but for less than `REMEMBERED_S`."""
-        nodes, since = self._cluster.metadata.nodes, self._cluster.now() - REMEMBERED_S
+        nodes = self._cluster.metadata.nodes
+        since = self._cluster.now() - REMEMBERED_S
         lately = (node for node, at in self._gone_since.items() if at > since and node in nodes)
         brokers = (self._broker_of(nodes[node]) for node in lately)
         return [address for broker in brokers if (address := broker.reached_by(listener))]
@@ -123,7 +130,8 @@ class Brokers:
         if nodes is not self._made_from:
             up = (self._broker_of(info) for info in nodes.values() if not self._is_gone(info.node))
             brokers = {broker.node: broker for broker in (*up, self._own) if broker.listeners}
-            self._brokers, self._made_from = dict(sorted(brokers.items())), nodes
+            self._brokers = dict(sorted(brokers.items()))
+            self._made_from = nodes
         return self._brokers
 
     def _broker_of(self, info: NodeInfo) -> Broker:

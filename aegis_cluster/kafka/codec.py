@@ -62,7 +62,8 @@ class Output(bytearray):
 
     def pieces(self) -> list[Buffer]:
         """Return everything in order. Nothing can be added after this."""
-        view, done = memoryview(self), 0
+        view = memoryview(self)
+        done = 0
         pieces: list[Buffer] = []
         for at, records in self._records:
             pieces += (view[done:at], *records)
@@ -105,6 +106,7 @@ def decode(kind: type[P], version: int, data: Buffer, at: int = 0, *, tags: bool
     """Return the message that begins at this position. As in Kafka, bytes behind it are ignored.
 
     tags: whether the optional fields of a header come first.
+
     Raises `PeerViolation` if the bytes are no such message.
     """
     messages: list[P] = []
@@ -329,7 +331,8 @@ def read_varint(data: memoryview, at: int) -> tuple[int, int]:
     at += 1
     if byte < 0x80:
         return byte, at
-    number, shift = byte & 0x7F, 7
+    number = byte & 0x7F
+    shift = 7
     while byte >= 0x80:
         if shift >= _VARINT_BITS_MAX:
             raise PeerViolation("A number has too many bytes.")

@@ -43,8 +43,13 @@ _PIECES_MAX: Final = 1_024
 
 
 class Call(msgspec.Struct, eq=False):
-    """A request that has begun. correlation: None for a bare token of a login. size: its bytes.
-    response: None until it is answered. is_alone: no later write may overlap it."""
+    """A request that has begun.
+
+    correlation: None for a bare token of a login.
+    size: its bytes.
+    response: None until it is answered.
+    is_alone: no later write may overlap it.
+    """
 
     request: Request[Any]
     caller: Caller
@@ -56,10 +61,12 @@ class Call(msgspec.Struct, eq=False):
 
 class Connection:
     """Give it what arrives (`receive`), carry out each `next_call`, `answer` these in any order,
-    and send what `take_output` returns."""
+    and send what `take_output` returns.
+
+    kinds: the requests that are answered, besides Produce.
+    """
 
     def __init__(self, kinds: Iterable[type[Request[Any]]], peer: Peer) -> None:
-        """kinds: the requests that are answered, besides Produce."""
         self.peer = peer
         offered: list[type[Request[Any]]] = [*kinds, ProduceRequest]
         self._kinds = {kind.api.key: kind for kind in offered}
@@ -162,7 +169,8 @@ class Connection:
             )
         end = _SIZE.size + size
         if end > len(data):
-            self._pieces, self._wanted = [data], end
+            self._pieces = [data]
+            self._wanted = end
             return None
         self._pieces = [data[end:]] if end < len(data) else []
         self._wanted = _SIZE.size
@@ -194,10 +202,8 @@ class Connection:
         elif kind is ProduceRequest:
             request = single_batch.decode(version, frame, at)
         elif kind is FetchRequest and self.peer.is_librdkafka:
-            request, caller = (
-                FetchRequest(),
-                Caller(version, client_id, self.peer, bytes(frame[at:])),
-            )
+            request = FetchRequest()
+            caller = Caller(version, client_id, self.peer, bytes(frame[at:]))
         if request is None:
             request = codec.decode(kind, version, frame, at, tags=kind.api.is_flexible(version))
         return Call(request, caller, correlation, len(frame))

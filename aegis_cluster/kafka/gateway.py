@@ -54,8 +54,9 @@ class Peer:
     """The client at the other end of a connection. There is one for each connection, and it can be
     a key in a `WeakKeyDictionary`.
 
-    host: its address. user: the name with which it has logged in; "" if nobody has to; None: it has
-    to log in first. number: counts the connections of a gateway.
+    host: its address.
+    user: the name with which it has logged in; "" if nobody has to; None: it has to log in first.
+    number: counts the connections of a gateway.
     """
 
     host: str = ""
@@ -84,7 +85,8 @@ class HangUp(Exception):
 class Caller(msgspec.Struct, frozen=True):
     """Who sends a request.
 
-    version: of the request, and so of its response. client_id: chosen by the client, not checked.
+    version: of the request, and so of its response.
+    client_id: chosen by the client, not checked.
     body: the bytes of a fetch of librdkafka, which its handler decodes only as far as necessary.
     """
 
@@ -108,8 +110,10 @@ class Caller(msgspec.Struct, frozen=True):
 class Gateway:
     """One node's gateway.
 
-    cluster: its own client of the cluster. node: the node that it belongs to. brokers: the
-    addresses of all gateways. tasks: what runs beside the requests.
+    cluster: its own client of the cluster.
+    node: the node that it belongs to.
+    brokers: the addresses of all gateways.
+    tasks: what runs beside the requests.
     """
 
     cluster: ClusterClient

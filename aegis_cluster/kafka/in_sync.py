@@ -57,7 +57,8 @@ class InSync:
         if topics is None:
             is_busy = self._asking_all is not None and not self._asking_all.done()
             if not is_busy and self._now() >= self._all_fresh_until:
-                self._asked_at, self._wanted = self._now(), set()
+                self._asked_at = self._now()
+                self._wanted = set()
                 self._asking_all = self._gateway.tasks.start(self._ask(None))
         elif self._now() >= self._fresh_until:
             self._gateway.tasks.once(self, self._ask_wanted)
@@ -70,14 +71,17 @@ class InSync:
             await asyncio.wait([self._asking_all], timeout=left_s)
 
     async def _ask_wanted(self) -> None:
-        wanted, self._wanted = sorted(self._wanted), set()
+        wanted = sorted(self._wanted)
+        self._wanted = set()
         await self._ask(wanted)
 
     async def _ask(self, topics: list[str] | None) -> None:
-        cluster, is_down = self._gateway.cluster, self._gateway.brokers.is_down
+        cluster = self._gateway.cluster
+        is_down = self._gateway.brokers.is_down
         deadline = self._now() + SHARD_S
         survey = await take_survey(cluster, deadline, topics, lambda info, _: is_down(info.node))
-        rows, now = [row for rows in survey.topics.values() for row in rows], self._now()
+        rows = [row for rows in survey.topics.values() for row in rows]
+        now = self._now()
         self._fresh_until = now + FRESH_S * (1 + len(rows) // 1_000)
         if topics is None:
             self._all_fresh_until = self._fresh_until

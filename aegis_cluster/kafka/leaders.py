@@ -145,7 +145,8 @@ class Leaders:
 
     def open_routes(self, partitions: Sequence[tuple[str, int]], peer: Peer) -> list[Route] | None:
         """Return the routes, if all of them are known and this client's links are ready."""
-        topics, routes = self._cluster.metadata.topics, []
+        topics = self._cluster.metadata.topics
+        routes = []
         for partition in partitions:
             route = self._routes.get(partition)
             if route is None or route.topic is not topics.get(partition[0]):
@@ -189,7 +190,8 @@ class Leaders:
             raise
 
     def _route(self, topic: str, partition: int) -> Route | AegisError:
-        metadata, own = self._cluster.metadata, self._gateway.node
+        metadata = self._cluster.metadata
+        own = self._gateway.node
         info = metadata.topics.get(topic)
         if topic == OFFSETS_TOPIC:
             return read_only()
@@ -273,7 +275,8 @@ class Leaders:
         names = request.topics
         count = len(self._cluster.metadata.topics) if names is None else len(names)
         wait_s = min(LEADERS_ANSWER_S * (1 + count // MANY_TOPICS), METADATA_S)
-        link, deadline = self._cluster.link(endpoint), self._cluster.now() + wait_s
+        link = self._cluster.link(endpoint)
+        deadline = self._cluster.now() + wait_s
         with contextlib.suppress(AegisError):
             if not link.is_ready:
                 await self._await_link(link, deadline)
@@ -302,6 +305,7 @@ class Leaders:
     def _forget_deleted(self) -> None:
         metadata = self._cluster.metadata
         if self._sweeps != metadata.sweeps:
-            self._sweeps, logs = metadata.sweeps, metadata.log_ids()
+            self._sweeps = metadata.sweeps
+            logs = metadata.log_ids()
             self._known = {log: lead for log, lead in self._known.items() if log in logs}
             self._doubted &= metadata.topics.keys()

@@ -30,8 +30,11 @@ class Reader(Protocol):
 
 
 class MemoryPool:
-    """A gateway's memory. held: the bytes of unfinished requests and unsent responses. unsent: of
-    the latter."""
+    """A gateway's memory.
+
+    held: the bytes of unfinished requests and unsent responses.
+    unsent: of the latter.
+    """
 
     def __init__(self, gateway: Gateway) -> None:
         self.held = 0

@@ -108,7 +108,8 @@ def _hide_leaders(topics: list[MetadataResponseTopic], reached: set[NodeId], ver
     code = ErrorCode.LISTENER_NOT_FOUND if version >= 6 else ErrorCode.LEADER_NOT_AVAILABLE
     for partition in (partition for topic in topics for partition in topic.partitions):
         if partition.leader_id >= 0 and partition.leader_id not in reached:
-            partition.error_code, partition.leader_id = code, -1
+            partition.error_code = code
+            partition.leader_id = -1
 
 
 async def _all(gateway: Gateway, access: Access) -> list[MetadataResponseTopic]:
@@ -124,7 +125,8 @@ async def _all(gateway: Gateway, access: Access) -> list[MetadataResponseTopic]:
 async def _named(
     gateway: Gateway, access: Access, request: MetadataRequest
 ) -> list[MetadataResponseTopic]:
-    leaders, asked = gateway.state(Leaders), request.topics or ()
+    leaders = gateway.state(Leaders)
+    asked = request.topics or ()
     ids = gateway.state(TopicNames)
     if any(map(_is_by_id, asked)):
         await ids.renew()
@@ -247,7 +249,8 @@ async def find_coordinator(
                 access.require(resource, key)
             except Refusal as refusal:
                 coordinators[number] = _nobody(key, *refusal_of(refusal))
-    peer, codes = caller.connection, (coordinator.error_code for coordinator in coordinators)
+    peer = caller.connection
+    codes = (coordinator.error_code for coordinator in coordinators)
     has_failed = ErrorCode.COORDINATOR_NOT_AVAILABLE in codes
     peer.failed_searches = peer.failed_searches + 1 if has_failed else 0
     if peer.is_librdkafka and peer.failed_searches >= SEARCHES_MAX:

@@ -50,7 +50,10 @@ def visible_changes(
     metadata: Metadata, follower: Follower, before: Iterable[str]
 ) -> dict[str, TopicInfo | None]:
     """Return the topics that have changed since the last call, as clients see them; None for those
-    that are gone. before: the names that the caller has."""
+    that are gone.
+
+    before: the names that the caller has.
+    """
     names = follower.take(metadata.changes)
     if names is None:
         names = [*before, *metadata.topics]

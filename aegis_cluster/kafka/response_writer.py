@@ -51,7 +51,8 @@ class ResponseWriter:
 
     def flush(self) -> None:
         """Send as much as the kernel takes."""
-        transport, pieces = self._transport, self._pieces
+        transport = self._transport
+        pieces = self._pieces
         # The descriptor of a closed transport may be that of another connection.
         while pieces and not transport.is_closing() and not transport.get_write_buffer_size():
             try:

@@ -47,10 +47,12 @@ _QUIET_S: Final = 1.0
 
 
 class Server:
-    """All connections of a gateway. `accept` is the protocol factory for `create_server`."""
+    """All connections of a gateway. `accept` is the protocol factory for `create_server`.
+
+    users: whether clients must log in.
+    """
 
     def __init__(self, gateway: Gateway, handlers: Handlers, *, users: bool) -> None:
-        """users: whether clients must log in."""
         self.gateway = gateway
         self.handlers = handlers
         self.clients: set[Client] = set()
@@ -174,7 +176,8 @@ class Client(asyncio.Protocol):
     def _hold(self, held: int, unsent: int) -> None:
         if held != self.held or unsent != self._unsent:
             self._room.count(held - self.held, unsent - self._unsent)
-            self.held, self._unsent = held, unsent
+            self.held = held
+            self._unsent = unsent
 
     def _forget(self) -> None:
         self._timer.cancel()
@@ -197,7 +200,8 @@ class Client(asyncio.Protocol):
             while not self._is_dropped:
                 if connection.has_output:
                     self._outlet.send(connection.take_output())
-                    self._active_at, self._unsent_before = self._loop.time(), 0
+                    self._active_at = self._loop.time()
+                    self._unsent_before = 0
                 if self._may_write and (call := connection.next_call()) is not None:
                     self._begin(call)
                 elif not connection.has_output:
@@ -259,7 +263,8 @@ class Client(asyncio.Protocol):
 
     def _check_silence(self) -> None:
         self.count_held()
-        before, self._unsent_before = self._unsent_before, self._unsent
+        before = self._unsent_before
+        self._unsent_before = self._unsent
         if 0 < before == self._unsent and not self._room.for_records():
             self.drop(f"The client has read nothing for {GREETING_S:.0f} s, and others wait.")
         elif self._peer.user is None:

@@ -19,7 +19,10 @@ R = TypeVar("R", bound=Message)
 
 
 class SubRequest(msgspec.Struct):
-    """One request to a shard. routes: its partitions, by their indexes in the client's request."""
+    """One request to a shard.
+
+    routes: its partitions, by their indexes in the client's request.
+    """
 
     endpoint: str
     routes: dict[int, Route]

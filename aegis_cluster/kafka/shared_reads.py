@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 
 class SharedReads(Generic[T]):
-    """Shares reads of the metadata. ask: asks about these topics; None: about all."""
+    """Shares reads of the metadata.
+
+    ask: asks about these topics; None: about all.
+    """
 
     def __init__(
         self, gateway: Gateway, ask: Callable[[Sequence[str] | None], Awaitable[T]]
@@ -38,7 +41,8 @@ class SharedReads(Generic[T]):
     async def join(self, names: Sequence[str] | None) -> T:
         """Return an answer about at least these topics. Raises what `ask` does."""
         if self._next is None:
-            self._next, self._names = self._gateway.tasks.start(self._run()), set()
+            self._next = self._gateway.tasks.start(self._run())
+            self._names = set()
         if self._names is not None:
             self._names.update(names or ())
             if names is None or len(self._names) > NAMES_MAX:
@@ -50,7 +54,9 @@ class SharedReads(Generic[T]):
 
     async def _run(self) -> T | AegisError:
         async with self._asking:
-            names, self._next, self._names = self._names, None, None
+            names = self._names
+            self._next = None
+            self._names = None
             try:
                 return await self._ask(None if names is None else sorted(names))
             except AegisError as error:

@@ -56,7 +56,8 @@ class TopicNames:
         """Return the names of those of these topics that the client gets. Raises `Unavailable`."""
         if not all(map(self._is_current, ids)):
             await self.renew()
-        read, now = self._read.setdefault(peer, {}), self._cluster.now()
+        read = self._read.setdefault(peer, {})
+        now = self._cluster.now()
         if len(read) > len(self._names) + _DELETED_MAX:
             read.clear()
         names = {asked: self._names[asked] for asked in ids if asked in self._names}

@@ -33,9 +33,10 @@ def end_connections(monitor: zmq.Socket[bytes], known: Mapping[int, Connection])
     """Return when libzmq has let go of all connections of a monitor's socket.
 
     known: those that were open at the last event that was read. Only their input is ended, so that
-    the messages that were sent last still leave.
+        the messages that were sent last still leave.
     """
-    connections, deadline = dict(known), system.monotonic() + END_S
+    connections = dict(known)
+    deadline = system.monotonic() + END_S
     ending: set[Connection] = set()
     while True:
         # First, because the descriptor of a closed connection may belong to another one by now.

@@ -44,7 +44,11 @@ _OPTIONS: Final = {
 
 
 class LinkSocket:
-    """A DEALER socket for one connection. Only one thread may use it."""
+    """A DEALER socket for one connection. Only one thread may use it.
+
+    address: an endpoint with an IP address.
+    routing_id: our name for the other end.
+    """
 
     part_bytes_max: ClassVar[int] = FRAME_BYTES_MAX + FETCH_BYTES_MAX
     """The most bytes of one received part."""
@@ -61,7 +65,6 @@ class LinkSocket:
         handshakes: Handshakes,
         routing_id: bytes = b"",
     ) -> None:
-        """address: an endpoint with an IP address. routing_id: our name for the other end."""
         self.socket = new_socket(
             context, zmq.DEALER, address, self.part_bytes_max, self.heartbeat_ms
         )
@@ -134,6 +137,13 @@ class Dialer(Generic[S]):
 
     `socket` is None before the first `dial`, while the host name has no address, and during the
     pause after a failed handshake.
+
+    open_socket: opens a socket to an address.
+    who: see `Handshakes`.
+    on_resolved: see `HostName`.
+
+    The owner calls `changes`, or reports events itself: `connected`, `refused`, and `dial`
+    after a lost connection.
     """
 
     def __init__(
@@ -145,12 +155,6 @@ class Dialer(Generic[S]):
         who: str,
         on_resolved: Callable[[], object] | None = None,
     ) -> None:
-        """open_socket: opens a socket to an address. who: see `Handshakes`. on_resolved: see
-        `HostName`.
-
-        The owner calls `changes`, or reports events itself: `connected`, `refused`, and `dial`
-        after a lost connection.
-        """
         self.handshakes = Handshakes(endpoint, keys, who=who)
         self.name = HostName(endpoint, on_resolved=on_resolved)
         self.socket: S | None = None

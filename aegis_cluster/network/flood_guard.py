@@ -88,7 +88,10 @@ class _Connection:
 
 class ReadAhead:
     """Checks the connections of one ROUTER that is bound to a `tcp://` address. Only the thread
-    that owns the socket may use it."""
+    that owns the socket may use it.
+
+    unused_s: a connection is closed after this time without a message.
+    """
 
     def __init__(
         self,
@@ -98,7 +101,6 @@ class ReadAhead:
         now_s: float,
         unused_s: float = math.inf,
     ) -> None:
-        """unused_s: a connection is closed after this time without a message."""
         self._router = router
         self._unused_s = unused_s
         self._frame_bytes = _CURVE_BYTES if encrypted else 0
@@ -126,7 +128,8 @@ class ReadAhead:
         """The descriptors of connections that have closed since the last call, each with whether it
         was silent before. A silent one was probably ended by the network, and not by its peer."""
         self._follow()
-        closed, self._closed = self._closed, []
+        closed = self._closed
+        self._closed = []
         return closed
 
     @property
@@ -188,8 +191,12 @@ class ReadAhead:
     # ---- received messages
 
     def heard(self, frames: Sequence[zmq.Frame]) -> int | None:
-        """Count a message that the listener has taken. frames: the first one has the sender.
-        Returns the descriptor of its connection; None if ZeroMQ does not know it."""
+        """Count a message that the listener has taken.
+
+        frames: the first one has the sender.
+
+        Returns the descriptor of its connection; None if ZeroMQ does not know it.
+        """
         descriptor = self._descriptor_of(frames)
         if descriptor is None:
             return None
@@ -270,11 +277,13 @@ class ReadAhead:
             connection.heard_s = now_s
         possible = int((now_s - connection.looked_s) * _HEARTBEATS_BYTES_PER_S)
         connection.heartbeats += max(0, min(received - connection.received, possible))
-        connection.looked_s, connection.received = now_s, received
+        connection.looked_s = now_s
+        connection.received = received
         ahead = max(0, received - connection.taken - connection.heartbeats)
         if ahead == 0 and connection.parts:
             # The listener has taken messages and nothing is left, so start to count again.
-            connection.taken, connection.heartbeats = received, 0
+            connection.taken = received
+            connection.heartbeats = 0
         if connection.parts >= _MANY_PARTS:
             ahead += ahead * connection.parts * PART_OVERHEAD_BYTES // connection.part_bytes
         connection.ahead = ahead
@@ -282,7 +291,8 @@ class ReadAhead:
         return True
 
     def _shut(self, connection: _Connection) -> str | None:
-        ahead, connection.ahead = connection.ahead, 0
+        ahead = connection.ahead
+        connection.ahead = 0
         if not connection.handle.shut():
             return None
         if connection.frame is not None:

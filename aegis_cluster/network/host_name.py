@@ -17,10 +17,12 @@ from aegis_cluster.config import host_of
 
 class HostName:
     """The present address of an endpoint. Only endpoints with a host name need a look-up, not those
-    with an IP address or within this process."""
+    with an IP address or within this process.
+
+    on_resolved: called after each successful look-up, in the thread of the look-up.
+    """
 
     def __init__(self, endpoint: str, *, on_resolved: Callable[[], object] | None = None) -> None:
-        """on_resolved: called after each successful look-up, in the thread of the look-up."""
         self.trouble: str | None = None
         """The reason why the last look-up has failed; None: it has not."""
         self._endpoint = endpoint

@@ -42,7 +42,8 @@ def _answer(endpoint: str, question: bytes, wait_s: float = _ANSWER_S) -> bytes:
 def _tls_hello() -> bytes:
     import ssl
 
-    context, outgoing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    outgoing = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost").do_handshake()
     return outgoing.read()

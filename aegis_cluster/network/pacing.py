@@ -42,9 +42,12 @@ B = TypeVar("B", bound=Rated)
 
 @dataclass(slots=True)
 class Spending:
-    """The use of one rate. until_ms: the time until which a rate is spent. size: all bytes that
-    were booked.
-    delayed_ms: the time in which some of them had to wait."""
+    """The use of one rate.
+
+    until_ms: the time until which a rate is spent.
+    size: all bytes that were booked.
+    delayed_ms: the time in which some of them had to wait.
+    """
 
     until_ms: float = -math.inf
     size: int = 0
@@ -80,7 +83,8 @@ class Turn:
     """Bytes that wait.
 
     go: is called when they may pass, or at `until_ms`. It gets the milliseconds that are still owed
-    then. owed_ms_max: bytes that pass early delay later ones by up to this time.
+        then.
+    owed_ms_max: bytes that pass early delay later ones by up to this time.
     """
 
     size: int
@@ -91,8 +95,11 @@ class Turn:
 
 @dataclass(slots=True, eq=False)
 class _Account:
-    """A budget in this process. booked: bytes that become credit at `due_ms`, once none of their
-    bookings is `unanswered`. wanted: the credit for which `wake` waits."""
+    """A budget in this process.
+
+    booked: bytes that become credit at `due_ms`, once none of their bookings is `unanswered`.
+    wanted: the credit for which `wake` waits.
+    """
 
     rate: int
     used_ms: int
@@ -115,11 +122,13 @@ class _Account:
 
 
 class Pacer(Generic[B]):
-    """The budgets of one process. Call `tick` often while `is_busy`, and now and then otherwise."""
+    """The budgets of one process. Call `tick` often while `is_busy`, and now and then otherwise.
+
+    book: asks the ledger for bytes, and calls back once: with the wait, or None if no answer came,
+        and the time.
+    """
 
     def __init__(self, book: Callable[[B, int, Callable[[int | None, int], None]], None]) -> None:
-        """book: asks the ledger for bytes, and calls back once: with the wait, or None if no answer
-        came, and the time."""
         self._book = book
         self._accounts: dict[B, _Account] = {}
         self._own: Ledger[B] = Ledger()
@@ -159,7 +168,8 @@ class Pacer(Generic[B]):
         """Call `wake` in a later tick, when there is room for so many bytes. Of several calls, the
         largest size and the last `wake` count."""
         account = self._account(budget, now_ms)
-        account.wanted, account.wake = max(account.wanted, size), wake
+        account.wanted = max(account.wanted, size)
+        account.wake = wake
         self._book_more(budget, account, now_ms)
 
     def spend(self, budget: B, size: int, now_ms: int) -> None:
@@ -200,7 +210,8 @@ class Pacer(Generic[B]):
         for budget in [budget for budget in self._accounts if not holds(budget)]:
             account = self._accounts.pop(budget)
             self._own.spent.pop(budget, None)
-            turns, account.after_all = [*account.turns, *account.after_all], []
+            turns = [*account.turns, *account.after_all]
+            account.after_all = []
             for turn in turns:
                 turn.go(0)
             self._wake(account)
@@ -213,7 +224,9 @@ class Pacer(Generic[B]):
         return account
 
     def _wake(self, account: _Account) -> None:
-        wake, account.wake, account.wanted = account.wake, None, 0
+        wake = account.wake
+        account.wake = None
+        account.wanted = 0
         if wake is not None:
             wake()
 

@@ -66,7 +66,9 @@ class PacketLine:
         except OSError:
             data = b""
         self.is_open = bool(data)
-        data, start, packets = self._received + data, 0, []
+        data = self._received + data
+        start = 0
+        packets = []
         while len(data) >= (body := start + _LENGTH.size):
             end = body + _LENGTH.unpack_from(data, start)[0]
             if end > len(data):

@@ -68,7 +68,8 @@ def is_plain(endpoint: str, keys: object | None) -> bool:
 
 def tcp_address(endpoint: str) -> tuple[socket.AddressFamily, tuple[str, int]]:
     """Return the family and the address of an endpoint with an IP address. `*` as the port: any."""
-    host, port = host_of(endpoint) or "", endpoint.rpartition(":")[2]
+    host = host_of(endpoint) or ""
+    port = endpoint.rpartition(":")[2]
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     return family, (host, 0 if port == "*" else int(port))
 
@@ -78,6 +79,9 @@ class PlainConnection:
 
     The owner calls `read` when `fileno()` is readable, and `flush` when it is writable while
     `wants_to_write`. It calls `events` after these if `has_news`, and when it is `due`.
+
+    handle: an open connection, or one that is being opened from here (dials).
+    stall_ms: the kernel breaks the connection if the other end accepts nothing for this time.
     """
 
     silent_ms: int = 0
@@ -92,10 +96,6 @@ class PlainConnection:
         stall_ms: int = STALL_MS,
         dials: bool = False,
     ) -> None:
-        """handle: an open connection, or one that is being opened from here (dials).
-
-        stall_ms: the kernel breaks the connection if the other end accepts nothing for this time.
-        """
         handle.setblocking(False)
         system.tune_connection(handle, stall_ms)
         self.received = 0
@@ -295,7 +295,8 @@ class PlainConnection:
         connection is of no use after the last two."""
         if now >= self.due and not self._has_ended:
             self._beat(now)
-        news, self._news = self._news, []
+        news = self._news
+        self._news = []
         self.has_news = False
         return news
 
@@ -308,12 +309,14 @@ class PlainConnection:
             if self._is_connecting or now >= self._greet_until:
                 self._end(ENDED)
             return
-        silent_ms, beat_ms = self._silent_ms(), self._beat_ms()
+        silent_ms = self._silent_ms()
+        beat_ms = self._beat_ms()
         heard = self.received - self._received_before
         self.is_resting = self._dials and self.may_rest and heard > 0
         self.due = now + beat_ms / 1_000 * (REST_BEATS if self.is_resting else 1)
         if heard:
-            self._received_before, self._quiet_beats = self.received, 0
+            self._received_before = self.received
+            self._quiet_beats = 0
         else:
             self._quiet_beats += 1
             if self._quiet_beats >= BEATS_PER_SILENCE:
@@ -327,7 +330,10 @@ class PlainConnection:
         self._has_sent = False
 
     def _wants_ping(self, heard: int) -> bool:
-        """heard: the bytes that have come since the last beat."""
+        """Whether this beat should ask the peer for a sign of life.
+
+        heard: the bytes that have come since the last beat.
+        """
         if self.is_resting:
             return False
         if self._dials or not self.may_rest:
@@ -366,13 +372,15 @@ class PlainConnection:
 
 
 class PlainLink(PlainConnection):
-    """One attempt to connect, and then the connection."""
+    """One attempt to connect, and then the connection.
+
+    address: an endpoint with an IP address.
+    """
 
     silent_ms = LinkSocket.silent_ms
     part_bytes_max: ClassVar[int] = LinkSocket.part_bytes_max
 
     def __init__(self, address: str, now: float) -> None:
-        """address: an endpoint with an IP address."""
         family, socket_address = tcp_address(address)
         handle = socket.socket(family, socket.SOCK_STREAM)
         handle.setblocking(False)

@@ -28,7 +28,10 @@ _WORD_BYTES: Final = 8
 
 
 class Started(NamedTuple):
-    """The process of a shard. since_ms: its start, by the wall clock."""
+    """The process of a shard.
+
+    since_ms: its start, by the wall clock.
+    """
 
     pid: int
     boot_id: str
@@ -59,7 +62,10 @@ class ShardBoard:
     # ---- for the supervisor
 
     def started(self, shard: int, pid: int, boot_id: str) -> None:
-        """boot_id: 32 characters."""
+        """Note a new process of a shard.
+
+        boot_id: 32 characters.
+        """
         row = shard * _WORDS
         self._memory[_boot_id_of(shard)] = boot_id.encode()
         self._words[row + _SINCE_MS] = time.time_ns() // 1_000_000
@@ -85,7 +91,8 @@ class ShardBoard:
 
     def stuck_ms(self, shard: int) -> int:
         """The time for which a shard's loop has stood still; 0 unless that is too long."""
-        row, now_ms = shard * _WORDS, _now_ms()
+        row = shard * _WORDS
+        now_ms = _now_ms()
         turned_ms = self._words[row + _TURNED_MS]
         if not self._words[row + _PID]:
             return 0

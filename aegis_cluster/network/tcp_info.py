@@ -34,7 +34,8 @@ class Connection:
         """Raises `OSError` if the connection is closed already."""
         self._descriptor = descriptor
         self._pid = os.getpid()
-        self._received, self._heard_s = 0, time.monotonic()
+        self._received = 0
+        self._heard_s = time.monotonic()
         """The count of bytes and its last change, for a kernel that does not tell the time."""
         with self._borrowed() as handle:
             self.peer = handle.getpeername()
@@ -60,7 +61,8 @@ class Connection:
             return Traffic(counts.silent_ms, counts.received)
         now = time.monotonic()
         if counts.received != self._received:
-            self._received, self._heard_s = counts.received, now
+            self._received = counts.received
+            self._heard_s = now
         return Traffic(round((now - self._heard_s) * 1_000), counts.received)
 
     def is_itself(self) -> bool:

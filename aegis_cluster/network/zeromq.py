@@ -91,7 +91,7 @@ def listen(
     """Bind a ROUTER. Raises `ConfigError` if the address cannot be bound.
 
     keys: accept only connections whose key the `Authenticator` accepts for this domain; None:
-    accept all connections, without encryption.
+        accept all connections, without encryption.
 
     A connection with the routing id of another one is never read, even after that has closed.
     """

@@ -90,10 +90,12 @@ def _property(name: bytes, value: bytes) -> bytes:
 
 
 class Zmtp:
-    """One end of one connection. It sends `greeting` first."""
+    """One end of one connection. It sends `greeting` first.
+
+    kind: the type of our socket, DEALER or ROUTER.
+    """
 
     def __init__(self, kind: bytes, part_bytes_max: int) -> None:
-        """kind: the type of our socket, DEALER or ROUTER."""
         self.greeting = GREETING if kind == ROUTER else GREETING[:_VERSION_BYTES]
         """Who connects says the rest later. A libzmq that needs keys would close the connection
         before it has said so."""
@@ -137,7 +139,8 @@ class Zmtp:
         elif self._rest:
             data = self._rest + data
             self._rest = b""
-        at, end = 0, len(data)
+        at = 0
+        end = len(data)
         if not self.is_ready:
             at = self._shake_hands(data)
             if not self.is_ready:
@@ -168,7 +171,8 @@ class Zmtp:
                 # As the rest, a large part would be copied again with each read.
                 if stop - begin >= LARGE_BYTES:
                     self._pieces = [data[begin:]]
-                    self._large_bytes, self._large_flags = stop - begin, flags
+                    self._large_bytes = stop - begin
+                    self._large_flags = flags
                     self.missing = stop - end
                     at = end
                 break
@@ -186,7 +190,8 @@ class Zmtp:
 
     def _fill(self, data: bytes, messages: list[list[Part]]) -> bytes:
         """Add bytes to a large part. Returns those that come after it."""
-        pieces, missing = self._pieces, self.missing
+        pieces = self._pieces
+        missing = self.missing
         if len(data) < missing:
             pieces.append(data)
             self.missing = missing - len(data)
@@ -195,7 +200,8 @@ class Zmtp:
             return b""
         pieces.append(data[:missing])
         self._parts.append(b"".join(pieces))
-        self._pieces, self.missing = [], 0
+        self._pieces = []
+        self.missing = 0
         if not self._large_flags & _MORE:
             messages.append(self._parts)
             self._parts = []
@@ -289,7 +295,8 @@ class Zmtp:
         if not body or len(body) <= body[0]:
             self._fail("a command without a name")
             return at
-        name, body = body[1 : 1 + body[0]], body[1 + body[0] :]
+        name = body[1 : 1 + body[0]]
+        body = body[1 + body[0] :]
         if self.is_ready:
             self._follow(name, body)
         elif name == b"READY":

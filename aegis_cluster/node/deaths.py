@@ -32,7 +32,10 @@ _SAME_MOMENT_MS: Final = 5_000
 
 
 class Death(msgspec.Struct, frozen=True):
-    """why: continues a sentence that begins with the process."""
+    """The end of a process of the node.
+
+    why: continues a sentence that begins with the process.
+    """
 
     process: str
     at_ms: int

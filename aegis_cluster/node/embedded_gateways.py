@@ -38,7 +38,10 @@ class OneNodeEndpoints(NamedTuple):
 
 
 class EmbeddedGateways:
-    """The gateways of an embedded node. endpoints: where the node has to listen for them."""
+    """The gateways of an embedded node.
+
+    endpoints: where the node has to listen for them.
+    """
 
     def __init__(self, settings: KafkaSettings) -> None:
         self._settings = settings
@@ -51,7 +54,10 @@ class EmbeddedGateways:
 
     def start(self, gateway: Gateway, directory: str = "") -> HostPort:
         """Start one, and return its address. It may start before the node. Raises `ConfigError` if
-        its port is taken. directory: see `GatewayArguments`."""
+        its port is taken.
+
+        directory: see `GatewayArguments`.
+        """
         arguments = GatewayArguments(
             node=ONLY_NODE,
             nodes=(self.endpoints.control,),

@@ -61,7 +61,8 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
     if config.kafka is not None:
         told = config.listeners_reached_at
         others = tuple((name, address, told[name]) for name, address, _ in config.kafka_listeners)
-        reached_at, users = config.kafka_reached_at, config.kafka_users
+        reached_at = config.kafka_reached_at
+        users = config.kafka_users
         gateways.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
     if first := config.http or config.http_metrics:
         metrics = config.http and config.http_metrics
@@ -86,10 +87,8 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
             yield f"Unless the proxy asks for a login, {url} is open to all. Set `http_users`."
         elif not (is_loopback(config.http.host) or config.tls.certificate):
             yield f"HTTP from the proxy to {config.http} is not encrypted. Set `[node.tls]`."
-    anything, schemas = (
-        "read and write everything",
-        "read the metrics, and change and delete schemas",
-    )
+    anything = "read and write everything"
+    schemas = "read the metrics, and change and delete schemas"
     for key, name, at, acts in (
         ("http_users", "HTTP", config.http, anything if config.serves_data else schemas),
         ("kafka_users", "The Kafka listener", config.kafka, anything),

@@ -79,7 +79,13 @@ log = logging.getLogger(__name__)
 
 
 class InProcessNode:
-    """One node with one shard. `start` and `close` block; call them from one thread."""
+    """One node with one shard. `start` and `close` block; call them from one thread.
+
+    durability: `"fsync"` or `"memory"`, as in a node's file.
+    on_failed: called once, on the shard's thread, if the shard fails after its start.
+    listens_also: where other processes of this machine can connect, such as a gateway.
+    clients_remain: those of the node's last run may still be alive.
+    """
 
     def __init__(
         self,
@@ -90,12 +96,6 @@ class InProcessNode:
         listens_also: OneNodeEndpoints | None = None,
         clients_remain: bool = False,
     ) -> None:
-        """durability: `"fsync"` or `"memory"`, as in a node's file.
-
-        on_failed: called once, on the shard's thread, if the shard fails after its start.
-        listens_also: where other processes of this machine can connect, such as a gateway.
-        clients_remain: those of the node's last run may still be alive.
-        """
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._directory = absolute(directory)
         self.is_new = False
@@ -137,7 +137,8 @@ class InProcessNode:
     def close(self) -> None:
         """Stop serving and unlock the directory. Acknowledged data is already on disk."""
         if self._thread is not None:
-            loop, workers = self._loop, self._workers
+            loop = self._loop
+            workers = self._workers
             if loop is not None and workers is not None and self._thread.is_alive():
                 loop.stop()
                 workers.submit(READ, lambda: None, lambda _: None)  # wakes the loop up
@@ -150,7 +151,8 @@ class InProcessNode:
 
     def call(self, work: Callable[[Shard], T]) -> Future[T]:
         """Run a function on the thread of the running shard, for a test's sandbox."""
-        loop, future = self._loop, Future[T]()
+        loop = self._loop
+        future = Future[T]()
         assert loop is not None
         assert self._workers is not None
 
@@ -188,7 +190,8 @@ class InProcessNode:
             ) from error
         identity = read_identity(disk, directory)
         if identity is None:
-            identity, self.is_new = new_identity(), True
+            identity = new_identity()
+            self.is_new = True
             write_identity(disk, directory, identity)
         elif gives_files:  # those that an earlier release has left
             owners.give_all(directory, but=OF_VOLUME)
@@ -302,7 +305,8 @@ def _catch_up(loop: ShardLoop, directory: str) -> None:
     missing.
     """
     shard = loop.shard
-    waited_ms, last_ms = 0, monotonic_ms()
+    last_ms = monotonic_ms()
+    waited_ms = 0
 
     def is_registered() -> bool:
         return register_node(shard.table, shard.context.node_info, shard.context.finalized) is None
@@ -311,7 +315,8 @@ def _catch_up(loop: ShardLoop, directory: str) -> None:
         """Count at most one tick per turn, because a turn that replays logs may take long."""
         nonlocal waited_ms, last_ms
         now_ms = monotonic_ms()
-        waited_ms, last_ms = waited_ms + min(now_ms - last_ms, RAFT_TICK_MS), now_ms
+        waited_ms = waited_ms + min(now_ms - last_ms, RAFT_TICK_MS)
+        last_ms = now_ms
         return is_registered() or _damage(shard) is not None or waited_ms > CATCH_UP_MS
 
     loop.run(is_over)

@@ -30,7 +30,8 @@ class LeaseFile:
     """Answers lease requests in the place of the cluster view."""
 
     def __init__(self, path: Path, *, holders_remain: bool) -> None:
-        self._path, self._table = path, LeaseTable()
+        self._path = path
+        self._table = LeaseTable()
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):  # as after a power cut
             self._table = msgspec.json.decode(path.read_bytes(), type=LeaseTable)
         if self._table.held and not holders_remain:

@@ -40,10 +40,12 @@ _LINE_BYTES_SHOWN: Final = 400
 
 
 class _Writer:
-    """Passes lines to a function in its own thread."""
+    """Passes lines to a function in its own thread.
+
+    gap: makes the line about dropped lines.
+    """
 
     def __init__(self, write: Callable[[bytes], object], gap: Callable[[str], bytes]) -> None:
-        """gap: makes the line about dropped lines."""
         self._write = write
         self._gap = gap
         self._lines: queue.Queue[bytes | None] = queue.Queue(limits.NODE_LOG_QUEUE_LINES)
@@ -79,10 +81,14 @@ class _Writer:
 
 
 class NodeLog:
-    """Appends lines to `node.log`. also: a second place for them, unless it is a file without a
-    name, which nobody can read and which would only grow. takes_stderr: the file also becomes the
-    standard error of this process, which libraries use when they abort; see `kept_stderr`.
-    json_of: the node's name, if the lines are to be JSON."""
+    """Appends lines to `node.log`.
+
+    also: a second place for them, unless it is a file without a name, which nobody can read and
+        which would only grow.
+    takes_stderr: the file also becomes the standard error of this process, which libraries use when
+        they abort; see `kept_stderr`.
+    json_of: the node's name, if the lines are to be JSON.
+    """
 
     def __init__(
         self,
@@ -106,7 +112,10 @@ class NodeLog:
             self._writers.append(_Writer(partial(_copy, also), self._gap))
 
     def write(self, source: str, text: str, level: str = "INFO") -> None:
-        """Add one event. This never waits. level: for JSON, unless the text begins with one."""
+        """Add one event. This never waits.
+
+        level: for JSON, unless the text begins with one.
+        """
         event = self._event(source, text.rstrip(), level)
         for writer in self._writers:
             writer.put(event)
@@ -121,7 +130,8 @@ class NodeLog:
             return f"{_as_text(stamp(time.time()), source, text)}\n".encode(errors="replace")
         first, _, rest = text.partition(" ")
         if first in _LEVELS:
-            level, text = first, rest
+            level = first
+            text = rest
         return (
             f"{json_line(time.time(), level, text, node=self._json_of, source=source)}\n".encode()
         )
@@ -147,7 +157,8 @@ class NodeLog:
             raise
 
     def _close_file(self) -> None:
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             with contextlib.suppress(OSError):
                 file.close()

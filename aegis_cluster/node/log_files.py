@@ -40,7 +40,9 @@ class Target(NamedTuple):
 def find(name: str, directories: list[Path]) -> list[Target]:
     """Return the targets for `name`: a path, or TOPIC/PARTITION in these nodes' directories.
 
-    directories: empty for the nodes of the current directory. Raises `ConfigError`.
+    directories: empty for the nodes of the current directory.
+
+    Raises `ConfigError`.
     """
     path = Path(name)
     if path.exists():
@@ -48,7 +50,8 @@ def find(name: str, directories: list[Path]) -> list[Target]:
     named = _NAME.fullmatch(name)
     if named is None:
         raise ConfigError(f"There is no file or directory {name}, and it names no TOPIC/PARTITION.")
-    topic, partition = named[1], int(named[2])
+    topic = named[1]
+    partition = int(named[2])
     node_dirs = directories or _local_directories(name)
     targets = [
         Target(node_dir, replica)
@@ -151,7 +154,9 @@ def unused(node_dir: Path | None) -> Iterator[None]:
 def inspect(target: Target, *, frames: bool = False) -> dict[str, Any]:
     """Return a report as plain values.
 
-    frames: also list every frame. Raises `CorruptLog`, `OSError`.
+    frames: also list every frame.
+
+    Raises `CorruptLog`, `OSError`.
     """
     if target.segment is not None:
         entry = entry_from_directory(target.segment.parent.name)

@@ -44,11 +44,9 @@ def node_keys(config: NodeConfig, operator: PublicKey | None = None) -> NodeKeys
     security = config.security
     if security.key is None or security.peers is None or security.clients is None:
         return None
-    own, peers, clients = (
-        load_pair(security.key),
-        KeyList(security.peers),
-        KeyList(security.clients),
-    )
+    own = load_pair(security.key)
+    peers = KeyList(security.peers)
+    clients = KeyList(security.clients)
     return NodeKeys(own, peers=peers, clients=clients, operator=operator)
 
 

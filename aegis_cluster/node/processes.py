@@ -87,7 +87,8 @@ def user_of_file(path: str) -> tuple[int, str] | None:
     if there is none among those that this user may see, or if the search takes too long."""
     if not os.path.exists(path):
         return None
-    path, deadline = os.path.realpath(path), time.monotonic() + _SEARCH_SECONDS
+    path = os.path.realpath(path)
+    deadline = time.monotonic() + _SEARCH_SECONDS
     for pid in sorted(psutil.pids(), key=lambda pid: (pid == os.getpid(), -pid)):
         if time.monotonic() > deadline and pid != os.getpid():
             continue
@@ -107,7 +108,7 @@ def terminate(process: psutil.Process, *, at_once: bool = False) -> None:
     """Ask a process to stop. Does nothing if it has already ended.
 
     at_once: send a second request, which tells a supervisor not to wait for leaders to hand over.
-    It is another signal, because two equal pending signals count as one.
+        It is another signal, because two equal pending signals count as one.
 
     Raises `Unauthorized` for another user's process.
     """

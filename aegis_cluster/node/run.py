@@ -93,14 +93,16 @@ def run_node(
 ) -> bool:
     """Run the node until it is asked to stop. Returns False if it ended for another reason.
 
-    config_file: None: all its settings are in the environment. find_cluster: None: an empty
-    directory is an error.
+    config_file: None: all its settings are in the environment.
+    find_cluster: None: an empty directory is an error.
     """
     system.require_nodes()
     written = own_node_config(config_file)
     _pin(written)
     config = identified(written)
-    disk, directory, boot_id = RealDisk(), str(config.data), uuid.uuid4().hex
+    disk = RealDisk()
+    directory = str(config.data)
+    boot_id = uuid.uuid4().hex
     if find_cluster is None or config.security.key is not None or read_identity(disk, directory):
         load_identity(disk, config)
     else:
@@ -187,7 +189,8 @@ def _fit_memory(config: NodeConfig, say: Callable[[str], None]) -> None:
     """Prepare for a limit of memory, and say what it means."""
     if (limit := config.memory_limit) is None:
         return
-    share, least = config.memory_share, sizing.least_bytes(config.shards, config.gateway_count)
+    share = config.memory_share
+    least = sizing.least_bytes(config.shards, config.gateway_count)
     children.keep_less_memory(share)
     if share < 1:
         say(f"with {limit // MIB} MB of memory, caches and buffers have {share:.0%} of their size")
@@ -278,7 +281,10 @@ def view_command(
 def shard_command(
     config_file: Path | None, shard: ShardId, boot_id: str, operator: PublicKey | None = None
 ) -> list[str]:
-    """Return the command line of a shard's process. boot_id: identifies this start."""
+    """Return the command line of a shard's process.
+
+    boot_id: identifies this start.
+    """
     return [
         *children.python_command("aegis_cluster.node.shard_main"),
         *_config_option(config_file),

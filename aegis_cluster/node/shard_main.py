@@ -141,7 +141,8 @@ def open_shard(
     store = ShardStore(disk, str(config.data), shard, clock_ms=monotonic_ms, limits=limits)
     stack.callback(store.close)
     after_workers = stack.enter_context(ExitStack())
-    workers, compactor = Workers(SYNC, CHECKPOINT, READ, COMPACT), ChildCompactor()
+    workers = Workers(SYNC, CHECKPOINT, READ, COMPACT)
+    compactor = ChildCompactor()
     stack.callback(workers.close)
     stack.callback(compactor.stop)
     loop = ShardLoop(
@@ -191,7 +192,8 @@ def run(
     """
     identity = load_identity(RealDisk(), config)
     keys = node_keys(config, operator)
-    host, port = listening_host(config), config.base_port
+    host = listening_host(config)
+    port = config.base_port
     endpoints = {
         Listener.PEERS: peers_endpoint(host, port, shard),
         Listener.CONTROL: control_endpoint(host, port, shard),

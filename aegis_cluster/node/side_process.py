@@ -23,7 +23,10 @@ STOP_S: Final = 1.0
 
 
 class SideProcess(ABC):
-    """Runs one program from `start` to `end`. tell: writes a line to the log."""
+    """Runs one program from `start` to `end`.
+
+    tell: writes a line to the log.
+    """
 
     def __init__(self, name: str, tell: Callable[[str], None]) -> None:
         self._name = name

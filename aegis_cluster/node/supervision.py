@@ -161,7 +161,8 @@ class Supervision:
             state.stuck_since_ms = now_ms - stuck_ms
             self.actions.warn(f"shard {shard} {stuck_reason(stuck_ms)}")
         elif not stuck_ms and state.stuck_since_ms is not None:
-            stood_ms, state.stuck_since_ms = now_ms - state.stuck_since_ms, None
+            stood_ms = now_ms - state.stuck_since_ms
+            state.stuck_since_ms = None
             self.actions.report(f"shard {shard} works again after about {stood_ms / 1000:.0f} s")
 
     def give_up(self, why: str, now_ms: int) -> None:

@@ -46,11 +46,15 @@ class Supervisor:
     """Runs the shards of one node until it is asked to stop.
 
     command: returns the command line of a shard's process, from the shard and the boot id of this
-    start. step_aside: asks a shard to hand over its leaderships within some seconds; it is called
-    in its own thread and raises `AegisError` on failure. board: shows the shards' processes. view,
-    gateways: run beside the shards. holds_files: whether this node still has the lock on its
-    directory; if not, the node stops. look: is called about once a second while it runs. deaths:
-    notes the processes that end by themselves. renew: see `Actions`.
+        start.
+    step_aside: asks a shard to hand over its leaderships within some seconds; it is called in its
+        own thread and raises `AegisError` on failure.
+    board: shows the shards' processes.
+    view, gateways: run beside the shards.
+    holds_files: whether this node still has the lock on its directory; if not, the node stops.
+    look: is called about once a second while it runs.
+    deaths: notes the processes that end by themselves.
+    renew: see `Actions`.
     """
 
     def __init__(

@@ -54,7 +54,10 @@ _PAUSE_S: Final = 0.2
 
 
 class Who(NamedTuple):
-    """The node. boot_id, since_ms: of its supervisor."""
+    """The node.
+
+    boot_id, since_ms: of its supervisor.
+    """
 
     config: NodeConfig
     node: NodeId
@@ -64,7 +67,10 @@ class Who(NamedTuple):
 
 
 class ViewHost:
-    """Hosts the view for the node. line: to the supervisor."""
+    """Hosts the view for the node.
+
+    line: to the supervisor.
+    """
 
     def __init__(
         self, who: Who, line: PacketLine, board: ShardBoard, *, log: Callable[[str], None]
@@ -111,7 +117,8 @@ class ViewHost:
     def _failed(self, error: BaseException) -> None:
         """Log an error and continue. After a broken invariant, the view is opened again."""
         if isinstance(error, InvariantBroken) and self._view is not None:
-            broken, self._view = self._view, None
+            broken = self._view
+            self._view = None
             with contextlib.suppress(Exception):
                 broken.close()
         reason = f"{type(error).__name__}: {error}"
@@ -170,7 +177,9 @@ class ViewHost:
 
     def _wait(self) -> bool:
         """Wait until something arrives, or the view is due. Returns whether the line is ready."""
-        view, poller, line = self._view, zmq.Poller(), self._line.fileno()
+        view = self._view
+        poller = zmq.Poller()
+        line = self._line.fileno()
         poller.register(line, zmq.POLLIN | zmq.POLLOUT if self._line.has_unsent else zmq.POLLIN)
         for source in view.sockets if view else ():
             poller.register(source, zmq.POLLIN)
@@ -188,7 +197,9 @@ class ViewHost:
 
     def _announcement(self) -> dict[str, Any]:
         """Return this node's announcement."""
-        known, self._processes, shards = self._processes, {}, []
+        known = self._processes
+        self._processes = {}
+        shards = []
         for number in self._board.shards:
             if (started := self._board.process(number)) is None:
                 continue

@@ -30,7 +30,10 @@ def split(packet: bytes) -> tuple[int, bytes]:
 
 
 def answer_to(request: Request, result: Sequence[Any] | AegisError) -> bytes:
-    """Return the packet for the shard. result: the fields of the reply, or an error."""
+    """Return the packet for the shard.
+
+    result: the fields of the reply, or an error.
+    """
     code, fields = error_to_reply(result) if isinstance(result, AegisError) else (0, result)
     (part,) = encode_reply(request.api, fields, correlation=request.correlation, code=code)
     if len(part) > VIEW_ANSWER_BYTES_MAX:

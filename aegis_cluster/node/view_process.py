@@ -32,7 +32,11 @@ _VIEW: Final = 0
 
 
 class ViewProcess(SideProcess):
-    """command: gets the descriptor of its line as a last argument. inherits: other descriptors."""
+    """The process that has a node's copy of the cluster view.
+
+    command: gets the descriptor of its line as a last argument.
+    inherits: other descriptors.
+    """
 
     def __init__(
         self, command: Sequence[str], inherits: Sequence[int], *, tell: Callable[[str], None]

@@ -97,7 +97,8 @@ def message_from_fields(fields: Any) -> Message:
     except (LookupError, TypeError):
         raise PeerViolation("not a Raft message", have=fields) from None
     if kind is InstallSnapshot:
-        values, fields = [*values[:-1], membership_from_fields(fields[-1])], fields[:-1]
+        values = [*values[:-1], membership_from_fields(fields[-1])]
+        fields = fields[:-1]
     if type(fields) not in _LISTS or [*map(type, fields)] != types:
         raise PeerViolation("a Raft message with wrong fields", have=fields)
     if min(fields) < 0 or max(fields) > NUMBER_MAX:

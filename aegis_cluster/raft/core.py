@@ -58,9 +58,9 @@ class Core:
     ) -> None:
         """Start as a follower with the state from disk.
 
-        membership: the one in effect at the start of the log. membership_entries: those found in
-        the log, in order of index. commit_index: a `commit_hint` of an earlier run, or anything
-        lower.
+        membership: the one in effect at the start of the log.
+        membership_entries: those found in the log, in order of index.
+        commit_index: a `commit_hint` of an earlier run, or anything lower.
         """
         self.config = config
         self.me = me
@@ -151,7 +151,8 @@ class Core:
         )
         if (term, vote) != (self.term, self.vote):
             self._leaderless_terms += term > self.term
-            self.term, self.vote = term, vote
+            self.term = term
+            self.vote = vote
             self._hard_state_due = self.has_effects = True
             self.is_hard_state_durable = False
 
@@ -211,18 +212,29 @@ class Core:
 
     def _take_collected(self) -> Effects:
         self._stored_last = last_index = self.log.last_index
-        append, send, reply = tuple(self._append), tuple(self._send), tuple(self._reply)
+        append = tuple(self._append)
+        send = tuple(self._send)
+        reply = tuple(self._reply)
         effects = Effects(append, send, reply, self.commit_index, last_index, len(append) > 0)
-        self._append, self._send, self._reply, self.has_effects = [], [], [], False
+        self._append = []
+        self._send = []
+        self._reply = []
+        self.has_effects = False
         if self._hard_state_due or self._install is not None or self._truncate_from is not None:
             effects.needs_disk = True
             effects.durable = HardState(self.term, self.vote) if self._hard_state_due else None
-            effects.install, effects.truncate_from = self._install, self._truncate_from
-            self._hard_state_due, self._install, self._truncate_from = False, None, None
+            effects.install = self._install
+            effects.truncate_from = self._truncate_from
+            self._hard_state_due = False
+            self._install = None
+            self._truncate_from = None
         if self.read_ready or self.read_failed or self.snapshots:
-            effects.read_ready, self.read_ready = tuple(self.read_ready), []
-            effects.read_failed, self.read_failed = tuple(self.read_failed), []
-            effects.snapshots, self.snapshots = tuple(self.snapshots), []
+            effects.read_ready = tuple(self.read_ready)
+            self.read_ready = []
+            effects.read_failed = tuple(self.read_failed)
+            self.read_failed = []
+            effects.snapshots = tuple(self.snapshots)
+            self.snapshots = []
         self._unfinished.append(effects)
         return effects
 
@@ -269,7 +281,8 @@ class Core:
         if index > self.log.last_index:
             raise InvariantBroken("commit beyond the log's end", commit=index)
         if index > self.commit_index:
-            self.commit_index, self.has_effects = index, True
+            self.commit_index = index
+            self.has_effects = True
 
     def applied(self, index: LogIndex) -> None:
         """Report that the shell has applied all entries up to `index`."""

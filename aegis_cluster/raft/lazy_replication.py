@@ -46,7 +46,10 @@ class SlowCommits:
         self._slow_at: LogIndex = NO_INDEX
 
     def note(self, last_index: LogIndex) -> None:
-        """Count a slow commit. last_index: the newest entry at that time."""
+        """Count a slow commit.
+
+        last_index: the newest entry at that time.
+        """
         self._to_make_up = max(0, self._to_make_up - (last_index - self._slow_at)) + SLOW_ENTRIES
         self._slow_at = last_index
         if self._to_make_up > SLOW_MAX * SLOW_ENTRIES:
@@ -83,7 +86,9 @@ class LazyReplication:
         """Whether a member may get the newest entries later."""
         if progress.is_needed or self.asks_all or not progress.had_all:
             return False
-        log, config, held = self._log, self._config, LogIndex(progress.next_index - 1)
+        log = self._log
+        config = self._config
+        held = LogIndex(progress.next_index - 1)
         waits = (
             self.slow_commits.ask_all_until <= log.last_index < held + config.lazy_entries
             and progress.next_index >= log.tail_first

@@ -48,7 +48,8 @@ class Leadership:
     """The state of one leadership, from the election until the replica follows again."""
 
     def __init__(self, core: Core) -> None:
-        config, log = core.config, core.log
+        config = core.config
+        log = core.log
         self._core = core
         self._config = config
         self._log = log
@@ -86,7 +87,8 @@ class Leadership:
 
     def update_members(self) -> None:
         """Keep the progress of members that stay, and probe new ones."""
-        core, known = self._core, self.progress
+        core = self._core
+        known = self.progress
         self.progress = {
             member: known.get(member) or self._new_progress(member)
             for member in core.membership.members
@@ -196,7 +198,8 @@ class Leadership:
             self._send_append(progress, self._log.last_index)
 
     def _fill_pipeline(self, progress: MemberProgress) -> None:
-        config, log = self._config, self._log
+        config = self._config
+        log = self._log
         last_index = log.last_index
         while progress.next_index <= last_index:
             if progress.next_index < log.tail_first or progress.matched < log.tail_first - 1:
@@ -232,7 +235,8 @@ class Leadership:
         progress.sent(last_index, self._core.now)
 
     def _request_append(self, progress: MemberProgress, last_index: LogIndex) -> None:
-        core, prev_index = self._core, LogIndex(progress.next_index - 1)
+        core = self._core
+        prev_index = LogIndex(progress.next_index - 1)
         request = AppendRequest(
             core.term,
             prev_index,
@@ -610,7 +614,8 @@ class Leadership:
         logs would keep sending while a node is down. But without a majority this leader must keep
         checking whether it still leads.
         """
-        core, last_index = self._core, self._log.last_index
+        core = self._core
+        last_index = self._log.last_index
         return (
             self.successor is None
             and not self.reads

@@ -38,7 +38,7 @@ class RaftLog:
 
         term_runs: (first index of the run, term), in order, covering first_index..last_index.
         previous_term: term at first_index - 1, if known; a follower whose log ends there then needs
-        no snapshot.
+            no snapshot.
         """
         invariant(last_index >= first_index - 1, "log ends before it begins", last=last_index)
         self.first_index: LogIndex = first_index

@@ -195,7 +195,8 @@ class Replica(Core):
             soon = self._elapsed + self._rng.randint(1, self.config.link_lost_ticks_max)
             self._timeout = min(self._timeout, soon)
         # Others may have lost the leader a moment earlier, and wait for our pre-vote.
-        early, self._early = self._early, {}
+        early = self._early
+        self._early = {}
         for sender, request in early.items():
             self._on_pre_vote_request(sender, request)
 
@@ -273,7 +274,8 @@ class Replica(Core):
         """Start a new term, vote for this replica and ask every other voter (Raft §5.2)."""
         self._set_hard_state(Term(self.term + 1), self.me)
         self.role = Role.CANDIDATE
-        self.was_asked_to_lead, self.has_taken_over = transfer, False
+        self.was_asked_to_lead = transfer
+        self.has_taken_over = False
         self.leader = None
         self._begin_round()
         request = VoteRequest(self.term, self.log.last_index, self.log.last_term, transfer)
@@ -304,7 +306,8 @@ class Replica(Core):
     def _stop_leading(self) -> None:
         if self.leadership is not None:
             self.read_failed += self.leadership.end()
-            self.leadership, self.has_effects = None, True
+            self.leadership = None
+            self.has_effects = True
         # The shell adds entries later, and by then other ones may have replaced them.
         self._send = [each for each in self._send if not isinstance(each.message, AppendRequest)]
 
@@ -317,7 +320,9 @@ class Replica(Core):
             self.become_follower(term, None)
 
     def take_over(self, term: Term, alone: Membership, size: int) -> None:
-        """Lead without an election, as the only voter. term: a leap above all earlier ones.
+        """Lead without an election, as the only voter.
+
+        term: a leap above all earlier ones.
 
         The new membership is the first entry of the term. So after a crash, this replica is either
         the only voter, or has changed nothing but its term.

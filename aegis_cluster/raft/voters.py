@@ -69,7 +69,8 @@ def is_single_step(before: Membership, after: Membership) -> bool:
 class MembershipHistory:
     """The membership at every index of the log.
 
-    base: in effect at the start of the log. entries: (index, membership) of each later change.
+    base: in effect at the start of the log.
+    entries: (index, membership) of each later change.
     """
 
     def __init__(

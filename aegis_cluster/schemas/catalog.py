@@ -16,11 +16,14 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-POSTGRES, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
+POSTGRES = "postgresql"
+MYSQL = "mysql"
+SQLITE = "sqlite"
 NOT_CHOSEN: Final = "is not among the connector's `tables`, or is excluded"
 IS_VIEW: Final = "is a view, whose changes no database reports; read its tables instead"
 _BYTES_MAX: Final = 256 << 20
-_FILTER_BYTES, _FILTER_HASHES = 15, 4
+_FILTER_BYTES = 15
+_FILTER_HASHES = 4
 _DETAILS: Final = re.compile(r"\(.*\)|\[\]| unsigned| zerofill")
 
 
@@ -28,8 +31,9 @@ class Column(Struct, frozen=True, omit_defaults=True):
     """A column.
 
     type: as its database writes it, such as `numeric(10,2)` or `text[]`; for a domain, the type
-    below it; `enum` for any enumeration; empty if it has none, or is masked. members: those of an
-    enumeration, in order. collation: empty if texts sort by their code points.
+        below it; `enum` for any enumeration; empty if it has none, or is masked.
+    members: those of an enumeration, in order.
+    collation: empty if texts sort by their code points.
     """
 
     name: str
@@ -59,10 +63,12 @@ class Reference(Struct, frozen=True):
 class CatalogTable(Struct, frozen=True, omit_defaults=True):
     """A table.
 
-    key: its primary key, or what the database takes for one. record_key: the columns in the keys of
-    its records, which a replica identity may choose. parents: the full names of the tables whose
-    queries return its rows, as a partition or by inheritance. is_partitioned: only its partitions
-    have rows. obstacle: the end of a sentence that says why the feed lacks its rows.
+    key: its primary key, or what the database takes for one.
+    record_key: the columns in the keys of its records, which a replica identity may choose.
+    parents: the full names of the tables whose queries return its rows, as a partition or by
+        inheritance.
+    is_partitioned: only its partitions have rows.
+    obstacle: the end of a sentence that says why the feed lacks its rows.
     """
 
     schema: str
@@ -84,7 +90,10 @@ class CatalogTable(Struct, frozen=True, omit_defaults=True):
 
 
 class Catalog(Struct, frozen=True, dict=True):
-    """The tables of one database. connector: `POSTGRES`, `MYSQL` or `SQLITE`."""
+    """The tables of one database.
+
+    connector: `POSTGRES`, `MYSQL` or `SQLITE`.
+    """
 
     connector: str
     tables: tuple[CatalogTable, ...] = ()
@@ -162,7 +171,10 @@ class Catalog(Struct, frozen=True, dict=True):
 
 
 def may_be_indirect(name: str, indirect: str, *, needs_key: bool) -> bool:
-    """Whether a table may be in a catalog's filter. needs_key: a replica identity counts."""
+    """Whether a table may be in a catalog's filter.
+
+    needs_key: a replica identity counts.
+    """
     found = int.from_bytes(base64.b64decode(indirect))
     return any(not _bits_of(name, is_by_key=it) & ~found for it in (False, needs_key))
 

@@ -26,8 +26,9 @@ class Comparison(Generic[T]):
     """One comparison.
 
     compare: yields the problems of a reader with what a writer has written, at a path in the
-    schemas. For parts of the two it calls `inner`. key: tells the parts of one schema apart; by
-    default they are different objects, which have to stay alive.
+        schemas. For parts of the two it calls `inner`.
+    key: tells the parts of one schema apart; by default they are different objects, which have to
+        stay alive.
     """
 
     def __init__(
@@ -51,7 +52,8 @@ class Comparison(Generic[T]):
             reasons = self.inner(reader, writer, "")
             if reasons or len(self._failed) == self._known:
                 return reasons
-            self._known, self._reasons = len(self._failed), dict(self._failed)
+            self._known = len(self._failed)
+            self._reasons = dict(self._failed)
 
     def inner(self, reader: T, writer: T, path: str) -> list[str]:
         """The problems of two parts, which are at this path in the schemas."""

@@ -55,8 +55,11 @@ class Decision(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Posted:
-    """A schema in a request. id, version: those that it had in another registry.
-    may_share_id: all nodes can tell the ids of contexts apart."""
+    """A schema in a request.
+
+    id, version: those that it had in another registry.
+    may_share_id: all nodes can tell the ids of contexts apart.
+    """
 
     schema: Schema
     normalize: bool = False
@@ -246,7 +249,9 @@ def incompatibilities(
     if not rule.is_backward and not rule.is_forward:
         return []
     earlier = sorted(versions, key=lambda version: -version.number)
-    new, problems, asked = source_of(schema, registry), [], {}
+    new = source_of(schema, registry)
+    problems = []
+    asked = {}
     for old in earlier if rule.is_transitive else earlier[:1]:
         if old.schema.kind != schema.kind:
             problems.append(f"Version {old.number} is of type {old.schema.kind}.")

@@ -55,8 +55,11 @@ def inside(declared: Declared, name: str = "") -> Declared:
 
 
 def within_limits(walk: Callable[[int, Iterator[int]], Declared]) -> Declared:
-    """As many levels of a schema as `PARTS_MAX` allows. walk: begins at a depth, ends at
-    `DEPTH_MAX`, and takes one number for each part that has others."""
+    """As many levels of a schema as `PARTS_MAX` allows.
+
+    walk: begins at a depth, ends at `DEPTH_MAX`, and takes one number for each part that has
+        others.
+    """
     for depth in range(DEPTH_MAX + 1):
         budget = iter(range(PARTS_MAX))
         declared = walk(depth, budget)

@@ -32,16 +32,25 @@ log = logging.getLogger(__name__)
 
 
 class Codec(Protocol):
-    """One schema. data: what follows the id. Each library has its own errors for wrong data."""
+    """One schema.
+
+    data: what follows the id. Each library has its own errors for wrong data.
+    """
 
     def read(self, data: bytes, *, is_bare: bool = False) -> Any:
-        """The JSON value. is_bare: only records name their branch, so other values keep a type."""
+        """The JSON value.
+
+        is_bare: only records name their branch, so other values keep a type.
+        """
 
     def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
         """The same as text."""
 
     def write(self, text: bytes, like: bytes | None) -> bytes:
-        """Encode JSON. like: the data of which this JSON is an edit."""
+        """Encode JSON.
+
+        like: the data of which this JSON is an edit.
+        """
 
     def name(self, data: bytes) -> str:
         """The name of the record or message, if it has one."""
@@ -65,15 +74,19 @@ def id_in(data: bytes) -> int:
 
 
 class Decoder:
-    """Decodes by a registry's schemas. find: gives the schema with an id, for a subject. latest_id:
-    that of a subject's newest."""
+    """Decodes by a registry's schemas.
+
+    find: gives the schema with an id, for a subject.
+    latest_id: that of a subject's newest.
+    """
 
     def __init__(
         self,
         find: Callable[[int, str], Source | None],
         latest_id: Callable[[str], int | None] = lambda _: None,
     ) -> None:
-        self._find, self._latest_id = find, latest_id
+        self._find = find
+        self._latest_id = latest_id
         self._codecs: dict[tuple[int, str], Codec | str] = {}
         """The codec of each schema, or why it cannot be used."""
         self._warned: set[int] = set()

@@ -33,7 +33,10 @@ RETRY_S: Final = 10.0
 
 
 class FeedCatalog(NamedTuple):
-    """A catalog. since: see `CatalogNote`."""
+    """A catalog.
+
+    since: see `CatalogNote`.
+    """
 
     catalog: Catalog
     since: int | None
@@ -46,7 +49,8 @@ class CatalogReader:
     """
 
     def __init__(self, cluster: ClusterClient, feed: str) -> None:
-        self._cluster, self._feed = cluster, feed
+        self._cluster = cluster
+        self._feed = feed
         self._last: tuple[str | None, Catalog | None] = None, None
         self._retry_at = 0.0
         self.hidden: CatalogNote | None = None
@@ -75,7 +79,8 @@ class CatalogReader:
         known, catalog = self._last
         if digest != known or (catalog is None and self._cluster.now() >= self._retry_at):
             catalog = Catalog.from_stored(await self._stored(digest, deadline))
-            self._last, self._retry_at = (digest, catalog), self._cluster.now() + RETRY_S
+            self._retry_at = self._cluster.now() + RETRY_S
+            self._last = (digest, catalog)
         return catalog
 
     async def _stored(self, digest: str, deadline: float) -> object:

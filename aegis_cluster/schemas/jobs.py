@@ -26,7 +26,8 @@ class Source(NamedTuple):
 class Job(NamedTuple):
     """One piece of work. The texts of its answer are, by `about`:
 
-    text, normal, serialized: that form of the schema. faults: why it is no good as a new one.
+    text, normal, serialized: that form of the schema.
+    faults: why it is no good as a new one.
     problems: why the first schema cannot read what the second one has written.
     """
 
@@ -35,8 +36,11 @@ class Job(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The result of a job. failure: why there are no texts. is_final: another attempt would have
-    the same result."""
+    """The result of a job.
+
+    failure: why there are no texts.
+    is_final: another attempt would have the same result.
+    """
 
     texts: tuple[str, ...] = ()
     failure: str = ""

@@ -21,7 +21,10 @@ def context_of(subject: str) -> str:
 
 
 class Level(NamedTuple):
-    """A compatibility level. is_transitive: compare with all versions, not only the latest."""
+    """A compatibility level.
+
+    is_transitive: compare with all versions, not only the latest.
+    """
 
     is_backward: bool
     is_forward: bool
@@ -63,7 +66,9 @@ class InUse(RegistryError):
     """A version cannot be deleted, because those in `users` refer to it."""
 
     def __init__(self, version: Version, users: list[Version], *, permanent: bool) -> None:
-        self._version, self._users, self._permanent = version, users, permanent
+        self._version = version
+        self._users = users
+        self._permanent = permanent
         super().__init__(42206, self.naming(lambda _: True))
 
     def naming(self, sees: Callable[[str], bool]) -> str:
@@ -80,7 +85,10 @@ class InUse(RegistryError):
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A schema that another one uses. name: how it is called there: a type, a URL or a file."""
+    """A schema that another one uses.
+
+    name: how it is called there: a type, a URL or a file.
+    """
 
     name: str
     subject: str
@@ -92,7 +100,7 @@ class Schema:
     """A schema; two equal ones have the same id.
 
     metadata, rules: JSON that clients attach to a schema, as canonical text; empty if there is
-    none. The registry only keeps it.
+        none. The registry only keeps it.
     """
 
     text: str
@@ -104,7 +112,10 @@ class Schema:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A version of a subject. is_deleted: hidden, but still readable by its id."""
+    """A version of a subject.
+
+    is_deleted: hidden, but still readable by its id.
+    """
 
     subject: str
     number: int

@@ -13,7 +13,10 @@ from aegis_cluster.schemas.model import AVRO, ID_MAX, Reference, Schema, Version
 
 
 class Record(NamedTuple):
-    """A record to store. value: None deletes the key."""
+    """A record to store.
+
+    value: None deletes the key.
+    """
 
     key: str
     value: str | None
@@ -41,7 +44,9 @@ def version_record(version: Version) -> Record:
 
 def version_in(value: dict[str, Any]) -> Version:
     """The version in the value of a record. Raises `KeyError`, `TypeError` or `ValueError`."""
-    subject, text, kind = value["subject"], value["schema"], value.get("schemaType") or AVRO
+    subject = value["subject"]
+    text = value["schema"]
+    kind = value.get("schemaType") or AVRO
     if not all(isinstance(value, str) for value in (subject, text, kind)):
         raise TypeError("subject, schema and schemaType are texts")
     schema = Schema(
@@ -51,7 +56,8 @@ def version_in(value: dict[str, Any]) -> Version:
         attached(value.get("metadata")),
         attached(value.get("ruleSet")),
     )
-    number, schema_id = counted(value["version"]), counted(value["id"])
+    number = counted(value["version"])
+    schema_id = counted(value["id"])
     return Version(subject, number, schema_id, schema, bool(value.get("deleted")))
 
 

@@ -69,7 +69,8 @@ async def _in_topic(session: Session, subject: str, text: str, deadline: float) 
             f"Comparing schemas needs {install('http')}, or registry= with the"
             " address of a node that has it."
         )
-    store, posted = SchemaStore(session), decisions.Posted(Schema(text, JSON))
+    store = SchemaStore(session)
+    posted = decisions.Posted(Schema(text, JSON))
     until = session.cluster.delays.moving(deadline)
     try:
         async with advising(session.cluster, "registry"):

@@ -56,11 +56,17 @@ class Registry:
     # ---- reading
 
     def subjects(self, *, deleted: bool = False) -> list[str]:
-        """The names of all subjects that have a version. deleted: also those that are deleted."""
+        """The names of all subjects that have a version.
+
+        deleted: also those that are deleted.
+        """
         return sorted(name for name in self._subjects if self.versions(name, deleted=deleted))
 
     def versions(self, subject: str, *, deleted: bool = False) -> dict[int, Version]:
-        """The versions of a subject in order. deleted: also those that are deleted."""
+        """The versions of a subject in order.
+
+        deleted: also those that are deleted.
+        """
         numbered = sorted(self._subjects.get(subject, {}).items())
         return {number: kept for number, kept in numbered if deleted or not kept.is_deleted}
 
@@ -107,7 +113,10 @@ class Registry:
         return self._ids.get(schema)
 
     def references_to(self, subject: str, number: int, *, deleted: bool = False) -> list[Version]:
-        """The versions whose schemas use this one. deleted: also those that are deleted."""
+        """The versions whose schemas use this one.
+
+        deleted: also those that are deleted.
+        """
         referrers = sorted(self._referrers.get(subject, {}).get(number, ()))
         versions = (self._subjects[name][at] for name, at in referrers)
         return [version for version in versions if deleted or not version.is_deleted]
@@ -198,7 +207,8 @@ class Registry:
 
     def forget_up_to(self, schema_id: int) -> None:
         """Never give these ids, because records with them may be lost."""
-        self.last_id, self.forgotten = max(self.last_id, schema_id), max(self.forgotten, schema_id)
+        self.last_id = max(self.last_id, schema_id)
+        self.forgotten = max(self.forgotten, schema_id)
 
     def pass_over(self, value: bytes | None) -> None:
         """Only keep the id in a record from being given again."""
@@ -272,7 +282,8 @@ class Registry:
         return None
 
     def _remove(self, subject: str, number: int) -> str | None:
-        old, key = self.version(subject, number), (subject, number)
+        old = self.version(subject, number)
+        key = (subject, number)
         if old is None:
             return None
         if not self._is_earlier_removal:

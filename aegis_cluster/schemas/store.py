@@ -107,7 +107,8 @@ class SchemaStore(TopicFollower):
 
     def reset(self) -> None:
         """Keep only the last id: release 0.2 lets users delete the topic."""
-        given, self._registry = self._registry.last_id, Registry()
+        given = self._registry.last_id
+        self._registry = Registry()
         self._registry.forget_up_to(given)
 
     def apply(self, partition: int, record: Record) -> None:

@@ -22,7 +22,10 @@ log = logging.getLogger(__name__)
 
 
 class TlsFiles(NamedTuple):
-    """PEM files. clients: the authorities of the certificates that clients must have; "": none."""
+    """PEM files.
+
+    clients: the authorities of the certificates that clients must have; "": none.
+    """
 
     certificate: str
     key: str
@@ -52,7 +55,8 @@ class RenewedContext(ssl.SSLContext):
 
     def look(self) -> None:
         """Use the files if they have changed, and have then stayed the same since the last look."""
-        before, self._seen = self._seen, _contents(self._files)
+        before = self._seen
+        self._seen = _contents(self._files)
         if self._seen != before or self._seen == self._judged:
             return
         try:

@@ -94,10 +94,14 @@ class Handshakes:
         self._failures = self._refusals = 0
 
     def failed(self, event: int) -> None:
-        """Note that an attempt has failed: set the reason, and choose the next key. event:
-        `UNREACHABLE`, `UNANSWERED`, or the event of ZeroMQ's monitor."""
+        """Note that an attempt has failed: set the reason, and choose the next key.
+
+        event: `UNREACHABLE`, `UNANSWERED`, or the event of ZeroMQ's monitor.
+        """
         if event == UNANSWERED:
-            self.trouble, self.rest_s, self._failures = None, NEXT_KEY_S, 0
+            self.trouble = None
+            self.rest_s = NEXT_KEY_S
+            self._failures = 0
             return
         if event == UNREACHABLE:
             self.rest_s = self._pauses.next_s()

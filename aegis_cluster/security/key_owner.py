@@ -8,7 +8,10 @@ CLIENTS_DOMAIN: Final = "clients"
 
 
 class KeyFile(NamedTuple):
-    """An accepted public key. name: that of its owner, from inside the file."""
+    """An accepted public key.
+
+    name: that of its owner, from inside the file.
+    """
 
     name: str
     public: str
@@ -16,8 +19,12 @@ class KeyFile(NamedTuple):
 
 
 class KeyOwner(NamedTuple):
-    """The owner of a key. name: that in the key's file. key: the public one; empty for the node's
-    operator. host: the address of the connection."""
+    """The owner of a key.
+
+    name: that in the key's file.
+    key: the public one; empty for the node's operator.
+    host: the address of the connection.
+    """
 
     name: str
     key: str

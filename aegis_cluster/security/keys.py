@@ -264,11 +264,13 @@ class KeyList:
     `read` accesses the disk and may run in any thread; `take` applies its result. A file without a
     valid key accepts nobody, and is logged. All others count, so one broken file cannot keep a node
     from starting.
+
+    path: None for a list that stays empty.
+
+    Raises `ConfigError` if the path does not exist or cannot be read.
     """
 
     def __init__(self, path: Path | None) -> None:
-        """path: None for a list that stays empty. Raises `ConfigError` if the path does not exist
-        or cannot be read."""
         self.path = path
         self._reading = Reading(_MISSING, {}, ())
         if path is None:
@@ -334,7 +336,8 @@ class KeyList:
 
     def _parse(self, signature: tuple[object, ...], files: list[Path]) -> Reading:
         names: dict[PublicKey, str] = {}
-        problems, valid = [], []
+        problems = []
+        valid = []
         for file in files[:KEYS_PER_LIST_MAX]:
             try:
                 name, public = load_public(file)
@@ -368,8 +371,8 @@ def _files_at(path: Path) -> list[Path]:
 class LinkKeys:
     """The keys to open encrypted links: our own pair, and the public keys of the other ends.
 
-    spares: further pairs of ours, for an end that refuses the first. advice: what to do if no key
-    fits, unless that is to copy a file.
+    spares: further pairs of ours, for an end that refuses the first.
+    advice: what to do if no key fits, unless that is to copy a file.
     """
 
     def __init__(

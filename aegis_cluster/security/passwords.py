@@ -65,8 +65,10 @@ def is_password(credential: Credential, password: bytes) -> bool:
 
 
 def is_proof(credential: Credential, dialogue: bytes, proof: bytes) -> bool:
-    """Whether a client that sends this proof knows the password. dialogue: the RFC's
-    AuthMessage."""
+    """Whether a client that sends this proof knows the password.
+
+    dialogue: the RFC's AuthMessage.
+    """
     digest = DIGESTS[credential.mechanism]
     mask = hmac.digest(credential.stored_key, dialogue, digest)
     if len(proof) != len(mask):

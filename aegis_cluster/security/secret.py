@@ -58,7 +58,10 @@ _NOT_ISSUED: Final = (
 
 
 class Derived(NamedTuple):
-    """The key pairs of one secret. server: that of the listeners for clients."""
+    """The key pairs of one secret.
+
+    server: that of the listeners for clients.
+    """
 
     node: KeyPair
     gateway: KeyPair
@@ -89,7 +92,10 @@ def derive(secret: str) -> Derived:
 
 
 def new_secret(after: str | None = None) -> str:
-    """Draw a secret. after: the one that it follows, whose credentials are to stay valid."""
+    """Draw a secret.
+
+    after: the one that it follows, whose credentials are to stay valid.
+    """
     secret = os.urandom(24).hex()
     return secret if after is None else f"{secret}~{_server_seed(after).hex()}"
 

@@ -102,7 +102,9 @@ class ShardStore:
             return self._recover()
 
     def _recover(self) -> list[RecoveredLog]:
-        disk, shard, limits = self.disk, self._shard, self.limits
+        disk = self.disk
+        shard = self._shard
+        limits = self.limits
         shards = read_layout(disk, self.node_dir)
         if shards is None or not 0 <= shard < shards:
             raise Misuse(
@@ -131,7 +133,8 @@ class ShardStore:
 
     def recovered(self, log_id: LogId) -> RecoveredLog:
         """Return the log as `recover` would return it now."""
-        stored, snapshot = self.logs.get(log_id), self.snapshots.load(log_id)
+        stored = self.logs.get(log_id)
+        snapshot = self.snapshots.load(log_id)
         return RecoveredLog(stored.entry, stored.log, self.hard_state(log_id), snapshot)
 
     def close(self) -> None:
@@ -194,7 +197,8 @@ class ShardStore:
     def start_log(self, entry: ManifestEntry) -> PartitionLog:
         """Start a prepared log, which is empty."""
         self._check_new(entry)
-        log_id, directory = entry.log_id, partition_dir(self.node_dir, entry)
+        log_id = entry.log_id
+        directory = partition_dir(self.node_dir, entry)
         with self.health.guard(f"create log {log_id}"):
             home = LogHome(log_id, self.disk, directory, self.limits, self.handles)
             log = PartitionLog(home, self._cache)
@@ -259,7 +263,8 @@ class ShardStore:
 
     def set_hard_state(self, log_id: LogId, state: HardState) -> None:
         """Stage a log's term and vote. Send messages that depend on them only after the round."""
-        stored, now = self.logs.get(log_id), self.hard_state(log_id)
+        stored = self.logs.get(log_id)
+        now = self.hard_state(log_id)
         invariant(state.term >= now.term, "a term only rises", have=now.term, want=state.term)
         keeps_vote = state.term > now.term or now.vote in (None, state.vote)
         invariant(keeps_vote, "one vote per term", have=now.vote, want=state.vote)

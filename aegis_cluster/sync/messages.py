@@ -25,7 +25,8 @@ class Receipt(message.Receipt):
     @classmethod
     def _of(cls, portal: Portal, inner: message.Receipt) -> Self:
         receipt = cls(*inner)
-        receipt._portal, receipt._inner = portal.loose, inner
+        receipt._portal = portal.loose
+        receipt._inner = inner
         return receipt
 
     @property

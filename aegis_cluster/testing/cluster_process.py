@@ -35,7 +35,8 @@ from aegis_cluster.wire.partitioner import partition_for
 if TYPE_CHECKING:
     from aegis_cluster.node.local_cluster.node_files import LocalNode
 
-_KAFKA_PORT, _HTTP_PORT = 10, 30
+_KAFKA_PORT = 10
+_HTTP_PORT = 30
 """The ports of the first node, counted from the base port."""
 _STATUS_TIMEOUT_S: Final = 2.0
 _AGAIN_S: Final = 0.05
@@ -55,7 +56,10 @@ class Nodes:
         self._paused: set[int] = set()
 
     def up(self, count: int, port: int | None, http: bool, kafka: Mapping[str, Any]) -> Any:
-        """Start all nodes, and return their addresses. kafka: the fields of `KafkaSettings`."""
+        """Start all nodes, and return their addresses.
+
+        kafka: the fields of `KafkaSettings`.
+        """
         base = free_base_port(count)
         wanted = Wanted(count, base_port=base, kafka=True, kafka_port=port or base + _KAFKA_PORT)
         write_nodes(self._directory, wanted._replace(http=http, http_port=base + _HTTP_PORT))

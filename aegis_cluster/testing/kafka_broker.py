@@ -36,8 +36,9 @@ _MODULE: Final = "aegis_cluster.testing.broker_process"
 class KafkaBroker:
     """A running broker.
 
-    bootstrap_servers: its address for Kafka clients. bootstrap: its address for `connect()` and
-    `AEGIS_BOOTSTRAP`. engine: a blocking engine with the same topics.
+    bootstrap_servers: its address for Kafka clients.
+    bootstrap: its address for `connect()` and `AEGIS_BOOTSTRAP`.
+    engine: a blocking engine with the same topics.
     """
 
     bootstrap_servers: str
@@ -78,8 +79,8 @@ class _OnlyEngine(engine.StreamingEngine):
 def kafka_broker(*, directory: Path | None = None, **keywords: Any) -> Iterator[KafkaBroker]:
     """Run an empty broker on 127.0.0.1, and remove its data afterwards.
 
-    keywords: those of `KafkaOptions`. directory: where it keeps its files meanwhile; None: the
-    system's place for temporary files.
+    keywords: those of `KafkaOptions`.
+    directory: where it keeps its files meanwhile; None: the system's place for temporary files.
     """
     options = KafkaOptions.of(keywords)
     with (
@@ -87,7 +88,8 @@ def kafka_broker(*, directory: Path | None = None, **keywords: Any) -> Iterator[
         closing(EmbeddedGateways(options.settings)) as gateways,
     ):
         kafka = Gateway("kafka", _MODULE, HostPort("127.0.0.1", options.port or 0))
-        address, http = gateways.start(kafka, directory=data), None
+        address = gateways.start(kafka, directory=data)
+        http = None
         if options.http:
             require_http_libraries()
             http = gateways.start(Gateway("http", HTTP_MODULE, HostPort("127.0.0.1", 0)))

@@ -39,7 +39,8 @@ class _Keeper:
 
     def ask(self, command: str, *arguments: object) -> Any:
         """Call a method of `cluster_process.Nodes`, and raise what that raises."""
-        commands, answers = self._process.stdin, self._process.stdout
+        commands = self._process.stdin
+        answers = self._process.stdout
         assert commands is not None
         assert answers is not None
         with self._lock:
@@ -62,7 +63,10 @@ class _Keeper:
 
 @dataclass(frozen=True, slots=True)
 class ClusterBroker:
-    """One broker of a cluster. node_id: as Kafka clients know it, from 1 on."""
+    """One broker of a cluster.
+
+    node_id: as Kafka clients know it, from 1 on.
+    """
 
     node_id: int
     address: str
@@ -129,7 +133,8 @@ def kafka_cluster(*, directory: Path | None = None, **keywords: Any) -> Iterator
             )
             with StreamingEngine.connect(told["nodes"], config=StreamingConfig()) as engine:
                 options.create_in(engine)
-                servers, urls = ",".join(told["kafka"]), ",".join(told["http"])
+                servers = ",".join(told["kafka"])
+                urls = ",".join(told["http"])
                 yield KafkaCluster(
                     servers,
                     engine,

@@ -47,9 +47,12 @@ _TOPICS: Final = Kind(
 class KafkaOptions(Options):
     """The keywords of `kafka_broker` and `kafka_cluster`.
 
-    topics: exist from the start. create_topics: others are created when a client names them.
-    partitions: of a topic that is given no number. first_join: how long an empty group waits for
-    more members. http: also serve the schema registry. port: of the first broker; None: a free one.
+    topics: exist from the start.
+    create_topics: others are created when a client names them.
+    partitions: of a topic that is given no number.
+    first_join: how long an empty group waits for more members.
+    http: also serve the schema registry.
+    port: of the first broker; None: a free one.
     brokers: of a cluster.
     """
 

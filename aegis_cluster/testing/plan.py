@@ -239,7 +239,8 @@ def draw_plan(rng: random.Random) -> Plan:
     plan.machines = [_draw_machine(rng) for _ in range(plan.nodes)]
     if rng.random() < 0.3:
         plan.safety_us = 5 * SECOND
-        plan.pause_from_us, plan.pause_to_us = SECOND // 2, 4 * SECOND
+        plan.pause_from_us = SECOND // 2
+        plan.pause_to_us = 4 * SECOND
     if rng.random() < 0.9:
         some = rng.sample(FAULTS, rng.randint(1, 6))
         plan.faults = {kind: rng.choice((1, 3)) for kind in sorted(some)}
@@ -272,7 +273,10 @@ GROWING_SHARE: Final = 1 / 4
 
 def draw_additions(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
     """Add what only some seeds have. Each addition has its own random generator, so that a new one
-    does not change any seed's other parts. workloads: the names to choose from."""
+    does not change any seed's other parts.
+
+    workloads: the names to choose from.
+    """
 
     def generator(part: str) -> random.Random:
         return random.Random(f"{part} {seed}")
@@ -314,7 +318,8 @@ def add_growing_journals(plan: Plan) -> None:
 
 def add_wrong_clocks(plan: Plan, rng: random.Random) -> None:
     """Add clocks that jump or start wrong, and let records expire by age."""
-    plan.retention_ms, plan.retention_bytes = rng.choice((500, 2_000)), None
+    plan.retention_ms = rng.choice((500, 2_000))
+    plan.retention_bytes = None
     plan.wall_patience_ms = rng.choice((200, 1_000, PATIENCE_MS))
     for kind in CLOCK_FAULTS:
         plan.faults[kind] = rng.choice((1, 3))

@@ -264,8 +264,10 @@ class Simulation:
         return bool(self.watch.violations)
 
     def _finish_report(self) -> None:
-        report, writes = self.report, self.history.writes
-        report.trace, report.events = self.scheduler.trace, self.scheduler.events
+        report = self.report
+        writes = self.history.writes
+        report.trace = self.scheduler.trace
+        report.events = self.scheduler.events
         report.counts |= {
             **{
                 outcome.value: sum(write.outcome is outcome for write in writes)
@@ -322,7 +324,8 @@ class Simulation:
         return is_done
 
     def _make_topic(self, topic: Topic, **wanted: Any) -> None:
-        name, config = topic.name, TopicConfig(**wanted)
+        name = topic.name
+        config = TopicConfig(**wanted)
         admin = TopicMaker(topics={name: topic}, wanted={name: config}, **self._client())
         done = self.scheduler.run(self.scheduler.now_us + BOOTSTRAP_US, lambda: admin.done)
         admin.close()
@@ -376,7 +379,8 @@ class Simulation:
 
     def _begin_lease(self) -> None:
         """Start a lease, and write under it with one holder after another."""
-        partitions, rng = self.plan.partitions, self._generator()
+        partitions = self.plan.partitions
+        rng = self._generator()
 
         def new_holder(lease: LeaseService, token: int) -> Holder:
             return Holder(lease=lease, token=token, deadline_s=1.0, **self._client())
@@ -397,7 +401,8 @@ class Simulation:
         """Let one producer write at random intervals until the load ends."""
         if not self._writing:
             return
-        plan, rng = self.plan, self.rng
+        plan = self.plan
+        rng = self.rng
         since = self.scheduler.now_us - begun_us
         if self.adversary.client_crashes:
             self.adversary.client_crashes -= 1
@@ -478,7 +483,8 @@ class Simulation:
                 return
             run.stop()
         run.go()
-        repeats, self.network.repeats = self.network.repeats, None
+        repeats = self.network.repeats
+        self.network.repeats = None
         if repeats is not None:
             self.scheduler.run(repeats.until_us + SECOND, self._is_broken)
             run.repeated_requests = repeats.count
@@ -718,7 +724,10 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
 
 @contextmanager
 def replaced(wanted: Sequence[tuple[Any, str, object]]) -> Iterator[None]:
-    """Replace attributes within the block. wanted: (module, name, value) of each."""
+    """Replace attributes within the block.
+
+    wanted: (module, name, value) of each.
+    """
     before = [getattr(module, name) for module, name, _ in wanted]
     for module, name, value in wanted:
         setattr(module, name, value)

@@ -76,8 +76,8 @@ class TopologyTestDriver:
     """Runs one processor in memory, without a cluster. Do not share it between threads.
 
     partitions: the number that each source topic has; a record's key chooses one. Errors follow the
-    processor's `on_error`: with `"stop"`, `pipe` raises `ProcessingFailed`; dead letters are sent
-    to their topic.
+        processor's `on_error`: with `"stop"`, `pipe` raises `ProcessingFailed`; dead letters are
+        sent to their topic.
     """
 
     def __init__(self, processor: StreamProcessor, *, partitions: int = 1) -> None:
@@ -151,9 +151,11 @@ class TopologyTestDriver:
         """Publish one message to a source topic, and process everything that follows from it.
 
         timestamp: of the message, in seconds since 1970 or as an aware `datetime`; None for 0.
-        partition: None to choose it by the key. now: the time of publishing, for the processor's
-        `max_ahead`; with None, event time may run ahead. Raises `Misuse` if the topic is not a
-        source, and `ProcessingFailed` if the processor stops.
+        partition: None to choose it by the key.
+        now: the time of publishing, for the processor's `max_ahead`; with None, event time may run
+            ahead.
+
+        Raises `Misuse` if the topic is not a source, and `ProcessingFailed` if the processor stops.
         """
         time = 0 if timestamp is None else milliseconds(timestamp, "timestamp")
         self._publish(topic, [(key, value, time, headers)], partition)
@@ -168,7 +170,9 @@ class TopologyTestDriver:
         now: float | datetime | None = None,
     ) -> None:
         """Publish messages to a source topic as one batch for each partition, and process them.
-        now: as in `pipe`."""
+
+        now: as in `pipe`.
+        """
         rows = [
             (
                 m.key,

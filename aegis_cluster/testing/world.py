@@ -56,7 +56,13 @@ FAULTS: Final = (
 
 class World:
     """A simulated cluster and network, created by `simulated`. Its coroutines may call everything
-    here except `run`."""
+    here except `run`.
+
+    nodes: the size of the cluster, which starts at once; 0 for no cluster.
+    faults: kinds from `FAULTS` with their weights; they happen at random moments until `heal`.
+    finalized: the number of an older release, for a cluster that was upgraded and is not finalized
+        yet.
+    """
 
     def __init__(
         self,
@@ -67,9 +73,6 @@ class World:
         faults: Mapping[str, int] | None = None,
         finalized: int = versions.NEWEST,
     ) -> None:
-        """nodes: the size of the cluster, which starts at once; 0 for no cluster. faults: kinds
-        from `FAULTS` with their weights; they happen at random moments until `heal`. finalized:
-        the number of an older release, for a cluster that was upgraded and is not finalized yet."""
         self.seed = seed
         self.scheduler = Scheduler()
         self._rng = random.Random(f"world {seed}")
@@ -145,8 +148,9 @@ class World:
         """Run a coroutine in a new process, and everything else, until it is done; return its
         result.
 
-        timeout: in simulated time. Raises the coroutine's error, or a `TimeoutError` that says
-        where it waits.
+        timeout: in simulated time.
+
+        Raises the coroutine's error, or a `TimeoutError` that says where it waits.
         """
         program = self.program("main")
         task = program.start(work)

@@ -36,7 +36,11 @@ USER_SHARE: Final = 4
 
 @dataclass(slots=True)
 class _Seen:
-    """A repeated event. times: since the last entry. due_ms: the earliest time for the next one."""
+    """A repeated event.
+
+    times: since the last entry.
+    due_ms: the earliest time for the next one.
+    """
 
     times: int
     first_ms: int
@@ -68,7 +72,8 @@ class _Queue:
 
     def take(self, most: int, now_ms: int) -> list[Entry]:
         if now_ms // 1_000 != self._second:
-            self._second, self._taken = now_ms // 1_000, 0
+            self._second = now_ms // 1_000
+            self._taken = 0
         most = min(most, self._per_s - self._taken)
         entries: list[Entry] = []
         for event, seen in list(self.seen.items()) if most > 0 else ():
@@ -118,9 +123,11 @@ class AuditQueue:
 def event_of(event: AuditEvent, listener: str) -> Event:
     """The event for what an authorizer has reported."""
     kind = Kind.CHANGE if event.outcome is AccessResult.DONE else Kind(event.outcome.value)
-    (user, host, _), need = event.caller, event.need
+    (user, host, _) = event.caller
+    need = event.need
     detail = event.detail or (f"by the ACL: {event.rule}" if event.rule else "")
-    operation, resource = need.operation.value, need.kind.value
+    operation = need.operation.value
+    resource = need.kind.value
     return Event(
         kind,
         user,

@@ -204,7 +204,8 @@ class BatchBuilder:
 
         timestamps: one for all records, or one for each.
         """
-        count, more = self.count, len(values)
+        count = self.count
+        more = len(values)
         if not more:
             return
         last = count + more - 1
@@ -222,7 +223,8 @@ class BatchBuilder:
 
     def append_rows(self, rows: Sequence[Row]) -> None:
         """Add records that `check_row` has accepted. Their headers are lists, or empty."""
-        count, more = self.count, len(rows)
+        count = self.count
+        more = len(rows)
         if not more:
             return
         check_row(count + more - 1, 0, ())
@@ -234,7 +236,8 @@ class BatchBuilder:
 
     def extend(self, records: Iterable[Row]) -> None:
         """Add many records. If one is refused, those before it stay in the batch."""
-        append, count = self._append, self.count
+        append = self._append
+        count = self.count
         try:
             for timestamp_ms, key, value, headers in records:
                 check_row(count, timestamp_ms, headers)
@@ -256,7 +259,10 @@ class BatchBuilder:
         *,
         attributes: int = 0,
     ) -> bytes:
-        """Finish the batch and the builder. attributes: bits besides the codec's."""
+        """Finish the batch and the builder.
+
+        attributes: bits besides the codec's.
+        """
         return bytes(self.pack(producer_id, producer_epoch, base_sequence, attributes=attributes))
 
     def pack(
@@ -424,7 +430,8 @@ def uncompressed(header: BatchHeader, batch: Bytes, most: int | None = None) -> 
 
 def _check_offsets(header: BatchHeader, offsets: list[int]) -> None:
     """Check that offsets rise and stay within the header's range. Compaction may leave gaps."""
-    first, last = header.base_offset, header.base_offset + header.last_offset_delta
+    first = header.base_offset
+    last = header.base_offset + header.last_offset_delta
     bounded = not offsets or (first <= offsets[0] and offsets[-1] <= last)
     if not bounded or any(a >= b for a, b in pairwise(offsets)):
         raise CorruptRecord("a batch's records are out of order", base_offset=first)

@@ -90,8 +90,12 @@ def _inner_schemas(schema: dict[str, Any]) -> Iterator[tuple[str | None, Any]]:
 
 
 class Column(NamedTuple):
-    """A column of a feed. type: a name of the table, "integer", "float" or "json". digits: a
-    decimal's precision and scale. depth: the number of arrays around its values."""
+    """A column of a feed.
+
+    type: a name of the table, "integer", "float" or "json".
+    digits: a decimal's precision and scale.
+    depth: the number of arrays around its values.
+    """
 
     type: str
     digits: tuple[int, int] | None = None

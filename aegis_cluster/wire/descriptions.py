@@ -48,7 +48,8 @@ class NodeInfo:
     shards: how many shards it runs; a log lives on shard `log_id % shards`.
     listeners: empty if it has no gateway for Kafka; None: it has not said, as before release 0.3.
     epoch_base: see `cluster.leader_epochs`.
-    rack: empty if it has none. gateway_key: the public key of its gateways, which all nodes trust.
+    rack: empty if it has none.
+    gateway_key: the public key of its gateways, which all nodes trust.
     """
 
     node: Annotated[NodeId, Meta(ge=1, le=NUMBER_MAX)]
@@ -125,8 +126,9 @@ class PartitionInfo(NamedTuple):
 class TopicInfo:
     """A topic.
 
-    token: identifies the request that created it, so that a repeat is recognised. random_id: its id
-    for Kafka clients; empty for the cluster's own topics and those from before release 0.3.
+    token: identifies the request that created it, so that a repeat is recognised.
+    random_id: its id for Kafka clients; empty for the cluster's own topics and those from before
+        release 0.3.
     """
 
     name: str
@@ -206,8 +208,12 @@ def partitions_to_fields(partitions: Sequence[PartitionInfo]) -> list[Any]:
 
 
 def partitions_from_fields(placed: Sequence[Any], *, first: int = 0) -> tuple[PartitionInfo, ...]:
-    """Decode partitions. first: number of the first partition. Raises `TypeError` or
-    `ValueError`."""
+    """Decode partitions.
+
+    first: number of the first partition.
+
+    Raises `TypeError` or `ValueError`.
+    """
     return tuple(
         PartitionInfo(number, LogId(log_id), tuple(Member(*member) for member in on))
         for number, (log_id, on) in enumerate(placed, start=first)

@@ -63,7 +63,8 @@ MAX_AGE_MS: Final = "max_age_ms"
 class StreamEvents(NamedTuple):
     """The events of one stream in one frame, with versions `first`, `first` + 1, …
 
-    ids: `EVENT_ID_BYTES` for each event. marks: settings, in a `$$` stream only.
+    ids: `EVENT_ID_BYTES` for each event.
+    marks: settings, in a `$$` stream only.
     """
 
     stream: str
@@ -81,8 +82,11 @@ class StreamEvents(NamedTuple):
 
 
 class Annotation(NamedTuple):
-    """The events of a frame. ranks: for each stream with events, its place among those of all
-    frames with this stamp; empty unless an append has several streams."""
+    """The events of a frame.
+
+    ranks: for each stream with events, its place among those of all frames with this stamp; empty
+        unless an append has several streams.
+    """
 
     streams: list[StreamEvents]
     stamp: int

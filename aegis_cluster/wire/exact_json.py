@@ -103,7 +103,10 @@ write: Final = msgspec.json.Encoder(enc_hook=_as_read).encode
 
 
 def text_of(value: Any, indent: int = 0) -> str:
-    """JSON for people. indent: 0: one line, with spaces after commas and colons."""
+    """JSON for people.
+
+    indent: 0: one line, with spaces after commas and colons.
+    """
     return msgspec.json.format(write(value), indent=indent).decode()
 
 

@@ -49,9 +49,12 @@ def consistent_at(writer: str) -> int | None:
 
 
 class CatalogNote(NamedTuple):
-    """Which catalog a feed has. digest: empty after a restore, for the one that was stored last.
+    """Which catalog a feed has.
+
+    digest: empty after a restore, for the one that was stored last.
     since: the offset from which the partition's rows fit it; None: the feed is not there yet.
-    indirect: see `Catalog.indirect`."""
+    indirect: see `Catalog.indirect`.
+    """
 
     digest: str
     since: int | None
@@ -72,5 +75,6 @@ def catalog_note(writer: str) -> CatalogNote | None:
 
 def notes_after(partition: FeedPosition) -> str:
     """What the next connector keeps behind its name."""
-    notes, restored = "~{}.{}".format(*inherited_at(partition)), restored_of(partition.writer)
+    notes = "~{}.{}".format(*inherited_at(partition))
+    restored = restored_of(partition.writer)
     return notes if restored is None else restored.with_writer(notes)

@@ -160,7 +160,10 @@ def _encode_header(
     annotation: bytes,
     head: bytes,
 ) -> tuple[FrameHeader, bytes]:
-    """Build the header. head: the part of the payload that the frame's CRC covers."""
+    """Build the header.
+
+    head: the part of the payload that the frame's CRC covers.
+    """
     noted = len(annotation)
     size = FRAME_HEADER_BYTES + noted + payload_size
     if not (
@@ -256,11 +259,14 @@ def check_frame(
     """Verify one whole frame: its CRC for this log, its batch and its place in the chain.
 
     previous_chain: chain of the frame before; None skips the check of the chain.
+
     Raises `CorruptRecord`.
     """
     header = decode_header(buffer, position)
-    start, end = position + FRAME_HEADER_BYTES, position + header.size
-    payload_start, is_data = start + header.annotation_size, header.kind is DATA
+    start = position + FRAME_HEADER_BYTES
+    end = position + header.size
+    payload_start = start + header.annotation_size
+    is_data = header.kind is DATA
     if end > len(buffer):
         raise CorruptRecord("the log ends inside a frame", position=position, want=header.size)
     head = bytes(buffer[start : payload_start + BATCH_UNCOVERED_BYTES if is_data else end])
@@ -314,7 +320,8 @@ def _check_batch(buffer: Bytes, start: int, end: int, index: LogIndex) -> None:
 
 def _check_gap(header: FrameHeader, previous_chain: bytes | None, payload: bytes) -> None:
     """Check the chains before and after a gap, with which its payload begins."""
-    before, after = payload[:CHAIN_BYTES], payload[CHAIN_BYTES : 2 * CHAIN_BYTES]
+    before = payload[:CHAIN_BYTES]
+    after = payload[CHAIN_BYTES : 2 * CHAIN_BYTES]
     if after != header.chain or previous_chain not in (None, before):
         raise CorruptRecord("gap does not continue the log", index=header.index)
 
@@ -337,7 +344,8 @@ def iter_frames(buffer: Bytes, start: int = 0) -> Iterator[tuple[int, FrameHeade
 
     start: position of the first frame.
     """
-    position, end = start, len(buffer)
+    position = start
+    end = len(buffer)
     while position < end:
         header = decode_header(buffer, position)
         if position + header.size > end:

@@ -57,7 +57,10 @@ class Gap(NamedTuple):
 
 
 def encode_gap(log_id: LogId, gap: Gap, last: FrameHeader) -> bytes:
-    """Build a gap. last: the header of the last frame that it stands for."""
+    """Build a gap.
+
+    last: the header of the last frame that it stands for.
+    """
     payload = _PAYLOAD.pack(gap.chain_before, last.chain, gap.first, gap.offset, gap.end_offset)
     frame = encode_frame(
         log_id=log_id,

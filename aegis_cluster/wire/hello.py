@@ -58,7 +58,10 @@ _HELLO_FIELDS_OLD: Final = 7
 
 
 def naming(hello: Hello, caller: Caller | None) -> list[Any]:
-    """Return the fields of a HELLO request. caller: the user for whom a gateway acts."""
+    """Return the fields of a HELLO request.
+
+    caller: the user for whom a gateway acts.
+    """
     return hello.to_fields() + ([] if caller is None else [[caller.user, caller.host]])
 
 
@@ -89,7 +92,7 @@ def agree(theirs: Hello, finalized: int = 0) -> int:
     """Return the newest protocol version that both sides of a link speak.
 
     finalized: for a link between nodes, the release at which their cluster is finalized; 0 for
-    links of clients, which may be of any release.
+        links of clients, which may be of any release.
 
     Raises `UnsupportedVersion`, which says what to install on which side.
     """

@@ -34,8 +34,12 @@ class Fields(msgspec.Struct, gc=False):
 
 
 def read_all(texts: Sequence[bytes], fields: frozenset[str] | None = None) -> list[Any] | None:
-    """Return the values, or None. fields: if all values have these, they may be `Fields`."""
-    joined, values = _BETWEEN.join(texts), None
+    """Return the values, or None.
+
+    fields: if all values have these, they may be `Fields`.
+    """
+    joined = _BETWEEN.join(texts)
+    values = None
     # What msgspec skips, it checks neither for UTF-8 nor for numbers that Python would refuse.
     is_short = fields is not None and max(map(len, texts)) <= sys.get_int_max_str_digits()
     with suppress(ValueError, RecursionError):

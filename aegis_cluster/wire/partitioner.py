@@ -47,11 +47,15 @@ def murmur2(data: bytes) -> int:
 def _side_by_side(keys: list[bytes]) -> tuple[int, ...]:
     """Return `murmur2` of keys of one length. Each has 64 bits of one long integer, which are
     enough for its products."""
-    count, length = len(keys), len(keys[0])
-    padding, width = bytes(-length % 4), (length + 3) // 4
-    words, lanes = array("I", padding.join(keys) + padding), array("I", bytes(8 * count))
+    count = len(keys)
+    length = len(keys[0])
+    padding = bytes(-length % 4)
+    width = (length + 3) // 4
+    words = array("I", padding.join(keys) + padding)
+    lanes = array("I", bytes(8 * count))
     ones = int.from_bytes((1).to_bytes(8, "little") * count, "little")
-    mask, h = ones * _MASK, ones * (_SEED ^ length)
+    mask = ones * _MASK
+    h = ones * (_SEED ^ length)
     for at in range(width):
         lanes[::2] = words[at::width]
         k = int.from_bytes(lanes, "little")

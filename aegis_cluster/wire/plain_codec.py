@@ -62,7 +62,8 @@ def decode_varint(data: bytes, position: int) -> tuple[int, int]:
     position += 1
     if byte < 0x80:
         return byte >> 1 ^ -(byte & 1), position
-    value, shift = byte & 0x7F, 7
+    value = byte & 0x7F
+    shift = 7
     while True:
         byte = data[position]
         position += 1

@@ -43,7 +43,10 @@ _OFFSET_BYTES: Final = (
 
 
 class Run(NamedTuple):
-    """Records of `step` bytes each. key, value: position and size in the first; size -1: None."""
+    """Records of `step` bytes each.
+
+    key, value: position and size in the first; size -1: None.
+    """
 
     records: int
     step: int
@@ -61,7 +64,8 @@ def runs_in(header: BatchHeader, batch: Bytes, size: int) -> list[Run] | None:
         return None
     data = bytes(batch)  # a decompressed one is a view, whose slices with a step are slow
     runs: list[Run] = []
-    at, index = BATCH_HEADER_BYTES, 0
+    at = BATCH_HEADER_BYTES
+    index = 0
     while index < header.count:
         if len(runs) > 1 + index // _RUN_RECORDS_MIN:
             return None
@@ -70,7 +74,8 @@ def runs_in(header: BatchHeader, batch: Bytes, size: int) -> list[Run] | None:
         except (IndexError, ValueError):
             return None
         runs.append(run)
-        at, index = at + run.records * run.step, index + run.records
+        at = at + run.records * run.step
+        index = index + run.records
     return runs if at == size else None
 
 
@@ -117,7 +122,8 @@ def _run_at(header: BatchHeader, data: bytes, start: int, size: int, index: int)
     value_at, value_bytes, value_end = _field(data, key_end)
     if data[attributes_at] or not value_end < end <= min(size, value_end + _HEADERS_BYTES_MAX):
         raise ValueError("an unusual record")
-    headers, step = _headers(data, value_end, end), end - start
+    headers = _headers(data, value_end, end)
+    step = end - start
     last = min(header.count, _OFFSET_ENDS[offset_end - offset_at - 1])
     count = min(last - index, (size - start) // step, _RUN_RECORDS_MAX)
     if count < 1:
@@ -163,7 +169,8 @@ def _number(data: bytes, at: int) -> tuple[int, int]:
     number = 0
     for shift in (0, 7, 14, 21):
         byte = data[at]
-        number, at = number | (byte & 0x7F) << shift, at + 1
+        number = number | (byte & 0x7F) << shift
+        at = at + 1
         if byte < 0x80:
             return (number >> 1) ^ -(number & 1), at
     raise ValueError("a large number")

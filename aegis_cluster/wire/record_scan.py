@@ -27,7 +27,8 @@ def scan(
 ) -> RecordColumns | None:
     """Return the records of an uncompressed batch; None if it is unusual.
 
-    size: where it ends. errors: what `bytes.decode` does about the names of headers.
+    size: where it ends.
+    errors: what `bytes.decode` does about the names of headers.
     """
     is_whole = header.count == header.last_offset_delta + 1
     if not is_whole or not -1 <= header.first_timestamp <= _TIMESTAMP_MAX:
@@ -52,7 +53,8 @@ def _columns(header: BatchHeader, data: bytes, size: int, errors: str) -> Record
     shared: Headers = []  # one list for all records in a row that have the same headers
     packed = b""
     time_ms: Any = header.first_timestamp  # one object for all records of a millisecond
-    at, last_delay = BATCH_HEADER_BYTES, 0
+    at = BATCH_HEADER_BYTES
+    last_delay = 0
     for index in range(header.count):
         length, at = _number(data, at)
         end = at + length
@@ -75,7 +77,8 @@ def _columns(header: BatchHeader, data: bytes, size: int, errors: str) -> Record
         if at != end or delta != index or attributes or count < 0:
             return None
         if delay != last_delay:
-            time_ms, last_delay = header.first_timestamp + delay, delay
+            time_ms = header.first_timestamp + delay
+            last_delay = delay
         times.append(time_ms)
         keys.append(key)
         values.append(value)
@@ -107,7 +110,8 @@ def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
 def _number(data: bytes, at: int) -> tuple[int, int]:
     """Read a number that has seven bits in each byte, and its sign in the lowest bit."""
     byte = data[at]
-    number, shift = byte & 0x7F, 7
+    number = byte & 0x7F
+    shift = 7
     while byte >= 0x80:
         if shift >= _NUMBER_BITS_MAX:
             raise ValueError("a very large number")

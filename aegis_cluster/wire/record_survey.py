@@ -39,8 +39,12 @@ def survey(header: BatchHeader, padded: Bytes) -> Survey:
 
 def walk(header: BatchHeader, data: bytes, size: int) -> Survey:
     """Judge the records that end at `size`. Raises `InvalidBatch`."""
-    at, least_delay, most_delay = BATCH_HEADER_BYTES, 0, 0
-    lacks_keys, has_headers, is_usual = False, False, True
+    at = BATCH_HEADER_BYTES
+    least_delay = 0
+    most_delay = 0
+    lacks_keys = False
+    has_headers = False
+    is_usual = True
     count: int = header.count
     for index in range(count):
         if at >= size:
@@ -57,7 +61,8 @@ def walk(header: BatchHeader, data: bytes, size: int) -> Survey:
             headers, at = _number(data, at + max(0, value_bytes), _INT_BITS)
             if headers:
                 at, has_usual_headers = _skip_headers(data, at, headers, end)
-                has_headers, is_usual = True, is_usual and has_usual_headers
+                has_headers = True
+                is_usual = is_usual and has_usual_headers
             if at != end or end > size:
                 raise ValueError("its length is not that of its parts")
         except (IndexError, ValueError) as error:
@@ -73,7 +78,8 @@ def walk(header: BatchHeader, data: bytes, size: int) -> Survey:
             most_delay = delay
     if at != size:
         raise InvalidBatch(f"A batch has {size - at} bytes behind its {count} records.")
-    earliest, latest = header.first_timestamp + least_delay, header.first_timestamp + most_delay
+    earliest = header.first_timestamp + least_delay
+    latest = header.first_timestamp + most_delay
     if max(latest, -earliest, latest - earliest) > _TIME_MAX:
         raise InvalidBatch("The timestamps of a batch do not fit 64 bits.")
     return Survey(earliest, latest, lacks_keys, has_headers, is_usual)
@@ -81,7 +87,8 @@ def walk(header: BatchHeader, data: bytes, size: int) -> Survey:
 
 def record_sizes(data: bytes, count: int) -> list[int]:
     """Return the bytes of each record, without its length, in a batch that has passed."""
-    sizes, at = [], BATCH_HEADER_BYTES
+    sizes = []
+    at = BATCH_HEADER_BYTES
     for _ in range(count):
         size, at = _number(data, at, _INT_BITS)
         sizes.append(size)
@@ -111,7 +118,8 @@ def _skip_headers(data: bytes, at: int, count: int, end: int) -> tuple[int, bool
 def _number(data: bytes, at: int, bits: int) -> tuple[int, int]:
     """Read a number that has seven bits in each byte, and its sign in the lowest bit."""
     byte = data[at]
-    number, shift = byte & 0x7F, 7
+    number = byte & 0x7F
+    shift = 7
     while byte >= 0x80:
         at += 1
         byte = data[at]

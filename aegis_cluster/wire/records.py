@@ -200,7 +200,9 @@ class CompiledCodec:
         offsets of records.
         """
         has_gaps = header.count != header.last_offset_delta + 1
-        offsets, times, keys = [], [], []
+        offsets = []
+        times = []
+        keys = []
         values: list[bytes | None] = []
         headers: list[Headers] = []
         shared: Headers = []
@@ -231,13 +233,18 @@ class CompiledCodec:
     def survey(self, header: BatchHeader, batch: memoryview) -> Survey | None:
         """Read a batch as `read` does, and pack it again. Returns None unless that gives the same
         bytes, because this decoder takes some records that other clients cannot read."""
-        writer, earliest = self.writer(), header.first_timestamp
-        append, lacks_keys, has_headers = writer.append, False, False
+        writer = self.writer()
+        earliest = header.first_timestamp
+        append = writer.append
+        lacks_keys = False
+        has_headers = False
         if earliest < 0:
             return None
         try:
             for offset, record in enumerate(self._batch(batch)):
-                time_ms, key, headers = record.timestamp, record.key, record.headers
+                time_ms = record.timestamp
+                key = record.key
+                headers = record.headers
                 if time_ms < earliest:
                     if time_ms < 0:
                         return None

@@ -40,7 +40,8 @@ def visible_part(row: Reported, permits: Permits) -> Reported | None:
         names = (t if permits(Operation.DESCRIBE, Kind.TOPIC, t) else HIDDEN_TOPIC for t in topics)
         return tuple(dict.fromkeys(names))
 
-    report, fault = row.report, row.fault
+    report = row.report
+    fault = row.fault
     reads = report.reads if report else ()
     may_read = may(Operation.READ, row.subject, permits)
     if not (may_read and all(permits(Operation.READ, Kind.TOPIC, topic) for topic in reads)):

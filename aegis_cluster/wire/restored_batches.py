@@ -48,6 +48,7 @@ def empty_batches(first: int, end: int) -> Iterator[bytes]:
     """Yield batches without records, which take the offsets from `first` to below `end`."""
     for offset in range(first, end, _OFFSETS_MAX):
         head = (offset, BATCH_HEADER_BYTES - BATCH_LENGTH_END, 0, MAGIC, 0, 0)
-        delta, producer = min(end - offset, _OFFSETS_MAX) - 1, (RESTORING, 0, offset % SEQUENCES)
+        delta = min(end - offset, _OFFSETS_MAX) - 1
+        producer = (RESTORING, 0, offset % SEQUENCES)
         header = BatchHeader(*head, delta, NO_TIMESTAMP, NO_TIMESTAMP, *producer, 0)
         yield with_header(b"", header)

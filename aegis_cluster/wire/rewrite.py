@@ -41,7 +41,9 @@ def with_records(batch: bytes, kept: Sequence[Record]) -> bytes | None:
     look-ups by time.
     """
     header = batch_header(batch)
-    codec, body, times = 0, b"", (NO_TIMESTAMP, NO_TIMESTAMP)
+    codec = 0
+    body = b""
+    times = (NO_TIMESTAMP, NO_TIMESTAMP)
     if kept:
         writer = record_codec().writer()
         for record in kept:
@@ -71,7 +73,8 @@ def packed_again(header: BatchHeader, records: RecordColumns, headers: Sequence[
 
     Raises `MessageTooLarge`.
     """
-    writer, shift = record_codec().writer(), min(0, *records.timestamps)  # it takes no time below 0
+    writer = record_codec().writer()
+    shift = min(0, *records.timestamps)  # it takes no time below 0
     rows = zip(records.timestamps, records.keys, records.values, headers, strict=True)
     for offset, (time_ms, key, value, own) in enumerate(rows):
         writer.append(offset, time_ms - shift, key, value, own)
@@ -95,7 +98,8 @@ def _holds(batch: bytes, kept: Sequence[Record]) -> bool:
 
 def check_kept(before: bytes, after: bytes) -> None:
     """Check that the batch kept its offsets, epoch, attributes and producer."""
-    old, new = batch_header(before), batch_header(after)
+    old = batch_header(before)
+    new = batch_header(after)
     same = (
         old.base_offset == new.base_offset
         and old.last_offset_delta == new.last_offset_delta

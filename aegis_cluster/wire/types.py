@@ -55,7 +55,10 @@ UNCHANGED: Final = Unchanged()
 
 class TypedText(str):
     """The text of a column's value that sorts in another way than a text, such as an interval. It
-    is a plain text everywhere but in a processor. place: that of an enum's member."""
+    is a plain text everywhere but in a processor.
+
+    place: that of an enum's member.
+    """
 
     __slots__ = ("place", "type")
     type: str
@@ -63,12 +66,17 @@ class TypedText(str):
 
     def __new__(cls, text: str, kind: str = "", place: int = 0) -> Self:
         made = super().__new__(cls, text)
-        made.type, made.place = kind, place
+        made.type = kind
+        made.place = place
         return made
 
 
 class ValueType(NamedTuple):
-    """A type that JSON lacks. from_text: raises `ValueError`. format: its name in JSON Schema."""
+    """A type that JSON lacks.
+
+    from_text: raises `ValueError`.
+    format: its name in JSON Schema.
+    """
 
     name: str
     kind: type[Any]
@@ -177,7 +185,10 @@ def type_name(value: Any) -> Types:
 
 
 def types_of(value: Any, of_item: Callable[[Any], Types] = type_name) -> Types:
-    """Where a value has values of the table. of_item: says it for all but lists and dicts."""
+    """Where a value has values of the table.
+
+    of_item: says it for all but lists and dicts.
+    """
     if not isinstance(value, _NESTED):
         return of_item(value)
     if isinstance(value, list):

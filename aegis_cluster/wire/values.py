@@ -53,8 +53,9 @@ class Zones:
     """Whether times keep their time zones. Release 0.1, to which a cluster may still go back, reads
     only their offset from UTC.
 
-    wanted: a time zone was left out. has_models: a model was encoded, which no release before 0.3
-    reads. has_new_types: something was encoded that no release before 0.4 reads.
+    wanted: a time zone was left out.
+    has_models: a model was encoded, which no release before 0.3 reads.
+    has_new_types: something was encoded that no release before 0.4 reads.
     keeps_unset: the cluster is finalized, so a Pydantic model may say which fields it was given.
     """
 
@@ -148,8 +149,11 @@ def _model(value: Any, convert: Callable[[Any], Any], depth: int) -> msgpack.Ext
 
 
 def _packed(value: Any, convert: Callable[[Any], Any], depth: int = 0) -> bytes:
-    """convert: for times and subclasses; it returns other values themselves. depth: number of
-    tuples and sets around the value."""
+    """Encode a value as MessagePack.
+
+    convert: for times and subclasses; it returns other values themselves.
+    depth: number of tuples and sets around the value.
+    """
     packed: bytes
     try:
         packed = _pack_plain(value)
@@ -244,9 +248,12 @@ def _time_of_key(value: datetime) -> msgpack.ExtType:
 
 def _time(value: datetime) -> msgpack.ExtType:
     """Encode a time with its zone if that has rules, because its offset may change tomorrow."""
-    given, zone, name = value, value.tzinfo, None
+    given = value
+    zone = value.tzinfo
+    name = None
     if type(zone) is ZoneInfo and zone.key:
-        value, name = value.replace(tzinfo=None), zone.key
+        value = value.replace(tzinfo=None)
+        name = zone.key
     elif zone is not None and zone.utcoffset(None) is None:
         raise TypeError(
             f"the time {value.isoformat()} has a time zone of the type {type(zone).__name__}, of"

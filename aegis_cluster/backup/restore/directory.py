@@ -54,7 +54,11 @@ DATA_DIRECTORY: Final = "data"
 
 
 class Restored(NamedTuple):
-    """A new cluster. resumed_bytes: what earlier attempts had read. has_keys: its nodes have."""
+    """A new cluster.
+
+    resumed_bytes: what earlier attempts had read.
+    has_keys: its nodes have.
+    """
 
     cluster_id: str
     nodes: int
@@ -76,11 +80,14 @@ def restore_directory(
     """Restore a backup into a directory, or resume that.
 
     wanted: the nodes, by default as many as the backup's cluster had; None for an embedded engine.
-    replicas: see `NewCluster`. without_keys: make none although the ACLs need them.
+    replicas: see `NewCluster`.
+    without_keys: make none although the ACLs need them.
+
     Raises `ConfigError`, `BackupDamaged`, `DiskFull`, `StorageFailed`.
     """
     system.require_nodes()
-    disk, path = RealDisk(), str(directory.absolute())
+    disk = RealDisk()
+    path = str(directory.absolute())
     try:
         make_directory(disk, path)
         with alone_in(directory):
@@ -136,7 +143,10 @@ def fill(
     progress: Progress = lambda _done, _total: None,
     store: StoreLimits | None = None,
 ) -> Restored:
-    """Write the data directories of these nodes, their identities last. folder: see `staged`."""
+    """Write the data directories of these nodes, their identities last.
+
+    folder: see `staged`.
+    """
     if replicas is not None and replicas > len(configs):
         raise NotEnoughReplicas(
             f"{replicas} replicas need {replicas} nodes, and the new cluster is to have"

@@ -28,7 +28,9 @@ class Downloads:
     """A `Source` of chunks that keeps them in a folder. Its calls also raise `OSError`."""
 
     def __init__(self, source: Source, disk: Disk, folder: str) -> None:
-        self._source, self._disk, self._folder = source, disk, folder
+        self._source = source
+        self._disk = disk
+        self._folder = folder
         self._writing = Lock()
         self._is_closed = False
 
@@ -97,7 +99,8 @@ class _Segments:
         self.size = size
 
     def read_from(self, position: int) -> bytes:
-        pieces, end = [], self.size
+        pieces = []
+        end = self.size
         for start, path in reversed(self._starts):
             first = max(start, position)
             pieces.append(self._disk.open(path).pread(end - first, HEADER_BYTES + first - start))

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 class Summary(NamedTuple):
     """What a restore has made.
 
-    aborted: the number of open transactions. resized: the topics that have another number of
-    replicas now, with the old and the new one.
+    aborted: the number of open transactions.
+    resized: the topics that have another number of replicas now, with the old and the new one.
     """
 
     topics: int
@@ -64,12 +64,14 @@ class SavedCluster:
 
 
 class NewCluster:
-    """The logs of a backup, placed on new nodes."""
+    """The logs of a backup, placed on new nodes.
+
+    replicas: for all topics of users; None: as near to what they had as the nodes allow.
+    """
 
     def __init__(
         self, saved: SavedCluster, nodes: Sequence[NewNode], replicas: int | None = None
     ) -> None:
-        """replicas: for all topics of users; None: as near to what they had as the nodes allow."""
         self._saved = saved
         self._nodes = {node.info.member: node for node in nodes}
         self._table = table_for(saved.table, [node.info for node in nodes], replicas)
@@ -91,7 +93,9 @@ class NewCluster:
     def write(self, progress: Progress = lambda _done, _total: None) -> Summary:
         """Fill the nodes' directories, but for their identities. All is synced when this returns.
         Raises `BackupDamaged`, `OSError`."""
-        saved, done, total = self._saved, 0, self._saved.backup.manifest.size
+        saved = self._saved
+        done = 0
+        total = self._saved.backup.manifest.size
         for node in self._nodes.values():
             node.begin()
         for topic, (_, log_id, members) in self._logs:
@@ -114,7 +118,8 @@ class NewCluster:
         self, log: Replay, members: tuple[Member, ...], settings: TopicSettings
     ) -> Iterator[int]:
         """Write a user's log, and yield the bytes that are done."""
-        replicas, size = self._replicas(log, members, settings), 0
+        replicas = self._replicas(log, members, settings)
+        size = 0
         for frames in log.frames():
             for replica in replicas:
                 replica.append(frames)

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 
 def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | None) -> MetadataTable:
-    """Place the topics on these nodes. replicas: for all topics of users; see `replicas_for`."""
+    """Place the topics on these nodes.
+
+    replicas: for all topics of users; see `replicas_for`.
+    """
     loader = TableLoader()
     table = loader.table = old.restored()
     table.nodes = {node.node: node for node in nodes}

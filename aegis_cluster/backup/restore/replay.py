@@ -49,7 +49,8 @@ class Replay:
 
     def __init__(self, backup: Backup, saved: SavedLog) -> None:
         package = backup.package(saved)
-        self.log_id, self.name = saved.log_id, saved.name
+        self.log_id = saved.log_id
+        self.name = saved.name
         self.state = state_of(saved.name)
         self.end = saved.begin
         self.start_offset = saved.begin.offset
@@ -57,7 +58,8 @@ class Replay:
         self.time_ms = package.time_ms
         self.added: list[bytes] = []
         """The frames behind the saved ones."""
-        self._backup, self._saved = backup, saved
+        self._backup = backup
+        self._saved = saved
         self._folded = package.folded
         self._time = LogTime(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
         self._time.begin(self.time_ms, package.marks or ())
@@ -157,7 +159,8 @@ class Replay:
     def snapshot(self, members: Membership) -> Snapshot:
         """Return the state at the end, so that no start has to apply the frames again."""
         last = self.end.index
-        marks, timeline = self._time.marks_to(last), self._timeline.to_values()
+        marks = self._time.marks_to(last)
+        timeline = self._timeline.to_values()
         body = Body(last, self.time_ms, members, False, marks, timeline)
         slices = enumerate(self.state.slices())
         blocks = tuple(encode_slice(self.log_id, number, data) for number, data in slices)

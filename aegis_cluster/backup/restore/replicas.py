@@ -60,7 +60,8 @@ class NewReplica:
     def __init__(
         self, node: NewNode, entry: ManifestEntry, begin: LogPoint, settings: TopicSettings
     ) -> None:
-        self._node, self._entry = node, entry
+        self._node = node
+        self._entry = entry
         directory = partition_dir(node.directory, entry)
         node.disk.make_dir(directory)
         home = LogHome(entry.log_id, node.disk, directory, node.limits, HandleCache(1))
@@ -75,7 +76,8 @@ class NewReplica:
     def append(self, frames: Sequence[bytes]) -> None:
         """Write frames. Retention deletes whole segments, so these end where the age asks for it,
         which a log only checks at the first frame of each write."""
-        log, headers = self._log, list(map(decode_header, frames))
+        log = self._log
+        headers = list(map(decode_header, frames))
         first = 0
         for end in range(1, len(frames) + 1):
             if end < len(frames) and not (
@@ -90,7 +92,8 @@ class NewReplica:
 
     def finish(self, snapshot: Snapshot) -> None:
         """End with the state after the last frame."""
-        log, disk = self._log, self._node.disk
+        log = self._log
+        disk = self._node.disk
         write_aside(disk, log.directory, log.log_id, snapshot, SNAPSHOT_NAME)
         sync_log(disk, log)
         log.note_commit(log.last_index)

@@ -22,7 +22,8 @@ LOCAL_HOST: Final = "127.0.0.1"
 class SavedSecurity(NamedTuple):
     """What protected the cluster of a backup.
 
-    had_keys: None if the backup does not say. has_logins: it has users with passwords or tokens.
+    had_keys: None if the backup does not say.
+    has_logins: it has users with passwords or tokens.
     local_administrator: one for whom a key pair can be made, and who may connect from this machine.
     """
 
@@ -52,5 +53,6 @@ def security_of(table: MetadataTable, had_keys: bool | None) -> SavedSecurity:
         for user in filter(can_name_client, administrators)
         if decide(rules, Caller(user, LOCAL_HOST), ADMINISTER).is_allowed
     )
-    enforces, has_logins = table.acls.mode is Mode.ENFORCE, bool(table.users or table.tokens)
+    enforces = table.acls.mode is Mode.ENFORCE
+    has_logins = bool(table.users or table.tokens)
     return SavedSecurity(had_keys, enforces, has_logins, administrators, next(local, None))

@@ -36,6 +36,7 @@ def staged(disk: Disk, directory: str, reclaim: Callable[[str], None]) -> Iterat
     """Give the block a folder, whose synced content then becomes that of the directory.
 
     reclaim: gets the folder of an unfinished restore before that is cleared.
+
     Raises `ConfigError` unless the directory is empty, or has only an unfinished restore.
     """
     folder = f"{directory}/{RESTORE_NAME}"

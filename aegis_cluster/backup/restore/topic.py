@@ -72,7 +72,9 @@ class TopicRestore:
 
     def __init__(self, saved: SavedCluster, source: str, name: str, progress: Progress) -> None:
         """Raises `TopicNotFound`, `InvalidTopic`."""
-        self._saved, self._name, self._progress = saved, name, progress
+        self._saved = saved
+        self._name = name
+        self._progress = progress
         self._source = _restorable(saved, source, name)
         self._done = 0
         self._logs = [saved.log(placed.log_id) for placed in self._source.partitions]
@@ -87,7 +89,9 @@ class TopicRestore:
     ) -> int:
         """Restore the topic, and return the number of its records.
 
-        timeout: of each request. source: of the chunks, instead of the archive.
+        timeout: of each request.
+        source: of the chunks, instead of the archive.
+
         Raises `BackupDamaged` before anything is created; `TopicExists`.
         """
         backup = self._saved.backup
@@ -133,7 +137,8 @@ class TopicRestore:
             runs = log.frames()
             while (frames := await asyncio.to_thread(next, runs, None)) is not None:
                 self._count(sum(map(len, frames)))
-            end, aborted = log.end.offset, defaultdict(list)
+            end = log.end.offset
+            aborted = defaultdict(list)
             endings.end(log)
             for producer, first, last in log.state.producers.aborted:
                 aborted[int(producer)].append((int(last), int(first)))
@@ -170,7 +175,8 @@ class TopicRestore:
         for batch in self._batches(log):
             if batches and (size + len(batch) > REQUEST_BYTES or len(batches) == BATCHES_MAX):
                 yield batches
-                batches, size = [], 0
+                batches = []
+                size = 0
             batches.append(batch)
             size += len(batch)
         if batches:
@@ -222,7 +228,8 @@ async def _ask(
     request_for: Callable[[LogId], Request[R]],
     parts: Sequence[bytes] = (),
 ) -> R:
-    deadline, request = cluster.deadline(timeout), request_for(info.partitions[partition].log_id)
+    deadline = cluster.deadline(timeout)
+    request = request_for(info.partitions[partition].log_id)
     return await ask_partition(
         cluster, info, partition, request, deadline, try_s=TRY_S, parts=parts
     )

@@ -28,8 +28,8 @@ program's own sequence, and give the same ones to all programs with the same see
 class Backoff:
     """How pauses grow. It has no state and no clock, so it is usually a constant.
 
-    factor: by how much each failure lengthens the pause. jitter: the largest share by which chance
-    shortens it.
+    factor: by how much each failure lengthens the pause.
+    jitter: the largest share by which chance shortens it.
     """
 
     first_s: float
@@ -38,8 +38,11 @@ class Backoff:
     jitter: float = 0.25
 
     def pause_s(self, failures: int, error: BaseException | None = None) -> float:
-        """The pause after a failure. failures: how many came before it in a row. error: the
-        failure, in which a node may ask for a delay."""
+        """The pause after a failure.
+
+        failures: how many came before it in a row.
+        error: the failure, in which a node may ask for a delay.
+        """
         grown_s = min(self.first_s * self.factor ** min(failures, _RAISES_MAX), self.longest_s)
         share = self.jitter * _CHANCE.random() if self.jitter else 0.0
         return max(grown_s * (1 - share), asked_s(error) * (1 + share))
@@ -68,10 +71,12 @@ class Restarts:
 
 
 class Pauses:
-    """Counts the failures of one loop, and sleeps between its attempts."""
+    """Counts the failures of one loop, and sleeps between its attempts.
+
+    deadline: the event loop's time beyond which no pause lasts.
+    """
 
     def __init__(self, backoff: Backoff, deadline: float = math.inf) -> None:
-        """deadline: the event loop's time beyond which no pause lasts."""
         self._backoff = backoff
         self._deadline = deadline
         self._failures = 0

@@ -19,12 +19,15 @@ if TYPE_CHECKING:
 
 
 class Failure:
-    """Holds the first error of one piece of work. reason: a sentence about it, or ""."""
+    """Holds the first error of one piece of work.
+
+    reason: a sentence about it, or "".
+    unseen: has this object while no call has raised its error; see `Session.failures`.
+    """
 
     def __init__(
         self, name: str, log: logging.Logger, unseen: dict[Failure, None] | None = None
     ) -> None:
-        """unseen: has this object while no call has raised its error; see `Session.failures`."""
         self.name = name
         self.error: BaseException | None = None
         self.reason = ""
@@ -118,7 +121,10 @@ def unlogged(log: logging.Logger) -> Iterator[None]:
 
 
 def end_block(raised: object, *failures: Failure) -> None:
-    """Raise the first error that nobody has seen. raised: the block's own exception, which wins."""
+    """Raise the first error that nobody has seen.
+
+    raised: the block's own exception, which wins.
+    """
     unseen = [failure for failure in failures if failure in failure.unseen]
     for failure in unseen:
         failure.dismiss()

@@ -24,11 +24,12 @@ AT_ONCE: Final = 64
 
 
 class Tasks:
-    """The running tasks of one object. It belongs to one event loop, and is true while any runs."""
+    """The running tasks of one object. It belongs to one event loop, and is true while any runs.
+
+    on_failure: gets the failures for which nobody waits; None: the loop's exception handler does.
+    """
 
     def __init__(self, on_failure: Callable[[BaseException], None] | None = None) -> None:
-        """on_failure: gets the failures for which nobody waits; None: the loop's exception handler
-        does."""
         self._on_failure = on_failure
         self._running: dict[Hashable, asyncio.Task[Any]] = {}
         """The tasks, by the key of `once`, or else by the task itself."""
@@ -153,11 +154,13 @@ async def together(
 
 
 class Alarm:
-    """One timer for many deadlines, because one for each would cost more than a request."""
+    """One timer for many deadlines, because one for each would cost more than a request.
+
+    ring: called with the time, when the earliest deadline has come. The alarm has forgotten all
+        deadlines then, so `ring` sets the next one.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, ring: Callable[[float], None]) -> None:
-        """ring: called with the time, when the earliest deadline has come. The alarm has forgotten
-        all deadlines then, so `ring` sets the next one."""
         self._loop = loop
         self._ring = ring
         self._timer: asyncio.TimerHandle | None = None
@@ -173,9 +176,11 @@ class Alarm:
     def cancel(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._at = None, math.inf
+        self._timer = None
+        self._at = math.inf
 
     def _due(self) -> None:
         now = max(self._loop.time(), self._at)  # a timer may be a little early
-        self._timer, self._at = None, math.inf
+        self._timer = None
+        self._at = math.inf
         self._ring(now)

@@ -31,7 +31,10 @@ def read_json(text: str | bytes) -> Any:
 
 
 def write_json(value: Any, *, is_sorted: bool = False) -> str:
-    """Return the shortest text of a JSON value. is_sorted: sort the keys of objects."""
+    """Return the shortest text of a JSON value.
+
+    is_sorted: sort the keys of objects.
+    """
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=is_sorted)
 
 

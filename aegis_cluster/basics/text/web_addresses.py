@@ -17,7 +17,10 @@ _PORTS: Final = {"http": 80, "https": 443}
 
 
 class WebAddress(NamedTuple):
-    """A URL in parts. prefix: its path without the last slash; it needs no quoting in HTML."""
+    """A URL in parts.
+
+    prefix: its path without the last slash; it needs no quoting in HTML.
+    """
 
     origin: str = ""
     host: str = ""
@@ -32,7 +35,8 @@ def web_address(text: str) -> WebAddress:
     parts = _URL.fullmatch(text)
     if parts is None or not 0 < int(parts[3] or 1) < 2**16:
         raise ValueError(text)
-    scheme, host = parts[1].lower(), parts[2].lower()
+    scheme = parts[1].lower()
+    host = parts[2].lower()
     port = f":{int(parts[3])}" if parts[3] and int(parts[3]) != _PORTS[scheme] else ""
     return WebAddress(f"{scheme}://{host}{port}", host.strip("[]"), parts[4])
 

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 
 class Change(NamedTuple):
-    """The permission that a change has used. resource: a name, or a log for its topic."""
+    """The permission that a change has used.
+
+    resource: a name, or a log for its topic.
+    """
 
     operation: Operation
     kind: Kind

@@ -115,7 +115,8 @@ class Authorization:
             self._later = {partition.log_id for partition in table.topics[LATER_TOPIC].partitions}
         gateways = {info.gateway_key for info in table.nodes.values()} - {""}
         if (gateways, len(table.revoked_keys)) != (self._gateways, self._revoked):
-            self._gateways, self._revoked = gateways, len(table.revoked_keys)
+            self._gateways = gateways
+            self._revoked = len(table.revoked_keys)
             for client in self._clients:
                 self.identify(client)
         if table.acls.version != self._version:
@@ -131,9 +132,11 @@ class Authorization:
     def admit(self, exchange: Exchange, request: Request[Any]) -> bool:
         """Whether the handler is to get the request, which may have lost some of its items. If not,
         it is answered. Raises `Forbidden`, `NotReady`."""
-        client, table = exchange.client, self._env.table
+        client = exchange.client
+        table = self._env.table
         declared = DECLARED.get(type(request), _UNDECLARED)
-        mode, audits = table.acls.mode, declared.audits
+        mode = table.acls.mode
+        audits = declared.audits
         is_audited = declared.is_audited or (audits and mode is not Mode.OFF and audits(request))
         if is_audited and (client.named or not client.is_gateway):  # or the gateway reports it
             exchange.edit = partial(self._report, client, request, mode)
@@ -162,7 +165,9 @@ class Authorization:
 
     def _check_request(self, client: Client, request: Request[Any], declared: Declared) -> None:
         """Raise unless the needs of the request as a whole are met."""
-        caller, table, needs = client.caller, self._env.table, declared.needs
+        caller = client.caller
+        table = self._env.table
+        needs = declared.needs
         if isinstance(request, CreateTopic):
             self._tell_if_it_exists(caller, request.name, needs[0])
         if declared.operates and decide(table.acls.rules, caller, ADMINISTER).rule is None:
@@ -180,7 +185,8 @@ class Authorization:
             if settings_with(before, request.settings).keeps_less_than(before):
                 self._require(caller, request.api.name, _DELETE, request.name)
         need = Need(Operation.DELETE, Kind.TOPIC, request.name)
-        rules, mode = self._env.table.acls.rules, self._env.table.acls.mode
+        rules = self._env.table.acls.rules
+        mode = self._env.table.acls.mode
         if mode is Mode.ENFORCE and not decide_implied(rules, caller, need).is_allowed:
             request.must_keep = True
 
@@ -236,7 +242,8 @@ class Authorization:
 
     def _check(self, client: Client, request: Request[Any], needs: Iterable[On], of: Any) -> None:
         """Raise `Forbidden` unless the needs of a request, or of one of its items, are met."""
-        caller, allowed = client.caller, self._allowed
+        caller = client.caller
+        allowed = self._allowed
         for on in needs:
             for name in on.names(of):
                 if isinstance(name, str | int) and (
@@ -248,7 +255,8 @@ class Authorization:
         name = resource if isinstance(resource, str) else self._topic_of(LogId(resource))
         if name is None:
             return  # there is no replica here, and the handler says so
-        need, rules = Need(on.operation, on.kind, name), self._env.table.acls.rules
+        need = Need(on.operation, on.kind, name)
+        rules = self._env.table.acls.rules
         if on.for_any:
             if not self._authorizer.allows_any(caller, request, need, *on.instead):
                 raise self._authorizer.forbidden(caller, need)
@@ -346,7 +354,10 @@ class Authorization:
     def _report(
         self, client: Client, request: Request[Any], before: Mode, fields: list[Any]
     ) -> list[Any]:
-        """Report a change that has succeeded. before: the mode in which it was asked for."""
+        """Report a change that has succeeded.
+
+        before: the mode in which it was asked for.
+        """
         if before is not Mode.OFF or self._env.table.acls.mode is not Mode.OFF:
             listener = "http" if client.caller is client.named else ""
             for operation, kind, name, detail in changes_of(request, fields):

@@ -67,11 +67,13 @@ class KeyRequests:
             warnings = {key.warning for key in self._judged() if key.warning}
             for warning in sorted(warnings - self._warned):
                 log.warning("%s Delete the file unless that is meant.", warning)
-            self._seen, self._warned = now, warnings
+            self._seen = now
+            self._warned = warnings
 
     def _judged(self) -> list[Key]:
         """Whoever makes a key chooses its user, and the one who files it may never look inside."""
-        keys, rules = keys_of(self._env), self._env.table.acls.rules
+        keys = keys_of(self._env)
+        rules = self._env.table.acls.rules
         active = [key for key in keys if key.state == "active"]
         counts = Counter(key.user for key in active)
         for key in (key for key in active if key.file != ISSUED):

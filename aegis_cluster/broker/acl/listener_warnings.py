@@ -24,7 +24,8 @@ class ListenerWarnings:
             env.parts.register(tick=self._look)
 
     def _look(self) -> None:
-        before, self._mode = self._mode, self._env.table.acls.mode
+        before = self._mode
+        self._mode = self._env.table.acls.mode
         if self._mode not in (before, Mode.OFF):
             for listener in open_listeners(self._env.context.machine()):
                 log.warning("The cluster has ACLs in use. %s %s", listener.what, listener.do)

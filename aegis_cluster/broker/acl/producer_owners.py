@@ -44,7 +44,8 @@ class Owners:
         `NotReady` while the coordinators are asked."""
         if producer in self._names:
             return self._names[producer]
-        query, topic = (user, producer), self._env.table.topics.get(TRANSACTIONS_TOPIC)
+        query = (user, producer)
+        topic = self._env.table.topics.get(TRANSACTIONS_TOPIC)
         if topic is None:
             raise NotReady("This node does not know of any transactions yet.")
         unknown_in = self._unknown_in.get(query, ())

@@ -51,14 +51,17 @@ class AclRequests:
         )
 
     def _change(self, exchange: Exchange, request: ChangeRules) -> None:
-        added, removed, key_users = request.added, request.removed, self._key_users(exchange.client)
+        added = request.added
+        removed = request.removed
+        key_users = self._key_users(exchange.client)
         self._controller.submit(
             lambda table: decisions.change_rules(table, added, removed, key_users),
             with_index(exchange),
         )
 
     def _set_mode(self, exchange: Exchange, request: SetMode) -> None:
-        mode, key_users = request.mode, self._key_users(exchange.client)
+        mode = request.mode
+        key_users = self._key_users(exchange.client)
         self._controller.submit(
             lambda table: decisions.set_mode(
                 table, mode, key_users, without_keys=request.without_keys
@@ -77,7 +80,8 @@ class AclRequests:
 
     def report(self) -> list[dict[str, Any]]:
         """Tell if the last administrator's key was withdrawn, which a node cannot refuse."""
-        env, acls = self._env, self._env.table.acls
+        env = self._env
+        acls = self._env.table.acls
         if acls.mode is not Mode.ENFORCE or env.context.shard or not env.context.client_keys():
             return []
         if decisions.has_administrator(acls.rules, decisions.KeyUsers(self._key_owners(), "")):
@@ -103,7 +107,8 @@ class AclRequests:
         )
 
     def _check(self, exchange: Exchange, request: CheckAcls) -> None:
-        authorizer, caller = self._env.authorizer, exchange.client.caller
+        authorizer = self._env.authorizer
+        caller = exchange.client.caller
         missing = [n for n in request.needs if not authorizer.allows(caller, request.api.name, n)]
         if missing:
             raise authorizer.forbidden(caller, missing[0])

@@ -49,7 +49,8 @@ class GatewayWatch:
     def _called(self) -> None:
         if self._is_silent:
             log.info("This node's Kafka gateway works again.")
-        self._called_ms, self._is_silent = self._liveness.clock_ms, False
+        self._called_ms = self._liveness.clock_ms
+        self._is_silent = False
 
     def _judge(self) -> None:
         if self._called_ms is None or self._is_silent:

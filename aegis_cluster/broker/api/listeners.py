@@ -74,7 +74,8 @@ class _Listeners(ABC):
                 named = named_in(request.fields)
                 self._greet(client, hello)
                 self._name(client, named)
-                context, marks = self._env.context, self._swap_marks(hello, request.fields)
+                context = self._env.context
+                marks = self._swap_marks(hello, request.fields)
                 exchange.reply([*context.hello.to_fields(), context.timeouts.link_ms, *marks])
                 return
             if not client.greeted:
@@ -106,7 +107,10 @@ class _Listeners(ABC):
         """Accept a hello, or raise an error that says what is wrong with it."""
 
     def _name(self, client: Client, named: Caller | None) -> None:  # noqa: B027 - optional
-        """Note whose requests follow a hello. named: the user in it."""
+        """Note whose requests follow a hello.
+
+        named: the user in it.
+        """
 
     def _swap_marks(self, hello: Hello, fields: Sequence[Any]) -> list[Any]:
         """Check the marks in a hello, and return the further fields of its reply."""
@@ -131,7 +135,10 @@ class ClientListeners(_Listeners):
     def handle(
         self, listener: Listener, origin: bytes, message: Sequence[Part], proof: str = ""
     ) -> None:
-        """Handle one message of a client. proof: see `Sockets.proof`."""
+        """Handle one message of a client.
+
+        proof: see `Sockets.proof`.
+        """
         self.heard_ms = self._env.now_ms
         self._take(self._clients.at(listener, origin, proof), message)
 
@@ -200,7 +207,8 @@ class PeerListener(_Listeners):
             )
         if (removed := self._env.table.removed.get(NodeId(hello.node))) is not None:
             raise was_removed(removed)
-        client.hello, client.greeted = hello, True
+        client.hello = hello
+        client.greeted = True
         client.member = Member(NodeId(hello.node), hello.incarnation)
         self._peers[client.origin] = client
         if len(self._peers) > PEERS_MAX:

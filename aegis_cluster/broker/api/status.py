@@ -47,7 +47,8 @@ class Status:
         self.env.parts.register(handlers={AskStatus: self.handle})
 
     def handle(self, exchange: Exchange, request: AskStatus) -> None:
-        env, context = self.env, self.env.context
+        env = self.env
+        context = self.env.context
         logs = request.logs if isinstance(request.logs, list) else None
         identity = {
             "cluster_id": context.cluster_id,
@@ -87,11 +88,9 @@ class Status:
         for partition in partitions:
             report = _replica_status(partition)
             report.compaction = self.compaction.report(partition)
-            timeline, state, end = (
-                partition.applier.timeline,
-                partition.state,
-                report.high_watermark,
-            )
+            timeline = partition.applier.timeline
+            state = partition.state
+            end = report.high_watermark
             is_read = (
                 partition.serving and not partition.is_internal and tail_bytes < TAIL_BYTES_MAX
             )
@@ -138,7 +137,8 @@ def _replica_status(partition: Partition) -> ReplicaReport:
 
 def _limits(partition: Partition) -> list[str]:
     """Return the limits at which the partition refuses some writes."""
-    state, reached = partition.state, []
+    state = partition.state
+    reached = []
     if len(state.producers.open_transactions) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX:
         reached.append("transactions")
     if any(isinstance(fold, EventFold) and fold.is_full for fold in state.noted.values()):

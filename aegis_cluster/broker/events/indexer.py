@@ -223,12 +223,14 @@ class Indexer:
 
     def _follow(self, partition: Partition) -> None:
         """Index the next piece of a log, and continue up to its last applied frame."""
-        log_id, log = partition.log_id, partition.log
+        log_id = partition.log_id
+        log = partition.log
         if log_id in self._running:
             return
         self._running.add(log_id)
         self._follow_start(log_id, log)
-        lost, applied = self._lost, partition.applied
+        lost = self._lost
+        applied = partition.applied
 
         def done(result: int | Exception) -> None:
             self._running.discard(log_id)
@@ -382,7 +384,8 @@ def frames_of_prefix(
     log: PartitionLog, frames: list[int], prefix: str, bytes_max: int
 ) -> tuple[int, bytes]:
     """Read the first of these frames; return their number and bytes. Raises `IndexDamaged`."""
-    found, count = Frames(log, bytes_max), 0
+    found = Frames(log, bytes_max)
+    count = 0
     while count < len(frames) and found.bytes_left > 0:
         at = LogIndex(frames[count])
         data = log.read(at, at, 1).data
@@ -403,7 +406,8 @@ def find_all(frames: Frames, reads: list[Wanted], index: StreamIndex) -> list[St
 
 def _find(index: StreamIndex, frames: Frames, wanted: Wanted) -> StreamFrames:
     spans: list[Span] = []
-    log, log_id = frames.log, frames.log.log_id
+    log = frames.log
+    log_id = frames.log.log_id
     if wanted.not_before_ms and not wanted.backwards:
         wanted = _without_old(index, log, log_id, wanted)
         if wanted.low > wanted.high:
@@ -435,7 +439,8 @@ def _without_old(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: W
 
     Times only rise within a log, so a binary search finds it.
     """
-    low, high = wanted.low, wanted.high + 1
+    low = wanted.low
+    high = wanted.high + 1
     middle = low  # usually nothing is too old
     while low < high:
         spans = list(index.spans(log_id, wanted.stream, middle, middle, backwards=False))
@@ -479,7 +484,8 @@ def _check_ends(spans: list[Span], log: PartitionLog, wanted: Wanted, *, complet
     if not spans:
         fits = may_start_later or may_end_early
     else:
-        low, high = min(spans[0].first, spans[-1].first), max(spans[0].last, spans[-1].last)
+        low = min(spans[0].first, spans[-1].first)
+        high = max(spans[0].last, spans[-1].last)
         left_low, left_high = (may_end_early, False) if wanted.backwards else (False, may_end_early)
         is_removed = max(spans[0].frame, spans[-1].frame) < wanted.gaps_to
         fits = (high >= wanted.high or left_high or is_removed) and (
@@ -492,8 +498,9 @@ def _check_ends(spans: list[Span], log: PartitionLog, wanted: Wanted, *, complet
 def _frame_of(log: PartitionLog, span: Span, data: bytes | None = None) -> bytes | None:
     """Return the frame of a span, or None if compaction has removed it.
 
-    data: the frame, if it was read for another stream. Raises `IndexDamaged` if its annotation does
-    not match.
+    data: the frame, if it was read for another stream.
+
+    Raises `IndexDamaged` if its annotation does not match.
     """
     try:
         data = data or log.read(LogIndex(span.frame), LogIndex(span.frame), 1).data

@@ -58,7 +58,10 @@ class Reads:
         refuse: Callable[[AegisError], None],
         set_aside: Callable[[int], None],
     ) -> None:
-        """Answer the reads. set_aside: gets the bytes that the helper thread may read."""
+        """Answer the reads.
+
+        set_aside: gets the bytes that the helper thread may read.
+        """
         stable = self._partition.last_stable_offset
         time_ms = max(0, self._partition.time.wall_ms())
         self._results = [self._look(read, stable, time_ms) for read in reads]
@@ -70,12 +73,14 @@ class Reads:
             self._found([])
 
     def _look(self, asked: ReadStream, stable: int, time_ms: int) -> list[Any]:
-        fold, name = self._fold, asked.stream
+        fold = self._fold
+        name = asked.stream
         if fold.is_held(name):
             # The transaction may be committed already, and a client may have seen that elsewhere.
             return refusal(StreamHeld(f"Stream {name!r} is held by a transaction; ask again."))
         last, before, deleted = _head(fold, name)
-        state, settings = fold.stream(name), fold.settings(name)
+        state = fold.stream(name)
+        settings = fold.settings(name)
         has_settings = fold.stream(SETTINGS_PREFIX + name) is not None
         result: list[Any] = [0, last, before, deleted, None, [], stable, settings.before]
         result += [time_ms, fold.stamp, has_settings]
@@ -118,14 +123,16 @@ def _fill(result: list[Any], wanted: Wanted, found: StreamFrames, kept_from: int
 
 def _head(fold: EventFold, name: str) -> tuple[int, int, int]:
     """Return the first three fields of a `StreamRead`."""
-    state, settings = fold.stream(name), fold.settings(name)
+    state = fold.stream(name)
+    settings = fold.settings(name)
     last = NO_STREAM if state is None else state.version
     return last, settings.first_shown(last), 2 if settings.tombstone else int(settings.deleted)
 
 
 def _range(before: int, last: int, asked: ReadStream) -> tuple[int, int]:
     """Return the lowest and highest version of an answer. If the first is higher, there is none."""
-    start, limit = asked.start, asked.limit
+    start = asked.start
+    limit = asked.limit
     if asked.backwards:
         high = last if start is None else min(start, last)
         low = before if limit is None else max(before, high - limit + 1)
@@ -138,7 +145,8 @@ def list_streams(
     indexer: Indexer, partition: Partition, exchange: Exchange, asked: ListStreams
 ) -> None:
     """Answer with the next names in the index, without streams that show no event."""
-    fold, log = partition.state.of(EventFold), partition.log
+    fold = partition.state.of(EventFold)
+    log = partition.log
     start = partition.log_start_offset
     try:
         kept_from = log.index_of_offset(start) if start > log.begin.offset else log.first_index
@@ -168,7 +176,8 @@ def read_prefix(
     partition.check_fetch(asked.offset, asked.fingerprint)
     if any(frame > partition.applied for frame in asked.frames):
         raise OffsetOutOfRange("A read names a frame that is not committed.")
-    log, stable = partition.log, partition.last_stable_offset
+    log = partition.log
+    stable = partition.last_stable_offset
     if not asked.frames and stable - asked.offset <= SHORT_LOG:
         exchange.reply([asked.offset, [], True], [b""])
         return

@@ -46,7 +46,8 @@ class RecentSpans:
     def find(self, frames: Frames, wanted: Wanted) -> StreamFrames | None:
         """Return all wanted versions; None unless their spans and frames are in memory."""
         spans: list[Span] = []
-        version, log = wanted.low, frames.log
+        version = wanted.low
+        log = frames.log
         while version <= wanted.high:
             span = self._spans.get((wanted.stream, version))
             if span is None or wanted.not_before_ms or len(spans) == SPANS_PER_READ:

@@ -88,10 +88,12 @@ class _Led:
 
 
 class EventRequests:
-    """Handles the event-store requests of one shard."""
+    """Handles the event-store requests of one shard.
+
+    admit: see `Produce`.
+    """
 
     def __init__(self, env: Environment, clients: Clients, admit: Admit) -> None:
-        """admit: see `Produce`."""
         self._env = env
         self._clients = clients
         self._admit = admit
@@ -160,7 +162,8 @@ class EventRequests:
     def _after(self, partition: Partition, seen: int) -> int:
         """Return the stamp that an append has to exceed. With those of the store's other replicas,
         a clock that is ahead misorders unrelated writers only until its frames are replicated."""
-        name, here = partition.name.topic, self._env.partitions
+        name = partition.name.topic
+        here = self._env.partitions
         if name not in self._newest:
             topic = self._env.topic_of(partition.log_id)
             logs = [] if topic is None else [placed.log_id for placed in topic.partitions]
@@ -227,11 +230,14 @@ class EventRequests:
         self._admit(partition, header, item.transactional_id, go, False)
 
     def _queue(self, append: _Appending) -> None:
-        led, item, until_ms = self._lead(append.partition), append.item, 0
+        led = self._lead(append.partition)
+        item = append.item
+        until_ms = 0
         sequencer = led.sequencer
         if item.reserved:
             sequencer.observe(item.after)
-            stamp, until_ms = item.after, sequencer.release(item.reserved)
+            stamp = item.after
+            until_ms = sequencer.release(item.reserved)
         else:
             stamp = sequencer.issue(self._after(append.partition, item.after))
         if item.transactional_id is None:
@@ -242,7 +248,8 @@ class EventRequests:
 
     def _decide_within(self, append: _Appending, led: _Led, stamp: int) -> None:
         """Append the batch of a transaction. Its producer's sequence number identifies a repeat."""
-        partition, header = append.partition, append.header
+        partition = append.partition
+        header = append.header
         judged = partition.state.producers.decide(header)
         if judged.error is not None:
             append.answer(refusal(judged.error), judged.wait_for, own=False)
@@ -259,7 +266,8 @@ class EventRequests:
     def _decide(
         self, append: _Appending, led: _Led, stamp: int, producer: ProducerId | None
     ) -> None:
-        fold, item = led.sequencer.fold, append.item
+        fold = led.sequencer.fold
+        item = append.item
         decision = fold.decide(item.streams, transaction=producer is not None)
         if decision.error is not None:
             decision.error.details |= {"stamp": stamp, "obstacles": fold.obstacles(item.streams)}
@@ -279,7 +287,9 @@ class EventRequests:
             )
         hides = all(events.marks for events in decision.numbered if events.ids)
         stored = append.partition.append(append.batch, append.header, annotation, frees_room=hides)
-        index, offset, time_ms = stored.index, stored.base_offset, stored.time_ms
+        index = stored.index
+        offset = stored.base_offset
+        time_ms = stored.time_ms
         led.sequencer.written(stamp, index)
         led.recent.appended(decision.numbered, index, offset)
         fold.appended(
@@ -377,7 +387,9 @@ def _answer_of(decision: Decision, stamp: int) -> list[Any]:
 
 def _result(prepared: Prepared, stamp: int) -> list[Any]:
     """Return the result for events that were appended now or earlier by the same transaction."""
-    offsets, versions, offset = [], [], int(prepared.offset)
+    offsets = []
+    versions = []
+    offset = int(prepared.offset)
     for _stream, first, ids, _marks in prepared.streams:
         if count := len(ids) // EVENT_ID_BYTES:
             offsets.append(offset)

@@ -39,8 +39,10 @@ without a write, and without confirming that it still leads."""
 
 @dataclass(slots=True, eq=False)
 class _Turn:
-    """Work that waits for lower stamps, or a reservation, which has none. until_ms: how long it may
-    hold up higher stamps."""
+    """Work that waits for lower stamps, or a reservation, which has none.
+
+    until_ms: how long it may hold up higher stamps.
+    """
 
     until_ms: int
     work: Callable[[], None] | None = None
@@ -97,7 +99,8 @@ class Sequencer:
         """End a reservation, and return until when it would have lasted."""
         for stamp, _, turn in self._turns:
             if stamp == reserved and turn.work is None:
-                until_ms, turn.until_ms = turn.until_ms, 0
+                until_ms = turn.until_ms
+                turn.until_ms = 0
                 return until_ms
         return 0
 
@@ -108,8 +111,11 @@ class Sequencer:
         refuse: Callable[[AegisError], None],
         until_ms: int = 0,
     ) -> None:
-        """Call `work` after that of all lower stamps, and `refuse` with its error. until_ms: so
-        long, `StreamHeld` makes it wait instead. Waits in the order of stamps form no cycle."""
+        """Call `work` after that of all lower stamps, and `refuse` with its error.
+
+        until_ms: so long, `StreamHeld` makes it wait instead. Waits in the order of stamps form no
+            cycle.
+        """
         self._add(stamp, _Turn(until_ms, work, refuse))
         self.advance()
 
@@ -144,7 +150,8 @@ class Sequencer:
             raise TransactionAborted("The append came after its reservation had ended.")
 
     def written(self, stamp: int, index: LogIndex) -> None:
-        self._written, self._written_at = stamp, index
+        self._written = stamp
+        self._written_at = index
         self._closed = max(self._closed, stamp)
 
     def seal(

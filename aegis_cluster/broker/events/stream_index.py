@@ -89,7 +89,8 @@ class StreamIndex:
     def names(self, log_id: LogId, prefix: str, after: str, limit: int) -> list[str]:
         """Return the next names of users' streams, with one search for each."""
         names: list[str] = []
-        low, high = max(prefix, after + "\0"), _above(prefix)
+        low = max(prefix, after + "\0")
+        high = _above(prefix)
         sql = f"SELECT stream FROM spans WHERE {_NAMES} ORDER BY stream LIMIT 1"
         with self.file.opened() as connection:
             while len(names) < limit:
@@ -108,7 +109,8 @@ class StreamIndex:
     ) -> tuple[int, list[int]]:
         """Return an offset up to `end`, and the frames with these streams from `start` to there.
         It is `start` if the streams have so many spans that reading the log costs less."""
-        high, most = prefix + "\0" if is_name else _above(prefix), (end - start) // 4
+        high = prefix + "\0" if is_name else _above(prefix)
+        most = (end - start) // 4
         asked = {"log": log_id, "low": prefix, "high": high, "start": start, "end": end}
         with self.file.opened() as connection:
             sql = f"SELECT 1 FROM spans WHERE {_NAMES} LIMIT 1 OFFSET {most}"

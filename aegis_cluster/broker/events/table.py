@@ -69,8 +69,11 @@ STAMP_ROW: Final = "$stamp"
 
 
 class StreamState(NamedTuple):
-    """The end of a stream. version: the version of the last event.
-    index: the frame that holds it."""
+    """The end of a stream.
+
+    version: the version of the last event.
+    index: the frame that holds it.
+    """
 
     version: int
     index: LogIndex  # type: ignore[assignment]  # hides tuple.index
@@ -105,7 +108,10 @@ NOTHING_SET: Final = StreamSettings()
 
 
 class Known(NamedTuple):
-    """Events of one stream that were appended together. offset: the offset of the first one."""
+    """Events of one stream that were appended together.
+
+    offset: the offset of the first one.
+    """
 
     stream: str
     first: int
@@ -211,7 +217,10 @@ class EventFold:
         return bool(self._table.max_ages)
 
     def hidden(self, ago: Callable[[int], int]) -> Hidden:
-        """Return which committed events are hidden. ago: see `LogTime.ago`."""
+        """Return which committed events are hidden.
+
+        ago: see `LogTime.ago`.
+        """
         table = self._table
         too_old = {name: ago(age_ms) for name, age_ms in table.max_ages.items()}
         return Hidden(dict(table.hidden), too_old)
@@ -231,7 +240,7 @@ class EventFold:
         whole.
 
         transaction: `numbered` also includes the streams that are only conditions, so that they are
-        held.
+            held.
         """
         names = [append.stream for append in appends]
         if len(set(names)) != len(names):
@@ -259,7 +268,8 @@ class EventFold:
 
     def _depends_on(self, name: str) -> LogIndex:
         """Return the index of the newest uncommitted entry that affects a stream."""
-        ahead, settings = self._ahead.get(name), self._ahead_settings.get(name)
+        ahead = self._ahead.get(name)
+        settings = self._ahead_settings.get(name)
         return LogIndex(max(ahead.index if ahead else 0, settings[1] if settings else 0))
 
     def _all_known(self, appends: Sequence[StreamAppend]) -> tuple[Known, ...]:
@@ -278,7 +288,8 @@ class EventFold:
         if first is None:
             return None
         start, index = first
-        version, offset = start.version, RecordOffset(start.known.offset + start.number)
+        version = start.version
+        offset = RecordOffset(start.known.offset + start.number)
         for number, position in enumerate(range(0, len(append.ids), EVENT_ID_BYTES)):
             event = self._find(append.stream, append.ids[position : position + EVENT_ID_BYTES])
             if event is None or event[0].version != version + number:
@@ -294,7 +305,8 @@ class EventFold:
     def _check(self, append: StreamAppend) -> Decision | None:
         """Return the refusal of an append, or None if it is allowed."""
         name = append.stream
-        state, settings = self._state(name), self._settings_ahead(name)
+        state = self._state(name)
+        settings = self._settings_ahead(name)
         error: Refused | None = None
         if name in self._table.held or name in self._ahead_held:
             return Decision(error=_held(name))
@@ -346,7 +358,10 @@ class EventFold:
         time_ms: int,
         producer: ProducerId | None = None,
     ) -> None:
-        """Record what the leader has just appended. producer: set for a transaction's append."""
+        """Record what the leader has just appended.
+
+        producer: set for a transaction's append.
+        """
         if producer is not None:
             self._ahead_prepared[producer] = Prepared(tuple(numbered), index, offset, time_ms)
             self._ahead_held.update(events.stream for events in numbered)
@@ -374,7 +389,10 @@ class EventFold:
     # ---- on every replica
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
-        """Apply one committed frame. data: its annotation."""
+        """Apply one committed frame.
+
+        data: its annotation.
+        """
         if batch is not None and batch.attributes & CONTROL_BIT:
             return
         streams, stamp, _ = read_annotation(data, header.time_ms)
@@ -410,10 +428,12 @@ class EventFold:
     def _apply_all(
         self, streams: Sequence[StreamEvents], index: LogIndex, offset: RecordOffset, time_ms: int
     ) -> None:
-        table, at = self._table, int(offset)
+        table = self._table
+        at = int(offset)
         for events in streams:
             stream, first, ids, _ = events
-            state, name = table.streams.get(stream), stream
+            state = table.streams.get(stream)
+            name = stream
             if first != (0 if state is None else state.version + 1):
                 raise InvariantBroken("a version was left out or given twice", stream=stream)
             count = len(ids) // EVENT_ID_BYTES
@@ -504,7 +524,8 @@ class _Table:
 
     def note_hidden(self, name: str) -> None:
         """Update what a stream hides, after a change of the stream or its settings."""
-        settings, state = self.settings.get(name), self.streams.get(name)
+        settings = self.settings.get(name)
+        state = self.streams.get(name)
         if settings is None or state is None:
             return
         below = settings.hidden_below(state.version)
@@ -568,7 +589,8 @@ def _key(stream: str, event_id: bytes) -> bytes:
 
 
 def _keys(events: Known) -> list[bytes]:
-    name, ids = events.stream.encode(), events.ids
+    name = events.stream.encode()
+    ids = events.ids
     if len(ids) == EVENT_ID_BYTES:
         return [ids + name]
     return [ids[at : at + EVENT_ID_BYTES] + name for at in range(0, len(ids), EVENT_ID_BYTES)]
@@ -645,7 +667,8 @@ def _decided(
         if not old.deleted:
             return events.stream, None
         return events.stream, old._replace(deleted=False)
-    name, marks = events.stream.removeprefix(SETTINGS_PREFIX), events.marks or {}
+    name = events.stream.removeprefix(SETTINGS_PREFIX)
+    marks = events.marks or {}
     old = settings_of(name)
     return name, StreamSettings(
         max(old.before, marks.get(BEFORE) or 0),  # logs of older releases may contain None

@@ -82,7 +82,8 @@ class FeedRequests:
             result = [NO_OFFSET, partition.time.now()]
         else:
             stamp = partition.append(batch, header, point.encode())
-            index, result = stamp.index, [stamp.base_offset, stamp.time_ms]
+            index = stamp.index
+            result = [stamp.base_offset, stamp.time_ms]
         feed.appended(point, index)
         partition.on_commit(index, partial(exchange.reply, result), exchange.refuse)
 

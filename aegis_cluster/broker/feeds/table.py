@@ -41,7 +41,7 @@ class FeedPoint(NamedTuple):
     """The position of one partition of a feed.
 
     epoch, writer: identify the connector that holds the fence. Later holders have a higher epoch,
-    and the writer distinguishes two with the same epoch.
+        and the writer distinguishes two with the same epoch.
     major, minor: the position, compared in this order. The source defines its meaning.
     mark: other data that the source wants to keep, from the newest frame that had some.
     """
@@ -96,7 +96,9 @@ class FeedTable(Fold):
     ) -> FeedPoint:
         """Return the state after a frame that advances the feed to `position`.
 
-        mark: None keeps the old one. Raises `FeedFenced`, `StalePosition`.
+        mark: None keeps the old one.
+
+        Raises `FeedFenced`, `StalePosition`.
         """
         have = self._current
         if (epoch, writer) != (have.epoch, have.writer):
@@ -155,7 +157,8 @@ class FeedTable(Fold):
         loaded = [FeedPoint()]
 
         def finish() -> None:
-            self.committed, self._ahead = loaded[-1], None
+            self.committed = loaded[-1]
+            self._ahead = None
 
         return FoldLoader(lambda piece: loaded.append(_point_from(piece)), finish)
 

@@ -35,11 +35,11 @@ class GroupMember(msgspec.Struct, frozen=True, array_like=True):
     session: a random id of the process, which distinguishes it from an older one of the same name.
     epoch: the group's epoch whose assignment the member has reached.
     version: increases with every change of this value, so that the coordinator knows what the
-    member has seen.
+        member has seen.
     topics: the names and patterns that the member subscribes to.
     assigned: the partitions that it may read.
     revoking: the partitions that it has to give up but still holds. No other member gets them
-    before.
+        before.
     """
 
     name: str
@@ -97,9 +97,9 @@ class SetTarget(Command, frozen=True, tag="set_target"):
 
     partitions: the number of partitions of each followed topic at the time of the decision.
     first_seen: for topics that are followed for the first time, how many of these partitions
-    already existed.
+        already existed.
     logs: the first partition's Raft log of each followed topic, which differs if the topic is
-    deleted and created again.
+        deleted and created again.
     """
 
     group: str
@@ -114,7 +114,7 @@ class CommitOffsets(Command, frozen=True, tag="commit_offsets"):
     """Committed offsets of a group, each the next one to be read.
 
     session, number: identify the member's process and its commit, so that a late repeat is
-    recognised. The session is "" for an administrator.
+        recognised. The session is "" for an administrator.
     notes: one for each position, or none at all.
     """
 
@@ -145,7 +145,10 @@ class DropGroup(Command, frozen=True, tag="drop_group"):
 
 
 class ChangeMembers(Command, frozen=True, tag="change_roster"):
-    """The next revision of a group's hosted members. host: "" if they have expired."""
+    """The next revision of a group's hosted members.
+
+    host: "" if they have expired.
+    """
 
     group: str
     host: str
@@ -178,8 +181,10 @@ class Configure(Command, frozen=True, tag="configure"):
 
 
 class KeepReport(Command, frozen=True, tag="keep_report"):
-    """The summary of a consumer; see `reports`. times: of the report, of the last change of its
-    offsets, and of the fault."""
+    """The summary of a consumer; see `reports`.
+
+    times: of the report, of the last change of its offsets, and of the fault.
+    """
 
     subject: Subject
     report: Report | None

@@ -47,7 +47,10 @@ WAIT_SHARE: Final = 3
 
 
 class GroupCoordinator(CoordinatorAhead[GroupFold]):
-    """The groups of one partition, for one term of its leadership."""
+    """The groups of one partition, for one term of its leadership.
+
+    members_are_dead: the processes of all members in the log have ended.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,6 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         now_ms: int,
         members_are_dead: bool = False,
     ) -> None:
-        """members_are_dead: the processes of all members in the log have ended."""
         super().__init__(partition, partition.state.of(GroupFold), now_ms)
         self._expire_at_ms = now_ms
         self.sessions = Sessions()
@@ -120,7 +122,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
 
         Raises `NotLeader`, `Throttled`.
         """
-        group, name = request.group, request.member
+        group = request.group
+        name = request.member
         member = self.fold.get(group).members.get(name)
         if member is None or member.session != request.session:
             self.answer(group, exchange, [])
@@ -193,9 +196,12 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
     def keep_members(self, exchange: Exchange, request: KeepMembers, node: int) -> None:
         """Store a gateway's change of members, or confirm that the gateway is still their host.
 
-        node: this one. Refused with `MemberFenced`, `GroupNotEmpty`. Raises `NotLeader`.
+        node: this one. Refused with `MemberFenced`, `GroupNotEmpty`.
+
+        Raises `NotLeader`.
         """
-        name, group = request.group, self.fold.get(request.group)
+        name = request.group
+        group = self.fold.get(request.group)
         try:
             if group.members:
                 raise _not_empty(name, group.size)
@@ -314,7 +320,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
                 self._reply_state(group, name, session)
 
     def _reply_state(self, group: str, name: str, session: Session) -> None:
-        exchange, session.exchange = session.exchange, None
+        exchange = session.exchange
+        session.exchange = None
         state = self.fold.get(group)
         member = state.members.get(name)
         if exchange is None:

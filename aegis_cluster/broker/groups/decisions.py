@@ -40,7 +40,7 @@ class Topic(NamedTuple):
     """A topic with its number of partitions.
 
     log: the Raft log of its first partition, which is higher if the topic is deleted and created
-    again.
+        again.
     """
 
     log: LogId | None
@@ -52,7 +52,7 @@ class Topics:
     """All users' topics that this node knows.
 
     next_log: logs from this number on are unknown to this node, but a group may already follow one
-    that an earlier coordinator knew.
+        that an earlier coordinator knew.
     """
 
     known: dict[str, Topic]
@@ -106,7 +106,8 @@ class Decision:
         """Advance one member as far as possible now."""
         if self._holders is None:
             self._holders = self.group.holders()
-        member, holders = self.group.members[name], self._holders
+        member = self.group.members[name]
+        holders = self._holders
         # A late report proves nothing: the member may be about to read what it was given since.
         is_current = seen.version == member.version
         assigned, revoking = hand_over(
@@ -315,7 +316,8 @@ def _take_back(decision: Decision, topics: set[str]) -> None:
     for _, member in sorted(decision.group.members.items()):
         old = frozenset(held for held in member.assigned if held.topic in topics)
         if old:
-            assigned, revoking = member.assigned - old, member.revoking | old
+            assigned = member.assigned - old
+            revoking = member.revoking | old
             step = replace(member, version=member.version + 1, assigned=assigned, revoking=revoking)
             decision.add(PutMember(decision.group.name, step))
 

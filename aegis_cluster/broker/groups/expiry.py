@@ -42,7 +42,10 @@ class Expiry:
         self._next_round_ms = 0
 
     def tick(self, now_ms: int, retention_ms: int, is_needed: Callable[[str], bool]) -> None:
-        """Look at the next groups. is_needed: whether other state depends on a group's offsets."""
+        """Look at the next groups.
+
+        is_needed: whether other state depends on a group's offsets.
+        """
         if not self._left and now_ms >= self._next_round_ms:
             self._left = list(self._coordinator.fold.table.groups)
             self._next_round_ms = now_ms + min(retention_ms // ROUNDS_PER_RETENTION, EVERY_MS_MAX)
@@ -54,7 +57,8 @@ class Expiry:
             self._left.pop()
 
     def _look_at(self, name: str, retention_ms: int, is_needed: Callable[[str], bool]) -> None:
-        coordinator, fold = self._coordinator, self._coordinator.fold
+        coordinator = self._coordinator
+        fold = self._coordinator.fold
         group = fold.table.groups.get(name)
         if (
             group is None

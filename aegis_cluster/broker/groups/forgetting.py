@@ -41,14 +41,19 @@ class Forgetting:
         self._next_round_ms = 0
 
     def tick(self, now_ms: int, is_gone: Callable[[LogId], bool]) -> None:
-        """Look at the next groups. is_gone: whether a log's topic was deleted."""
+        """Look at the next groups.
+
+        is_gone: whether a log's topic was deleted.
+        """
         fold = self._coordinator.fold
         if not self._left and now_ms >= self._next_round_ms:
-            self._left, self._next_round_ms = list(fold.table.groups), now_ms + EVERY_MS
+            self._left = list(fold.table.groups)
+            self._next_round_ms = now_ms + EVERY_MS
         work = 0
         while self._left and work < WORK_PER_TICK:
             name = self._left[-1]
-            group, logs = fold.get(name), fold.table.logs_of(name)
+            group = fold.get(name)
+            logs = fold.table.logs_of(name)
             work += WORK_OF_GROUP + len(logs) + len(group.logs)
             command = to_forget(group, logs, is_gone)
             if command is not None:
@@ -64,7 +69,10 @@ class Forgetting:
 def to_forget(
     group: Group, logs: Iterable[LogId], is_gone: Callable[[LogId], bool]
 ) -> ForgetTopics | None:
-    """Return what a group no longer needs. logs: those in which it has offsets."""
+    """Return what a group no longer needs.
+
+    logs: those in which it has offsets.
+    """
     topics = {name for name, log in group.logs.items() if is_gone(log)}
     for member in group.members.values() if topics else ():
         topics.difference_update(member.topics, (partition.topic for partition in member.held))

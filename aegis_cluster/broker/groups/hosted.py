@@ -22,8 +22,11 @@ if TYPE_CHECKING:
 
 
 class HostedMembers(NamedTuple):
-    """The members at a gateway. host: the gateway that has changed them last. revision: counts the
-    changes."""
+    """The members at a gateway.
+
+    host: the gateway that has changed them last.
+    revision: counts the changes.
+    """
 
     host: str
     revision: int
@@ -71,7 +74,8 @@ def change_to_store(stored: HostedMembers, request: KeepMembers) -> Change | Non
 
     Raises `MemberFenced`, `Throttled`.
     """
-    change, present = request.change, (stored.host, stored.revision)
+    change = request.change
+    present = (stored.host, stored.revision)
     if change is not None and present == (request.host, request.revision + 1):
         return None
     if present != (request.last_host, request.revision):
@@ -83,7 +87,8 @@ def change_to_store(stored: HostedMembers, request: KeepMembers) -> Change | Non
 
 def check_commit(stored: HostedMembers, request: CommitHosted) -> None:
     """Raise `MemberFenced` unless the request comes from the host, for a member at its epoch."""
-    group, name = request.group, request.member
+    group = request.group
+    name = request.member
     if stored.host != request.host:
         raise _replaced(group)
     if not name:

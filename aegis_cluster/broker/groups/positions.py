@@ -81,7 +81,8 @@ class Positions:
         if self._packed is not None:
             packed = self._packed
             return lambda: packed
-        rows, changes = dict(self.rows), self._changes
+        rows = dict(self.rows)
+        changes = self._changes
 
         def later() -> bytes:
             packed = pack(rows)

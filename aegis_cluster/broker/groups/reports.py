@@ -51,8 +51,12 @@ class _Process(NamedTuple):
 
 @dataclass(slots=True)
 class _Consumer:
-    """last: the newest report. stored: what the log has. is_inherited: `last` is from the log, and
-    its process may not have found this coordinator yet."""
+    """One consumer, and the processes that report on it.
+
+    last: the newest report.
+    stored: what the log has.
+    is_inherited: `last` is from the log, and its process may not have found this coordinator yet.
+    """
 
     last: _Process | None = None
     fault: Fault | None = None
@@ -89,11 +93,13 @@ class Reports:
         """Note a report. Raises `Refused` if there is no room for another consumer."""
         if subject not in self._consumers:
             self._check_room(subject)
-        consumer, now_ms = self._consumers.setdefault(subject, _Consumer()), self._time.now()
+        consumer = self._consumers.setdefault(subject, _Consumer())
+        now_ms = self._time.now()
         if outputs:
             consumer.outputs = (*dict.fromkeys((*consumer.outputs, *outputs)),)[-REPORT_NAMES_MAX:]
         if fault is not None:
-            consumer.fault, consumer.fault_ms = fault, now_ms
+            consumer.fault = fault
+            consumer.fault_ms = now_ms
         if report is None:
             return
         before = consumer.processes.pop(origin, consumer.last)
@@ -132,7 +138,10 @@ class Reports:
         return [command for it in subjects if (command := self._drop(it))]
 
     def forget_leftovers(self, exists: Callable[[str], bool]) -> list[DropReport]:
-        """exists: whether there is a topic with a name."""
+        """Return the commands that drop the reports of consumers which are gone.
+
+        exists: whether there is a topic with a name.
+        """
         old = [
             subject
             for subject, it in self._consumers.items()
@@ -170,17 +179,20 @@ class Reports:
 
     def stored(self, kept: KeepReport) -> None:
         consumer = self._consumers[kept.subject]
-        consumer.stored, consumer.stored_ms = kept, self._time.now()
+        consumer.stored_ms = self._time.now()
+        consumer.stored = kept
 
     # ---- for lists
 
     def row(self, subject: Subject) -> Reported:
-        consumer, age = self._consumers[subject], self._time.age
+        consumer = self._consumers[subject]
+        age = self._time.age
         rest = consumer.fault, max(0, age(consumer.fault_ms)), consumer.outputs
         if (shown := self._shown(consumer)) is None:
             return Reported(subject, None, 0, 0, 0, *rest)
         count = len(self._alive(consumer)) or int(shown.report.state not in (*ENDED, SILENT))
-        silent_ms, still_ms = max(0, age(shown.heard_ms)), max(0, age(shown.moved_ms))
+        silent_ms = max(0, age(shown.heard_ms))
+        still_ms = max(0, age(shown.moved_ms))
         return Reported(subject, shown.report, count, silent_ms, still_ms, *rest)
 
     def _alive(self, consumer: _Consumer) -> list[_Process]:

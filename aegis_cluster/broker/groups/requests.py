@@ -67,8 +67,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def metadata_changed(self) -> None:
         """Pass on changes of topics to the coordinators."""
-        table, topics = self._env.table, self._topics
-        names, has_lost = self._follower.take(table.changed_topics), False
+        table = self._env.table
+        topics = self._topics
+        names = self._follower.take(table.changed_topics)
+        has_lost = False
         for name in sorted({*topics.known, *table.topics}) if names is None else names:
             info = None if is_internal_topic(name) else table.topics.get(name)
             topic = None if info is None else Topic(info.identity, len(info.partitions))
@@ -76,7 +78,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             topics.put(name, topic)
         topics.next_log = table.next_log_id
         if table.acls.version != self._acl_version:
-            self._acl_version, names = table.acls.version, None
+            self._acl_version = table.acls.version
+            names = None
         for coordinator in self:
             if has_lost:
                 coordinator.forgetting.hurry()
@@ -121,7 +124,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         coordinator.keep_members(exchange, request, self._node)
 
     def _configure(self, exchange: Exchange, request: hosted.ChangeConfigs) -> None:
-        coordinator, group = self.of(request), request.group
+        coordinator = self.of(request)
+        group = request.group
         if not versions.may_write(versions.SHARE_GROUPS, self._env.table.release):
             raise NotReady("This node does not know yet that the cluster is finalized.")
         added = (name for name, value in request.changes.items() if value is not None)
@@ -144,7 +148,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _offsets(
         self, coordinator: GroupCoordinator, request: messages.AskOffsets
     ) -> list[list[list[Any]]]:
-        group, table = request.group, coordinator.fold.table
+        group = request.group
+        table = coordinator.fold.table
         named = request.partitions
         asked = None if named is None else [row.topic_partition for row in named]
         is_unsettled = request.stable and table.pending
@@ -159,7 +164,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             )
         rows = self._positions(coordinator.fold, group, asked)
         if request.noted is True:
-            committed, pending = table.positions(group), table.pending_partitions(group)
+            committed = table.positions(group)
+            pending = table.pending_partitions(group)
             for row in rows:
                 partition = TopicPartition(*row[:2])
                 row += (
@@ -212,7 +218,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         if group is None:
             raise GroupNotFound(f"There is no group {request.group!r}.", group=request.group)
         members = tuple(self._member(coordinator, group, name) for name in sorted(group.members))
-        epoch, last = group.epoch, coordinator.sessions.last.get(request.group, ())
+        epoch = group.epoch
+        last = coordinator.sessions.last.get(request.group, ())
         if group.hosted.members:
             left_ms = max(0, coordinator.sessions.hosts.get(group.name, 0) - self._env.now_ms)
             members = tuple(

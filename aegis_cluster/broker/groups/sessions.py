@@ -54,7 +54,10 @@ class Session:
 
 
 class Left(NamedTuple):
-    """A member that has left. unacknowledged: see `Beat`."""
+    """A member that has left.
+
+    unacknowledged: see `Beat`.
+    """
 
     name: str
     client: str
@@ -82,7 +85,10 @@ class Sessions:
         """When the hosted members of each group expire, unless their gateway is heard before."""
 
     def begin(self, group: str, member: GroupMember, now_ms: int, *, is_dead: bool) -> None:
-        """Start the session of a member from the log. is_dead: its process has ended."""
+        """Start the session of a member from the log.
+
+        is_dead: its process has ended.
+        """
         timeout_ms = member.session_timeout_ms
         deadline_ms = now_ms if is_dead else deadline_of(now_ms, timeout_ms)
         self._groups[group][member.name] = Session(member.session, timeout_ms, deadline_ms)
@@ -144,7 +150,8 @@ class Sessions:
 
     def allow_for_stall(self, now_ms: int, stall_ms: int) -> None:
         """Extend all deadlines by the time that this process was suspended since the last call."""
-        last_ms, self._last_ms = self._last_ms, now_ms
+        last_ms = self._last_ms
+        self._last_ms = now_ms
         slept_ms = 0 if last_ms is None else now_ms - last_ms - stall_ms
         if slept_ms > 0:
             self.hosts = {group: at_ms + slept_ms for group, at_ms in self.hosts.items()}

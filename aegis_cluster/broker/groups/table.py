@@ -79,10 +79,10 @@ class Group:
     target: the assignment for that epoch.
     partitions: the number of partitions of each followed topic at that epoch.
     first_seen: the number of partitions that a topic had when the group began to follow it. Later
-    partitions are read from their beginning. Otherwise, messages from before their assignment would
-    be lost.
+        partitions are read from their beginning. Otherwise, messages from before their assignment
+        would be lost.
     logs: the first partition's Raft log of each topic that the group has followed, when it last
-    did.
+        did.
     hosted: the members that a gateway coordinates. While there are any, `members` is empty.
     unused_ms: since when it is known to have had no member and no commit; 0 if that is not known.
     """
@@ -197,7 +197,10 @@ class GroupTable:
         return state
 
     def apply(self, command: GroupCommand | KeepReport | DropReport, time_ms: int) -> None:
-        """Apply one committed command. time_ms: the append time of its frame."""
+        """Apply one committed command.
+
+        time_ms: the append time of its frame.
+        """
         match command:
             case CommitOffsets():
                 self._commit(command, time_ms)
@@ -233,7 +236,8 @@ class GroupTable:
     def _commit(self, command: CommitOffsets, time_ms: int) -> None:
         self.group(command.group)
         rows = self._positions_to_change(command.group)
-        session, number = command.session, command.number
+        session = command.session
+        number = command.number
         for row, note in _noted(command):
             before = rows.get(row.topic_partition)
             if before is not None and _is_late(before, command):
@@ -257,7 +261,8 @@ class GroupTable:
     def _forget(self, command: ForgetTopics) -> None:
         self.get(command.group).apply(command)
         if command.logs and command.group in self._positions:
-            rows, gone = self._positions_to_change(command.group), set(command.logs)
+            rows = self._positions_to_change(command.group)
+            gone = set(command.logs)
             for partition in [key for key, row in rows.items() if row.log in gone]:
                 del rows[partition]
 
@@ -299,7 +304,10 @@ class GroupTable:
     def end_transaction(
         self, producer: ProducerId, epoch: int, time_ms: int, *, committed: bool
     ) -> None:
-        """Apply a transaction's marker. epoch: the epoch of the transaction."""
+        """Apply a transaction's marker.
+
+        epoch: the epoch of the transaction.
+        """
         pending = self.pending.get(producer)
         if pending is None or pending.epoch > epoch:
             return
@@ -400,7 +408,8 @@ def _cut(rows: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iterator
         size += size_of(row)
         if len(part) >= count or size >= SLICE_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield part
 

@@ -23,9 +23,12 @@ if TYPE_CHECKING:
 def all_older(partition: Partition, segment: Segment, following: Segment | None, ms: int) -> bool:
     """Whether all records of a segment are older than `ms`. They must be committed.
 
-    following: None for the growing segment. Raises `Corruption`.
+    following: None for the growing segment.
+
+    Raises `Corruption`.
     """
-    log, limit_ms = partition.log, partition.time.ago(ms)
+    log = partition.log
+    limit_ms = partition.time.ago(ms)
     end = log.end_offset if following is None else following.header.before.offset
     if end <= segment.header.before.offset:
         return True
@@ -44,7 +47,8 @@ def untouched_for(partition: Partition, following: Segment | None, ms: int) -> b
 
     A new leader writes a frame, so this is false again after a restart. Raises `Corruption`.
     """
-    log, limit_ms = partition.log, partition.time.ago(ms)
+    log = partition.log
+    limit_ms = partition.time.ago(ms)
     if following is not None:
         return following.end > HEADER_BYTES and following.first_append_ms() < limit_ms
     return decode_header(log.read(log.last_index, log.last_index, 1).data).time_ms < limit_ms

@@ -69,11 +69,13 @@ class _State:
 
     def move_to(self, number: int) -> None:
         if number == self.number + 1 and not self.is_last:
-            parts, size = [] if number else [encode_package(self.package)], 0
+            parts = [] if number else [encode_package(self.package)]
+            size = 0
             while size < PIECE_BYTES and (data := next(self.slices, None)) is not None:
                 parts.append(data)
                 size += len(data)
-            self.number, self.is_last = number, size < PIECE_BYTES
+            self.number = number
+            self.is_last = size < PIECE_BYTES
             self.piece = msgspec.msgpack.encode(parts)
         if number != self.number:
             raise NotReady("Another piece of the state is due.", have=self.number, want=number)
@@ -81,8 +83,11 @@ class _State:
 
 @dataclass(slots=True)
 class _Pin:
-    """One run of a backup. trusted: its replicas, each with its count of installed logs and the
-    index that it had applied at the cut."""
+    """One run of a backup.
+
+    trusted: its replicas, each with its count of installed logs and the index that it had applied
+        at the cut.
+    """
 
     serial: int
     client: object = None
@@ -149,7 +154,9 @@ class Backups:
         # A delayed or repeated request must not stall the shard, or discard a later cut's states.
         if pin is None or pin.serial != request.serial or request.cut <= pin.cut:
             raise NotReady("The backup's pin has ended.")
-        pin.cut, pin.states, pin.trusted = request.cut, {}, {}
+        pin.cut = request.cut
+        pin.states = {}
+        pin.trusted = {}
         pin.held_until_ms = self._env.now_ms + request.hold_ms
         self._enforce()
         exchange.reply([])
@@ -191,7 +198,8 @@ class Backups:
         return pin if pin is not None and pin.cut == cut else None
 
     def _capture(self, pin: _Pin) -> ShardCut:
-        env, table = self._env, self._env.table
+        env = self._env
+        table = self._env.table
         cut = ShardCut(env.context.me, table.index, table.release, [], {}, [])
         # Without settling, a leader removes tombstones whose older values its followers still have.
         are_alike = versions.may_write(versions.SETTLED, table.release)
@@ -229,7 +237,8 @@ class Backups:
     def _read_frames(self, exchange: Exchange, request: ReadFrames) -> None:
         self._clients.check_room(exchange.client)
         partition = self._env.leader(request.log)
-        first, last = LogIndex(request.first), LogIndex(request.last)
+        first = LogIndex(request.first)
+        last = LogIndex(request.last)
         if not partition.log.first_index <= first <= last <= partition.applied:
             raise partition.log.out_of_range(first, last)
 
@@ -258,7 +267,8 @@ class Backups:
 
 def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
     """Describe a log up to its applied index: no client has seen more. Raises `Corruption`."""
-    log, end = partition.log, partition.log.point_at(partition.applied)
+    log = partition.log
+    end = partition.log.point_at(partition.applied)
     aborted = (transaction.first for transaction in partition.state.producers.aborted)
     return LogCut(
         log=partition.log_id,

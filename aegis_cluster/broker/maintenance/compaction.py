@@ -141,7 +141,10 @@ class _Pass:
 
 
 class Compaction:
-    """Runs the compaction of one shard. on_removed: gets `CompactionResult.removed_events`."""
+    """Runs the compaction of one shard.
+
+    on_removed: gets `CompactionResult.removed_events`.
+    """
 
     def __init__(
         self, env: Environment, on_removed: Callable[[LogId, Mapping[str, tuple[int, int]]], None]
@@ -169,7 +172,8 @@ class Compaction:
             del self._states[log_id]
             self._resting.pop(log_id, None)
             self._watched.discard(log_id)
-        was_full, self._is_full = self._is_full, self._env.store.space.is_full
+        was_full = self._is_full
+        self._is_full = self._env.store.space.is_full
         for state in self._states.values() if self._is_full and not was_full else ():
             state.not_before_ms = 0  # a pass that lacked room gets more now; see `_room`
         for partition in self._rotation.due(everyone=self._is_full, also=self._watched):
@@ -216,7 +220,8 @@ class Compaction:
 
     def wanted(self, partition: Partition, offset: RecordOffset) -> RecordOffset:
         """Make a pass up to `offset` due. Returns how far the replica is compacted already."""
-        last, log_ = self.last_pass(partition), partition.log
+        last = self.last_pass(partition)
+        log_ = partition.log
         if not log_.resetting and offset <= partition.high_watermark:
             self._state(partition).wanted_to = offset
             self._watch(partition)
@@ -398,7 +403,8 @@ class Compaction:
 
     def _is_complete(self, partition: Partition, state: _State, settings: TopicSettings) -> bool:
         """Whether the growing segment should end now, without waiting for another write."""
-        log_, now_ms = partition.log, self._env.now_ms
+        log_ = partition.log
+        now_ms = self._env.now_ms
         *closed, growing = log_.segments
         if self._is_full:
             return growing.end >= FULL_ROLL_BYTES
@@ -419,7 +425,8 @@ class Compaction:
 
     def _may_rest(self, partition: Partition, state: _State, settings: TopicSettings) -> bool:
         """Whether all records are compacted on all replicas, and no tombstone has time left."""
-        last, settled = state.last, partition.settled
+        last = state.last
+        settled = partition.settled
         return (
             last is not None
             and settings.compacts
@@ -447,7 +454,8 @@ class Compaction:
         if result is not None and (result.rewritten or (result.has_room and not result.is_void)):
             self._put(under_way, result, iter(result.rewritten))
             return
-        partition, first = under_way.partition, next(iter(under_way.segments.values()))
+        partition = under_way.partition
+        first = next(iter(under_way.segments.values()))
         was_cut = result is not None and result.is_void and first not in partition.log.segments
         if not was_cut:
             under_way.state.not_before_ms = self._env.now_ms + AGAIN_MS
@@ -455,7 +463,8 @@ class Compaction:
 
     def _put(self, under_way: _Pass, result: CompactionResult, left: Iterator[Rewritten]) -> None:
         """Replace the next segments, and continue once that is durable."""
-        store, job = self._env.store, under_way.job
+        store = self._env.store
+        job = under_way.job
         rewritten = next(left, None)
         if rewritten is None:
             if result.has_room:
@@ -474,7 +483,8 @@ class Compaction:
         )
 
     def _still_stands(self, under_way: _Pass) -> bool:
-        partition, job = under_way.partition, under_way.job
+        partition = under_way.partition
+        job = under_way.job
         if not self._env.has(partition):
             return False
         is_alone = job.shrinking is None and job.tombstones_to > 0
@@ -489,9 +499,12 @@ class Compaction:
         self._begin_next()
 
     def _end(self, under_way: _Pass, result: CompactionResult) -> None:
-        state, job, now_ms = under_way.state, under_way.job, self._env.now_ms
+        state = under_way.state
+        job = under_way.job
+        now_ms = self._env.now_ms
         end = job.segments[-1].after
-        state.clean_to, state.shrinks = result.clean_to, job.shrinking is not None
+        state.clean_to = result.clean_to
+        state.shrinks = job.shrinking is not None
         if job.hidden is not None:
             self._on_removed(job.log_id, result.removed_events)
             if job.hidden.before_ms and result.rewritten and self._env.has(under_way.partition):
@@ -521,7 +534,8 @@ class Compaction:
 
 def has_old_terms(partition: Partition) -> bool:
     """Whether Raft still tells several terms apart in the closed segments."""
-    terms, closed = partition.replica.log, partition.log.segments[-1].header.before
+    terms = partition.replica.log
+    closed = partition.log.segments[-1].header.before
     return closed.index >= terms.first_index and terms.term_at(terms.first_index) < closed.term
 
 

@@ -151,7 +151,8 @@ class Disks:
 
     def tick(self) -> None:
         """Log changes of our disk's state, and hold back followers with full disks."""
-        env, is_full = self._env, self._env.store.space.is_full
+        env = self._env
+        is_full = self._env.store.space.is_full
         if is_full != self._was_full:
             if is_full:
                 log.error("%s %s", self._why_full(), advice_for(env))
@@ -162,7 +163,8 @@ class Disks:
         self._hold_back()
 
     def _follow_sync(self) -> None:
-        rounds, was_stuck = self._env.store.rounds, self.is_stuck_here
+        rounds = self._env.store.rounds
+        was_stuck = self.is_stuck_here
         is_waiting = bool(rounds.open) and rounds.syncs == self._syncs_seen
         self._waited_ms = self._waited_ms + LOOK_EVERY_MS if is_waiting else 0
         self._syncs_seen = rounds.syncs
@@ -174,7 +176,8 @@ class Disks:
     def _hold_back(self) -> None:
         """Stop sending to followers whose disks are full, and resume when they have space."""
         full = frozenset(key.node for key, state in self._valid().items() if state.full)
-        self._env.full_nodes, is_full = full, bool(full)
+        self._env.full_nodes = full
+        is_full = bool(full)
         if is_full or self._holds_back:
             for partition in self._env.partitions.values():
                 if partition.leads and not partition.is_internal:

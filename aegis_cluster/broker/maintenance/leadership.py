@@ -66,7 +66,8 @@ class Leadership:
 
     def look(self) -> None:
         """Move partitions that other nodes should lead."""
-        is_full, is_slow = self._env.store.space.is_full, self._is_slow()
+        is_full = self._env.store.space.is_full
+        is_slow = self._is_slow()
         table = self._env.table
         is_drained = not table.may_lead(self._env.here.node)
         left = ORDERED_HANDOVERS_MAX if is_drained or table.moves else HANDOVERS_MAX
@@ -114,7 +115,8 @@ class Leadership:
 
     def _is_slow(self) -> bool:
         """Whether our disk is stuck, or has been slow for a while."""
-        now_ms, disks = self._env.now_ms, self._disks
+        now_ms = self._env.now_ms
+        disks = self._disks
         if disks.is_stuck_here:
             return True
         if not disks.is_slow_here:
@@ -135,8 +137,11 @@ class Leadership:
 
     def _successor(self, partition: Partition, *, is_slow: bool) -> Member | None:
         """Return the member that should lead instead now, or None."""
-        log_id, me, now_ms = partition.log_id, self._env.context.me, self._env.now_ms
-        voters, table = partition.replica.membership.voters, self._env.table
+        log_id = partition.log_id
+        me = self._env.context.me
+        now_ms = self._env.now_ms
+        voters = partition.replica.membership.voters
+        table = self._env.table
         preferred = preferred_of(self._env, log_id) or me
         must_go = is_slow or not table.may_lead(me.node)
         is_moving = log_id in table.moves
@@ -180,7 +185,8 @@ class Leadership:
         exchange.reply(Elected([self._hand_to_first(log_id).value for log_id in request.logs]))
 
     def _hand_to_first(self, log_id: LogId) -> Election:
-        partition, replicas = self._env.partitions.get(log_id), self._env.replicas_of(log_id)
+        partition = self._env.partitions.get(log_id)
+        replicas = self._env.replicas_of(log_id)
         if partition is None or not partition.serving or not replicas:
             return Election.NOT_LED
         first = replicas[0]
@@ -205,7 +211,8 @@ class Leadership:
         """Answer operators once everything has moved, or after the deadline."""
         if not self._stepping_down:
             return
-        left, waiting = self._led_with_others(), []
+        left = self._led_with_others()
+        waiting = []
         for deadline_ms, exchange in self._stepping_down:
             if left and deadline_ms > self._env.now_ms:
                 waiting.append((deadline_ms, exchange))

@@ -177,7 +177,8 @@ class Liveness:
 
     def _tell(self, key: PeerKey) -> None:
         env = self._env
-        is_full, sync_ms = env.store.space.is_full, self._disks.sync_ms
+        is_full = env.store.space.is_full
+        sync_ms = self._disks.sync_ms
         state = ShardState(is_full, sync_ms, self.is_busy, self.is_lossy_here)
         done = partial(self._answered, key, env.now_ms)
         env.call(key, state, done, wait_ms=self._stuck_ms)
@@ -191,7 +192,8 @@ class Liveness:
 
     def heard(self, client: Client) -> PeerKey:
         """Note a message from the loop of another shard, and return that shard."""
-        hello, member = client.hello, client.member
+        hello = client.hello
+        member = client.member
         assert hello is not None, "a peer has greeted"
         assert member is not None, "a peer has greeted"
         key = PeerKey(NodeId(hello.node), ShardId(hello.shard))

@@ -91,7 +91,8 @@ class Retention:
 
     def _keep_room(self) -> None:
         """Keep room for the next snapshots. One may be half larger, and needs twice its size."""
-        space, partitions = self._env.store.space, self._env.partitions
+        space = self._env.store.space
+        partitions = self._env.partitions
         self._large = {log_id for log_id in self._large if log_id in partitions}
         rooms = {log_id: 3 * partitions[log_id].snapshot.size_bytes for log_id in self._large}
         space.snapshot_room = max(rooms.values(), default=0)
@@ -194,7 +195,8 @@ class Retention:
     # ---- on every replica
 
     def _ask_leader(self, partition: Partition) -> None:
-        env, leader = self._env, partition.replica.linked_leader
+        env = self._env
+        leader = partition.replica.linked_leader
 
         def answered(reply: Reply | AegisError) -> None:
             if (
@@ -250,9 +252,11 @@ def _set_rolls(partition: Partition, settings: TopicSettings) -> None:
     """Set the segment limits of a log. Only closed segments can be deleted or compacted."""
     log = partition.log
     if settings.compacts:
-        log.roll_bytes, log.roll_ms = compaction.SEGMENT_BYTES, compaction.SEGMENT_MS
+        log.roll_bytes = compaction.SEGMENT_BYTES
+        log.roll_ms = compaction.SEGMENT_MS
     elif settings.holds_events:
-        log.roll_bytes, log.roll_ms = scavenging.SEGMENT_BYTES, scavenging.SEGMENT_MS
+        log.roll_bytes = scavenging.SEGMENT_BYTES
+        log.roll_ms = scavenging.SEGMENT_MS
     else:
         log.roll_bytes = log.roll_ms = None
     roll_ms: float = log.roll_ms or math.inf

@@ -102,12 +102,14 @@ class Scrub:
         if self._checked_bytes == 0:
             return  # nothing is stored yet
         self._passes += 1
-        self._last_bytes, self._checked_bytes = self._checked_bytes, 0
+        self._last_bytes = self._checked_bytes
+        self._checked_bytes = 0
         self._last_ms = self._env.now_ms
 
     def _read(self, partition: Partition) -> None:
         first = LogIndex(max(self._next, partition.log.first_index))
-        last, frames = _last(partition), partition.log
+        last = _last(partition)
+        frames = partition.log
         if first > last:
             return
         try:

@@ -102,7 +102,8 @@ class Settling:
         return True
 
     def _ask(self, partition: Partition, own: Passed) -> None:
-        env, replica = self._env, partition.replica
+        env = self._env
+        replica = partition.replica
         self._busy.add(partition.log_id)
         poll = _Poll(partition, replica.term, replica.membership_index)
         members = replica.membership.members
@@ -139,7 +140,8 @@ class Settling:
             self._decide(poll)
 
     def _decide(self, poll: _Poll) -> None:
-        partition, replica = poll.partition, poll.partition.replica
+        partition = poll.partition
+        replica = poll.partition.replica
         answers = [answer for answer in poll.answers.values() if answer is not None]
         is_current = (replica.term, replica.membership_index) == (poll.term, poll.changed_at)
         if len(answers) < len(poll.answers) or not (is_current and partition.serving):

@@ -46,7 +46,10 @@ def first_shard(node: int) -> PeerKey:
 
 
 class AddressKeeper:
-    """Maintains `env.addresses`. store: durably writes the book. It may raise `OSError`."""
+    """Maintains `env.addresses`.
+
+    store: durably writes the book. It may raise `OSError`.
+    """
 
     def __init__(
         self, env: Environment, metadata: Metadata, store: Callable[[AddressBook], None]
@@ -104,7 +107,9 @@ class AddressKeeper:
     # ---- the metadata
 
     def _metadata_changed(self) -> None:
-        env, table, before = self._env, self._env.table, self._registered
+        env = self._env
+        table = self._env.table
+        before = self._registered
         if table.index < self._index or (table.index == self._index and before is not None):
             return
         self._index = table.index
@@ -150,7 +155,8 @@ class AddressKeeper:
         env.call(key, request, answered, wait_ms=WAIT_MS)
 
     def _tell(self, exchange: Exchange, request: AskAddresses) -> None:
-        env, hello = self._env, exchange.client.hello
+        env = self._env
+        hello = exchange.client.hello
         if hello is None or not 1 <= hello.node <= NODE_ID_MAX:
             raise PeerViolation("Only a node has an address.")
         self._claim(NodeId(hello.node), NodeAddress(request.host, request.base_port))

@@ -110,7 +110,9 @@ class Finalizing:
         """Finalize the cluster at a release, however many lie between.
 
         `answer` is called once this node has noted the release, or with the reason why that is
-        impossible. After `NotReady` the caller may try again. without: see `controller.finalize`.
+        impossible. After `NotReady` the caller may try again.
+
+        without: see `controller.finalize`.
         """
 
         def decided(result: Command | AegisError | None, index: LogIndex) -> None:
@@ -132,7 +134,9 @@ class Finalizing:
         """Whether this node finalizes its cluster by itself now.
 
         It does so if it is the only node and was asked for something that the older release can't
-        read. release: the first one that can.
+        read.
+
+        release: the first one that can.
         """
         table = self._env.table
         if not self.release < release <= versions.NEWEST or len(table.nodes) != 1:

@@ -63,7 +63,8 @@ class MetadataFold(Fold):
         loader = TableLoader()
 
         def finish() -> None:
-            self.table, self._ahead = loader.table, None
+            self.table = loader.table
+            self._ahead = None
 
         return FoldLoader(loader.add, finish)
 

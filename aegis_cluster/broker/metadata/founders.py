@@ -28,7 +28,8 @@ def register(env: Environment) -> None:
 def unstarted(env: Environment) -> list[NodeInfo]:
     """Return the founders that have never registered. A node that is no founder itself knows only
     those that vote on `__cluster`, and not their names."""
-    table, partition = env.table, env.partitions.get(METADATA_LOG)
+    table = env.table
+    partition = env.partitions.get(METADATA_LOG)
     known = {info.node: info for info in env.context.first_nodes}
     for member in (*env.context.founders, *(partition.replica.voters if partition else ())):
         if member.node not in known and (address := env.addresses.get(member.node)) is not None:

@@ -71,7 +71,8 @@ class Joining:
 
     def _add(self, exchange: Exchange, request: AddNode) -> None:
         info = node_from_fields(request.node)
-        is_new, keepers = False, 0
+        is_new = False
+        keepers = 0
 
         def register(table: MetadataTable) -> Command | None:
             nonlocal info, is_new, keepers
@@ -111,7 +112,8 @@ class Joining:
 
     def _resize(self) -> None:
         env = self._env
-        partition, table = env.partitions.get(METADATA_LOG), env.table
+        partition = env.partitions.get(METADATA_LOG)
+        table = env.table
         if partition is None or not partition.serving or table.index == self._sized_at:
             return
         if next(internal_logs.to_resize(table), None) is None:

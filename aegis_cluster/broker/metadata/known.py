@@ -69,7 +69,8 @@ class Metadata:
 
     def table(self) -> MetadataTable:
         """Return the newest table that this shard has."""
-        fold, reader = self._fold, self.reader
+        fold = self._fold
+        reader = self.reader
         if reader is None or (fold is not None and fold.table.index > reader.table.index):
             assert fold is not None, "a shard reads the metadata or holds a replica of it"
             return fold.table
@@ -82,7 +83,8 @@ class Metadata:
         cluster is a copy. So the address at which this shard looks for a node counts until that
         has registered again, and one that has moved is no broker until then.
         """
-        env, nodes = self._env, []
+        env = self._env
+        nodes = []
         for node, info in sorted(self.table().nodes.items()):
             if node in env.addresses and (not self.is_fresh or self._inherited.get(node) == info):
                 host, base_port = env.addresses[node] or (env.context.address.host, NO_PORT)
@@ -100,7 +102,8 @@ class Metadata:
             self.reader = None
         elif self.reader is None:
             self.reader = MetadataReader(self._env, self._copies, self._on_change, self._caught_up)
-            partition, fold = self._env.partitions.get(METADATA_LOG), self._fold
+            partition = self._env.partitions.get(METADATA_LOG)
+            fold = self._fold
             if partition is not None and fold is not None and not partition.replica.damaged:
                 self.reader.begin_at(fold.table.copy(), partition.high_watermark)
         if self.reader is not None:
@@ -111,11 +114,13 @@ class Metadata:
         """Note that another node has metadata of this index. Nobody may have told the local replica
         that it is no member any more."""
         if self._fold is not None and self._heard <= self._fold.table.index < index:
-            self._heard, self._heard_ms = index, self._env.now_ms
+            self._heard = index
+            self._heard_ms = self._env.now_ms
 
     def _is_replica_good(self) -> bool:
         """Whether the local replica is intact, stays, and is not behind."""
-        env, fold = self._env, self._fold
+        env = self._env
+        fold = self._fold
         partition = env.partitions.get(METADATA_LOG)
         if partition is None or fold is None or partition.replica.damaged:
             return False
@@ -124,7 +129,8 @@ class Metadata:
         if partition.leads:
             return self.reader is None or fold.table.index >= self.reader.table.index
         if self._looked_at != env.table.index:
-            self._looked_at, self._is_to_go = env.table.index, is_elsewhere(env, METADATA_LOG)
+            self._looked_at = env.table.index
+            self._is_to_go = is_elsewhere(env, METADATA_LOG)
         is_late = fold.table.index < self._heard and env.now_ms - self._heard_ms >= BEHIND_MS
         if self._is_to_go or is_late:
             return False
@@ -150,7 +156,8 @@ class Metadata:
 
     def _caught_up(self) -> None:
         if not self.is_fresh:
-            self.is_fresh, self._inherited = True, dict(self.table().nodes)
+            self._inherited = dict(self.table().nodes)
+            self.is_fresh = True
             self._on_change()
 
     def _answered(self, reply: Reply | AegisError) -> None:

@@ -54,7 +54,8 @@ class MetadataReader:
 
     def begin_at(self, table: MetadataTable, offset: RecordOffset) -> None:
         """Continue a table that has all commands before this offset."""
-        self.table, self._offset = table, offset
+        self.table = table
+        self._offset = offset
 
     def tick(self) -> None:
         """Start a fetch if none is pending and a node is connected."""

@@ -24,7 +24,10 @@ FAREWELL_MS: Final = 11_000
 
 
 class NodeRemoved(Exception):
-    """The shard's process has to end for good. has_served: it was removed while it ran."""
+    """The shard's process has to end for good.
+
+    has_served: it was removed while it ran.
+    """
 
     def __init__(self, why: str, *, has_served: bool) -> None:
         super().__init__(why)

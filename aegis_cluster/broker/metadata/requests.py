@@ -62,7 +62,10 @@ class _Read(NamedTuple):
 
 
 class MetadataRequests:
-    """Handles the metadata requests of one shard."""
+    """Handles the metadata requests of one shard.
+
+    waiting_replicas: returns how many replicas belong here but are not open yet.
+    """
 
     def __init__(
         self,
@@ -73,7 +76,6 @@ class MetadataRequests:
         fetches: Fetches,
         waiting_replicas: Callable[[], int],
     ) -> None:
-        """waiting_replicas: returns how many replicas belong here but are not open yet."""
         self._env = env
         self._metadata = metadata
         self._controller = controller
@@ -116,7 +118,8 @@ class MetadataRequests:
         """Answer the requests that waited for this state of the metadata."""
         if not self._metadata.is_fresh:
             return
-        index, reads = self._env.table.index, self._reads
+        index = self._env.table.index
+        reads = self._reads
         self._reads = [read for read in reads if read.request.least_index > index]
         for read in reads:
             if read.request.least_index <= index:
@@ -124,15 +127,18 @@ class MetadataRequests:
 
     def tick(self) -> None:
         """Refuse the requests whose deadline has passed."""
-        now_ms, reads = self._env.now_ms, self._reads
+        now_ms = self._env.now_ms
+        reads = self._reads
         self._reads = [read for read in reads if read.deadline_ms > now_ms]
         for read in reads:
             if read.deadline_ms <= now_ms:
                 read.exchange.refuse(NotReady(not_caught_up(self._env)))
 
     def _reply(self, exchange: Exchange, request: messages.AskMetadata) -> None:
-        table, key = self._env.table, self._env.controller
-        caller, authorizer = exchange.client.caller, self._env.authorizer
+        table = self._env.table
+        key = self._env.controller
+        caller = exchange.client.caller
+        authorizer = self._env.authorizer
         is_limited = not caller.is_trusted
         listed, wanted = to_list(table, request, table.acls.version if is_limited else 0)
         hidden = []
@@ -151,9 +157,11 @@ class MetadataRequests:
             self._finalizing.release,
         )
         if listed is not messages.Listed.ASKED or is_limited:
-            reply.listed, reply.deleted = listed, [n for n in wanted if n not in table.topics]
+            reply.listed = listed
+            reply.deleted = [n for n in wanted if n not in table.topics]
         if is_limited:
-            reply.hidden, reply.sight = hidden, table.acls.version
+            reply.hidden = hidden
+            reply.sight = table.acls.version
             reads = (Need(Operation.READ, Kind.TOPIC, info.name) for info in known)
             reply.user = caller.user
             reply.unreadable = [need.name for need in reads if not authorizer.permits(caller, need)]
@@ -188,7 +196,8 @@ class MetadataRequests:
     def _create_topic(self, exchange: Exchange, request: messages.CreateTopic) -> None:
         name, partitions, replicas, fields, token = request
         settings = settings_from_fields(fields)
-        founders, down = len(self._env.context.founders), self._env.unfit_nodes()
+        founders = len(self._env.context.founders)
+        down = self._env.unfit_nodes()
         self._require_files(name, partitions or 1, replicas)
         self._allow_folders(name, 0, partitions or 1)
 
@@ -210,7 +219,9 @@ class MetadataRequests:
         self._controller.submit(decide, with_index(exchange))
 
     def _alter_topic(self, exchange: Exchange, request: messages.AlterTopic) -> None:
-        name, partitions, changes = request.name, request.partitions, request.settings
+        name = request.name
+        partitions = request.partitions
+        changes = request.settings
         replicas = request.replicas if isinstance(request.replicas, int) else None
         settings_with(TopicSettings(), changes)  # checked before anything else
         down = self._env.unfit_nodes()
@@ -233,7 +244,8 @@ class MetadataRequests:
         )
 
     def _delete_topic(self, exchange: Exchange, request: messages.DeleteTopic) -> None:
-        topic, here = self._env.table.topics.get(request.name), self._env.partitions
+        topic = self._env.table.topics.get(request.name)
+        here = self._env.partitions
         logs = [each.log_id for each in topic.partitions] if topic else []
         term = max((here[log].replica.term for log in logs if log in here), default=0)
         self._controller.submit(
@@ -244,7 +256,8 @@ class MetadataRequests:
         """Pass each change to the handler that it has as a request of its own."""
         if any(api not in messages.TOPIC_CHANGES for api, _ in request.changes):
             raise PeerViolation("Only changes of topics can be sent together.")
-        env, results = self._env, Results(len(request.changes), lambda rows: exchange.reply([rows]))
+        env = self._env
+        results = Results(len(request.changes), lambda rows: exchange.reply([rows]))
 
         def done(slot: int, reply: Reply | AegisError) -> None:
             results.settle(
@@ -262,7 +275,8 @@ class MetadataRequests:
                 own.refuse(error)
 
     def _internal_topic(self, exchange: Exchange, request: messages.HaveInternalTopic) -> None:
-        name, founders = request.name, len(self._env.context.founders)
+        name = request.name
+        founders = len(self._env.context.founders)
         down = self._env.unfit_nodes()
         self._controller.submit(
             lambda table: controller.internal_topic(table, name, founders, down),

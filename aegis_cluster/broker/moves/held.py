@@ -28,7 +28,8 @@ class Holdings:
         env.parts.register(peer_handlers={AskHeld: self._answer})
 
     def _answer(self, exchange: Exchange, request: AskHeld) -> None:
-        env, partitions = self._env, self._env.partitions
+        env = self._env
+        partitions = self._env.partitions
         logs = partitions if request.logs is None else request.logs
         asked = (partitions[log_id] for log_id in logs if log_id in partitions)
         led = [self._led(partition) for partition in asked if partition.serving]
@@ -41,7 +42,8 @@ class Holdings:
         exchange.reply(Held(env.table.index, room, pieces, ties))
 
     def _led(self, partition: Partition) -> Led:
-        replica, table = partition.replica, self._env.table
+        replica = partition.replica
+        table = self._env.table
         size = partition.log.size
         if partition.log_id not in table.moves:
             return Led(partition.log_id, size, self._settled(partition), 0, "")
@@ -60,7 +62,8 @@ class Holdings:
         return list(replica.membership.voters)
 
     def _why_stuck(self, partition: Partition, member: Member) -> str:
-        env, progress = self._env, partition.replica.progress.get(member)
+        env = self._env
+        progress = partition.replica.progress.get(member)
         name = name_of(env.table, member.node)
         if progress is not None and progress.held:
             return f"the disk of {name} is full"
@@ -79,7 +82,8 @@ class Holdings:
         Followers count, because a log may be between two leaders. Former members do not, for they
         may never hear of a later change.
         """
-        env, names = self._env, defaultdict(list)
+        env = self._env
+        names = defaultdict(list)
         for log_id, partition in env.partitions.items() if nodes else ():
             replica = partition.replica
             is_former = log_id == METADATA_LOG or is_elsewhere(env, log_id)
@@ -99,7 +103,8 @@ class Holdings:
                         yield Tie(node, f"{own.name} needs a new voter first, and {why}")
 
     def _leaderships(self) -> list[Tie]:
-        env, me = self._env, self._env.context.me
+        env = self._env
+        me = self._env.context.me
         led = [
             partition
             for partition in env.partitions.values()
@@ -118,7 +123,8 @@ class Holdings:
 
 def _share_left(partition: Partition, member: Member) -> float:
     """Return how much of the log's frames a new member lacks."""
-    progress, log = partition.replica.progress.get(member), partition.log
+    progress = partition.replica.progress.get(member)
+    log = partition.log
     if progress is None:
         return 1.0
     lacks = log.last_index - max(progress.matched, partition.copying.get(member, 0))

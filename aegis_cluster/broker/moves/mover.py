@@ -100,14 +100,17 @@ class Mover:
         return table.is_rebalancing and not (table.moves and self._plans)
 
     def _make_plan(self, survey: Survey) -> None:
-        env, table = self._env, self._env.table
+        env = self._env
+        table = self._env.table
         if not survey.is_sure:
             self._act(survey)
             return
-        copied, facts = table.copy(), survey.facts
+        copied = table.copy()
+        facts = survey.facts
 
         def planned(plan: planner.Plan) -> None:
-            self.plan, self._is_stale = plan, False
+            self.plan = plan
+            self._is_stale = False
             self._plans += 1
             self._plan_at_ms = env.now_ms + PLAN_AGAIN_MS + len(facts.sizes) // 2
             is_even = not plan.steps or self._plans > PLANS_MAX
@@ -158,7 +161,8 @@ class Mover:
 
     def waits_of(self, node: NodeId, survey: Survey) -> list[str]:
         """Return what keeps a node from being removed or drained, apart from moves."""
-        table, since = self._env.table, self._empty_since.get(node, 0)
+        table = self._env.table
+        since = self._empty_since.get(node, 0)
         return survey.ties.get(node, []) + [
             f"{moves.name_of(table, other)} has not heard yet that it is empty"
             for other, index in sorted(survey.indexes.items())
@@ -166,9 +170,12 @@ class Mover:
         ]
 
     def _note_progress(self, survey: Survey) -> None:
-        now_ms, before, self._progress = self._env.now_ms, self._progress, {}
+        now_ms = self._env.now_ms
+        before = self._progress
+        self._progress = {}
         for log_id in self._env.table.moves.keys() & survey.led.keys():
-            left, known = survey.led[log_id].left, before.get(log_id)
+            left = survey.led[log_id].left
+            known = before.get(log_id)
             self._progress[log_id] = known if known and known[0] == left else (left, now_ms)
 
     def is_stalled(self, log_id: LogId) -> bool:

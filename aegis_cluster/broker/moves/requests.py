@@ -86,7 +86,8 @@ class MoveRequests:
     # ---- intents
 
     def _change_node(self, exchange: Exchange, request: ChangeNode) -> None:
-        table, up = self._table(), {key.node for key in self._env.links.ups()}
+        table = self._table()
+        up = {key.node for key in self._env.links.ups()}
         moves.require_finalized(table, table.nodes.keys() - up - {self._env.here.node})
         founder = moves.named(unstarted(self._env), request.name)
         is_taken = moves.named(table.nodes.values(), request.name) is not None
@@ -94,7 +95,8 @@ class MoveRequests:
             self._decommission_unstarted(exchange, request, founder)
             return
         decide = partial(moves.change_node, name=request.name, act=request.act, force=request.force)
-        is_new, node = decide(table) is not None, moves.node_named(table, request.name).node
+        is_new = decide(table) is not None
+        node = moves.node_named(table, request.name).node
         decides: list[Decide] = [decide]
         notes = []
         if request.act == "decommission" and node in table.nodes:
@@ -135,14 +137,18 @@ class MoveRequests:
         *,
         leaving: NodeId | None,
     ) -> None:
-        """Plan for the table as it will be. leaving: refuse if this node cannot be emptied."""
+        """Plan for the table as it will be.
+
+        leaving: refuse if this node cannot be emptied.
+        """
         fields = request.newcomer if isinstance(request, Rebalance) and request.dry_run else None
         newcomer = None if fields is None else node_from_fields(fields)
 
         def surveyed(survey: Survey) -> None:
             if not survey.is_sure:
                 raise NotReady("The controller waits for the answers of all nodes.")
-            table, facts = self._table().copy(), survey.facts
+            table = self._table().copy()
+            facts = survey.facts
             if newcomer is not None:
                 table.nodes[newcomer.node] = newcomer
                 facts = facts._replace(room={**facts.room, newcomer.node: NUMBER_MAX})
@@ -221,7 +227,8 @@ class MoveRequests:
             self._surveyor.ask(logs, _refusing(exchange, surveyed))
 
     def _moves(self, survey: Survey) -> Moves:
-        table, plan = self._env.table, self._mover.plan
+        table = self._env.table
+        plan = self._mover.plan
         rows = [self._running(survey, *move) for move in sorted(table.moves.items())]
         rows += _blocked(table, plan)
         nodes = [
@@ -241,12 +248,15 @@ class MoveRequests:
         return Moves(nodes, rows[:ROWS_MAX], len(plan.steps), waiting, table.is_rebalancing, rate)
 
     def _running(self, survey: Survey, log_id: LogId, origin: tuple[Member, ...]) -> MoveRow:
-        table, led = self._env.table, survey.led.get(log_id)
+        table = self._env.table
+        led = survey.led.get(log_id)
         row = _row(table, log_id, origin, moves.replicas_of(table, log_id))
         if led is None:
             row.stuck = "it has no leader that answers"
             return row
-        row.size, row.left, row.stuck = led.size, led.left, led.stuck
+        row.size = led.size
+        row.left = led.left
+        row.stuck = led.stuck
         if not led.stuck and self._mover.is_stalled(log_id):
             row.stuck = (
                 f"no progress for {STALLED_MS // 1_000} s: the limit is very low for its batches,"
@@ -282,7 +292,8 @@ def _planned(table: MetadataTable, plan: planner.Plan, notes: list[str]) -> Plan
     rows = _blocked(table, plan)
     for step in plan.steps[:ROWS_MAX]:
         rows.append(row := _row(table, step.log_id, step.before, step.after))
-        row.size, row.left = step.size, step.size * len(step.receivers)
+        row.left = step.size * len(step.receivers)
+        row.size = step.size
     left = sum(step.size * len(step.receivers) for step in plan.steps)
     return Planned(0, rows[:ROWS_MAX], len(plan.steps) + len(plan.blocked), left, notes)
 
@@ -302,5 +313,6 @@ def _row(
 ) -> MoveRow:
     placed = table.partition_of(log_id)
     assert placed is not None, "only logs of the table move"
-    before, after = [member.node for member in origin], [member.node for member in target]
+    before = [member.node for member in origin]
+    after = [member.node for member in target]
     return MoveRow(placed[0].name, placed[1].partition, before, after, 0, 0)

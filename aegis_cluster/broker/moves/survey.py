@@ -33,8 +33,9 @@ class Survey:
     """The answers of all shards.
 
     empty: the leaving nodes that were empty at its beginning, whose ties it has.
-    room: for each node of which all shards answer, the bytes that it can take. indexes: the oldest
-    metadata of each node that answers. ties: what still needs a node that leaves or is drained.
+    room: for each node of which all shards answer, the bytes that it can take.
+    indexes: the oldest metadata of each node that answers.
+    ties: what still needs a node that leaves or is drained.
     is_sure: each shard has answered, or is known to be down.
     """
 
@@ -66,7 +67,8 @@ class Surveyor:
 
     def ask(self, logs: list[LogId] | None, done: Callable[[Survey], None]) -> None:
         """Ask about these logs, or with None about all."""
-        env, table = self._env, self._env.table
+        env = self._env
+        table = self._env.table
         drained = [
             node for node in sorted(table.states) if table.states[node] is NodeState.DRAINING
         ]
@@ -76,7 +78,9 @@ class Surveyor:
             for node, info in sorted(table.nodes.items())
             for shard in range(info.shards)
         ]
-        survey, waiting, silent = Survey(empty), set(keys), set[NodeId]()
+        survey = Survey(empty)
+        waiting = set(keys)
+        silent = set[NodeId]()
 
         def answered(key: PeerKey, reply: Reply | AegisError) -> None:
             try:

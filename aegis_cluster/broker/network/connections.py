@@ -30,12 +30,14 @@ PAST_S: Final = 10.0
 
 
 class Connections:
-    """The connections of one listener."""
+    """The connections of one listener.
+
+    watch_ends: whether `gone` reports disconnected clients.
+    """
 
     def __init__(
         self, socket: zmq.Socket[bytes], readiness: Readiness, *, encrypted: bool, watch_ends: bool
     ) -> None:
-        """watch_ends: whether `gone` reports disconnected clients."""
         self._socket = socket
         self._readiness = readiness
         self._watch_ends = watch_ends
@@ -76,7 +78,8 @@ class Connections:
             origin = next(iter(self._past))
             del self._past[origin]
             self._silent.discard(origin)
-        news, self._news = self._news, []
+        news = self._news
+        self._news = []
         return news
 
     def was_silent(self, origin: bytes) -> bool:

@@ -67,13 +67,15 @@ class Exchange:
 
     def refuse(self, error: AegisError) -> None:
         code, fields = error_to_reply(error)
-        request, self.hold = self.request, None
+        request = self.request
+        self.hold = None
         self._send(encode_reply(request.api, fields, correlation=request.correlation, code=code))
 
     def end(self, error: AegisError) -> None:
         """Refuse a request that its handler still keeps, and drop the handler's answer."""
         self.refuse(error)
-        self.is_ended, self.edit = True, None
+        self.is_ended = True
+        self.edit = None
 
     def on_answer(self, callback: Callable[[], object]) -> None:
         """Call this once, before the answer is sent."""
@@ -82,7 +84,8 @@ class Exchange:
     def _send(self, message: list[Part]) -> None:
         if self.is_ended:
             return
-        callbacks, self._on_answer = self._on_answer, ()
+        callbacks = self._on_answer
+        self._on_answer = ()
         for callback in callbacks:
             callback()
         if self.hold is not None:
@@ -130,7 +133,8 @@ class Results:
         if self._open == 0 and self._done is not None:
             # If `done` refers to this object, the request's batches would stay in memory until the
             # next garbage collection, which may be gigabytes later.
-            done, self._done = self._done, None
+            done = self._done
+            self._done = None
             done(self._results)
 
     def refuse(self, slot: int, error: AegisError) -> None:

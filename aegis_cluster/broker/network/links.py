@@ -93,7 +93,11 @@ class Link:
 
 
 class Links:
-    """All outgoing links of one shard. It does all input and output through its transport."""
+    """All outgoing links of one shard. It does all input and output through its transport.
+
+    on_large: called before a message of `LARGE_BYTES` is sent.
+    marks_of, on_marks: those that greetings show; see `broker.witness`.
+    """
 
     def __init__(
         self,
@@ -108,8 +112,6 @@ class Links:
         marks_of: Callable[[PeerKey], Sequence[Any]] = lambda _: (),
         on_marks: Callable[[PeerKey, Any], None] = lambda _key, _marks: None,
     ) -> None:
-        """on_large: called before a message of `LARGE_BYTES` is sent. marks_of, on_marks: those
-        that greetings show; see `broker.witness`."""
         self._marks_of = marks_of
         self._on_marks = on_marks
         self._me = me
@@ -148,7 +150,8 @@ class Links:
 
     def take_unexpected(self) -> list[tuple[PeerKey, NodeId]]:
         """Return the links at which another node of our cluster has answered, with that node."""
-        unexpected, self._unexpected = self._unexpected, {}
+        unexpected = self._unexpected
+        self._unexpected = {}
         return list(unexpected.items())
 
     def __contains__(self, key: PeerKey) -> bool:
@@ -200,12 +203,14 @@ class Links:
         link = self._links.get(key)
         if link is None:
             return
-        was_up, link.state = link.state is _UP, LinkState.DOWN
+        was_up = link.state is _UP
+        link.state = LinkState.DOWN
         self._drop_queue(link)
         if link.beats is not None:
             link.alone_until_ms = self._now_ms + ALONE_MS
             self._close_beats(link)
-        calls, link.calls = link.calls, {}
+        calls = link.calls
+        link.calls = {}
         for call in calls.values():
             call.done(Unavailable(f"The link to node {key.node} was lost."))
         if was_up and link.member is not None and not key.for_heartbeats:
@@ -271,7 +276,8 @@ class Links:
                 self._close_beats(link)
 
     def _close_beats(self, link: Link) -> None:
-        beats, link.beats = link.beats, None
+        beats = link.beats
+        link.beats = None
         if beats is not None:
             self.close(beats.key)
 
@@ -350,7 +356,9 @@ class Links:
         self._drop_queue(link)
 
     def _drop_queue(self, link: Link) -> None:
-        link.raft, link.parts, link.parts_bytes = [], [], 0
+        link.raft = []
+        link.parts = []
+        link.parts_bytes = 0
 
     def _greeted(self, link: Link, reply: Reply) -> None:
         """Handle the answer to our hello: the other side's identity or its refusal."""
@@ -378,7 +386,9 @@ class Links:
         member = Member(NodeId(hello.node), hello.incarnation)
         if link.state is _UP and link.member == member:
             return  # the answer to a repeated hello
-        link.member, link.hello, link.state = member, hello, _UP
+        link.member = member
+        link.hello = hello
+        link.state = _UP
         if not link.key.for_heartbeats:
             self._on_up(link.key, member)
 

@@ -57,7 +57,10 @@ class PacketLoss:
         self._lossy_until_ms = max(self._lossy_until_ms, now_ms + AGAIN_MS)
 
     def note(self, node: NodeId, asked_ms: int, now_ms: int, linked: Collection[NodeId]) -> None:
-        """Note a reply. linked: the other nodes to which a link is up."""
+        """Note a reply.
+
+        linked: the other nodes to which a link is up.
+        """
         took_ms = now_ms - asked_ms
         way = self._ways.setdefault(node, _Way(took_ms, self._long_ago_ms, now_ms))
         way.quickest_ms = min(way.quickest_ms, took_ms)
@@ -65,7 +68,8 @@ class PacketLoss:
             return
         if asked_ms - way.delayed_ms < AGAIN_MS:
             way.lossy_until_ms = now_ms + AGAIN_MS
-        way.delayed_ms, self._suspect_until_ms = now_ms, now_ms + AGAIN_MS
+        way.delayed_ms = now_ms
+        self._suspect_until_ms = now_ms + AGAIN_MS
         lossy = {other for other, its in self._ways.items() if now_ms < its.lossy_until_ms}
         if len(lossy) > sum(other not in lossy for other in linked):
             self._lossy_until_ms = now_ms + LOSSY_MS

@@ -48,7 +48,12 @@ WRITE: Final = system.WRITABLE
 
 
 class _Line:
-    """One connection, with its messages that are not handled yet."""
+    """One connection, with its messages that are not handled yet.
+
+    key: (listener, origin) of a client, or the `PeerKey` of our own link.
+    queue: the order in which its listener's connections are read.
+    who: the address of a client.
+    """
 
     __slots__ = (
         "fd",
@@ -66,8 +71,6 @@ class _Line:
     def __init__(
         self, link: PlainConnection, side: _Side, key: Any, queue: deque[_Line], who: str
     ) -> None:
-        """key: (listener, origin) of a client, or the `PeerKey` of our own link. queue: the order
-        in which its listener's connections are read. who: the address of a client."""
         self.link = link
         self.side = side
         self.key = key
@@ -201,7 +204,8 @@ class PlainSockets(Sockets):
         return link.has_news
 
     def _accept(self, listener: Listener) -> None:
-        handle, now = self._listeners[listener], time.monotonic()
+        handle = self._listeners[listener]
+        now = time.monotonic()
         for _ in range(ACCEPTED_PER_TURN):
             if not self._connection_limit.accepts(is_peer=listener is Listener.PEERS):
                 self._rest(listener)
@@ -432,7 +436,8 @@ class PlainSockets(Sockets):
         return message
 
     def clients_gone(self) -> list[tuple[Listener, bytes, bool]]:
-        gone, self._gone = self._gone, []
+        gone = self._gone
+        self._gone = []
         return gone
 
     # ---- upkeep
@@ -463,7 +468,8 @@ class PlainSockets(Sockets):
                 self._watch_writing(line)
 
     def cut_off(self) -> list[str]:
-        cut, self._cut = self._cut, []
+        cut = self._cut
+        self._cut = []
         return cut
 
     def _keep_pace(self) -> None:

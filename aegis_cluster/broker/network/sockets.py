@@ -61,7 +61,11 @@ class Backlog(Protocol):
 
 
 class Sockets(ABC):
-    """All sockets of one shard. `poll` finds those with something to read."""
+    """All sockets of one shard. `poll` finds those with something to read.
+
+    keys: encrypt every listener and link; None: no encryption.
+    insecure: allow connections with other machines without keys.
+    """
 
     unsent_answers: Backlog
     """The unsent answers, by (listener, origin)."""
@@ -69,8 +73,6 @@ class Sockets(ABC):
     """The unsent messages, by `PeerKey`."""
 
     def __init__(self, *, keys: NodeKeys | None, insecure: bool) -> None:
-        """keys: encrypt every listener and link; None: no encryption.
-        insecure: allow connections with other machines without keys."""
         self._keys = keys
         self._insecure = insecure
         self.proof = ""
@@ -148,7 +150,8 @@ class Sockets(ABC):
         """Return (link, whether it is connected) for every change since the last call. A lost link
         needs a call of `renew_peer`."""
         events = []
-        are_due, self._peers_due = self._peers_due, False
+        are_due = self._peers_due
+        self._peers_due = False
         for key, peer in self._peers.items():
             if are_due or (peer.socket is not None and self._has_news(peer.socket)):
                 now = time.monotonic()

@@ -55,7 +55,8 @@ class SupervisorLine:
         `Unavailable` or `PeerViolation` if the request was not sent."""
         if len(self._asked) >= VIEW_REQUESTS_WAITING_MAX:
             raise Throttled("Too many requests wait here for the cluster view; ask another node.")
-        request, number = exchange.request, next(self._numbers)
+        request = exchange.request
+        number = next(self._numbers)
         wait_ms = min(request.ms_left, ANSWER_MS_MAX)
         (part,) = encode_request(
             Api(request.api), request.fields, correlation=number, ms_left=wait_ms

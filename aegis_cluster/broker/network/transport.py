@@ -19,7 +19,10 @@ T = TypeVar("T")
 
 
 class PeerKey(NamedTuple):
-    """The address of one shard of one node. for_heartbeats: the second connection to it."""
+    """The address of one shard of one node.
+
+    for_heartbeats: the second connection to it.
+    """
 
     node: NodeId
     shard: ShardId

@@ -196,7 +196,8 @@ class ZeroMQSockets(Sockets):
     # ---- keys
 
     def keys_to_read(self) -> Callable[[], tuple[Reading | None, Reading | None]] | None:
-        keys, now = self._keys, time.monotonic()
+        keys = self._keys
+        now = time.monotonic()
         if keys is None or now < self._keys_due:
             return None
         self._keys_due = now + KEYS_READ_S
@@ -208,7 +209,8 @@ class ZeroMQSockets(Sockets):
         ZeroMQ can't close a single connection of a listener. So when a key is withdrawn, the
         listener is closed and opened again, and all clients with accepted keys reconnect.
         """
-        keys, zap = self._keys, self._zap
+        keys = self._keys
+        zap = self._zap
         if keys is None or zap is None or readings == (None, None):
             return []
         cut: list[PeerKey] = []
@@ -231,7 +233,8 @@ class ZeroMQSockets(Sockets):
         return cut
 
     def _close_listener(self, listener: Listener) -> None:
-        socket, watched = self._listeners[listener], self._watched.pop(listener, None)
+        socket = self._listeners[listener]
+        watched = self._watched.pop(listener, None)
         if not socket.closed:
             self._readiness.unregister(socket)
             if watched is not None:
@@ -266,7 +269,8 @@ class ZeroMQSockets(Sockets):
         return fd in self._ready
 
     def receive(self, listener: Listener) -> tuple[bytes, list[Part]] | None:
-        socket, watched = self._listeners[listener], self._watched.get(listener)
+        socket = self._listeners[listener]
+        watched = self._watched.get(listener)
         for _ in range(DROPPED_AT_ONCE):
             frames = self._receive(socket) if socket in self._ready and not socket.closed else []
             if not frames:
@@ -344,7 +348,8 @@ def _send(
         # Track the last part that is not empty. When it is released, all earlier parts are sent.
         last = max(number for number, length in enumerate(sizes) if length)
         lent = zmq.Frame(message[last], track=True, copy=False, copy_threshold=0)
-        parts[last], mark = lent, lent.tracker
+        parts[last] = lent
+        mark = lent.tracker
     copy = mark is None and max(sizes) < COPY_BYTES
     try:
         for part in parts[:-1]:

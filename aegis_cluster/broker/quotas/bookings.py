@@ -48,12 +48,14 @@ class Bookings:
         env.call(key, request, answered, wait_ms=max(1, until_ms - env.now_ms))
 
     def _move_on(self, error: AegisError) -> None:
-        nodes, named = sorted(self._env.table.nodes), error.details.get("leader")
+        nodes = sorted(self._env.table.nodes)
+        named = error.details.get("leader")
         later = [node for node in nodes if node == named] or [n for n in nodes if n > self._node]
         self._node = NodeId((later or nodes or [self._node])[0])
 
     def _tick(self) -> None:
-        retries, self._retries = self._retries, []
+        retries = self._retries
+        self._retries = []
         for retry in retries:
             retry()
 

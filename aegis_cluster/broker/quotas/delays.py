@@ -82,7 +82,8 @@ class Delays:
     def _answer(
         self, budget: Budget, until_ms: float, exchange: Exchange, message: list[Part]
     ) -> None:
-        env, client = self._env, exchange.client
+        env = self._env
+        client = exchange.client
         is_read = budget.direction is Direction.READ
         size = sum(map(len, message[1:] if is_read else exchange.parts))
         is_end = exchange.request.api == Api.TRANSACTION_END
@@ -94,7 +95,8 @@ class Delays:
         if is_free or (pays_at_end and self.pacer.borrow(budget, size, DEBT_BYTES_MAX, env.now_ms)):
             env.transport.reply(client.listener, client.origin, message)
             return
-        number, kept = exchange.request.correlation, size if is_read else 0
+        number = exchange.request.correlation
+        kept = size if is_read else 0
         held = self._held.setdefault(client, _Held())
         held.requests.append(number)
         held.size += max(size, ANSWER_BYTES_MIN)
@@ -139,7 +141,10 @@ class Delays:
 
 
 class _Held:
-    """The answers to one connection that wait. notice_ms: when it is told next."""
+    """The answers to one connection that wait.
+
+    notice_ms: when it is told next.
+    """
 
     def __init__(self) -> None:
         self.requests: list[int] = []

@@ -52,8 +52,9 @@ def next_step(
 ) -> Membership | None:
     """Return the next single change towards these voters, or None if there is nothing to do now.
 
-    gone: members whose node has a new data directory. silent: voters that do not answer; of those
-    that leave they go first, or the others might be no majority.
+    gone: members whose node has a new data directory.
+    silent: voters that do not answer; of those that leave they go first, or the others might be no
+        majority.
 
     Members that are gone are removed before their successor becomes a voter. If the successor came
     first, there would be four voters, and all three live ones would be needed until the removal is
@@ -94,7 +95,10 @@ def is_elsewhere(env: Environment, log_id: LogId) -> bool:
 
 
 def has_left(env: Environment, partition: Partition, members: Membership) -> bool:
-    """Whether the log no longer needs the local replica. members: the last committed ones."""
+    """Whether the log no longer needs the local replica.
+
+    members: the last committed ones.
+    """
     return is_elsewhere(env, partition.log_id) and env.context.me not in members.members
 
 
@@ -161,7 +165,8 @@ class MemberReconciler:
     def _mend(self, partition: Partition) -> bool:
         """Propose the next change if possible. Returns whether the members still differ."""
         replica = partition.replica
-        now, wanted = replica.membership, wanted_members(partition, self._env.table)
+        now = replica.membership
+        wanted = wanted_members(partition, self._env.table)
         if not now.learners and set(now.voters) == set(wanted):
             return False
         following = next_step(
@@ -191,7 +196,8 @@ class MemberReconciler:
     def _hands_over(self, partition: Partition, following: Membership) -> bool:
         """Leave it to a successor to remove this leader in a move. Writes then wait for one round
         trip, and none is left in doubt."""
-        env, replica = self._env, partition.replica
+        env = self._env
+        replica = partition.replica
         if env.context.me in following.voters or partition.log_id not in env.table.moves:
             return False
         for member in env.replicas_of(partition.log_id):
@@ -256,7 +262,8 @@ class MemberReconciler:
 
     def _lost_with_our_disk(self) -> dict[LogId, tuple[str, str]]:
         """Return the partitions whose only replica was in an older data directory of this node."""
-        me, table = self._env.context.me, self._env.table
+        me = self._env.context.me
+        table = self._env.table
         if not any(member.node == me.node and member != me for member in table.holds):
             return {}
         return {

@@ -75,8 +75,10 @@ def copy_log(
     env: Environment, clients: Clients, pace: Pace, exchange: Exchange, request: CopyLog
 ) -> None:
     clients.check_room(exchange.client)
-    partition, first = env.leader(request.log), LogIndex(request.first)
-    last, hello = partition.applied, exchange.client.hello
+    partition = env.leader(request.log)
+    first = LogIndex(request.first)
+    last = partition.applied
+    hello = exchange.client.hello
     asker = None if hello is None else Member(NodeId(hello.node), hello.incarnation)
     is_paced = first <= last and asker is not None and partition.sending.is_paced(asker, first)
     if is_paced and asker is not None:
@@ -143,7 +145,8 @@ class Repairs:
 
     def tick(self) -> None:
         """Make damaged leaders hand over, and rebuild damaged replicas."""
-        now_ms, partitions = self._env.now_ms, self._env.partitions
+        now_ms = self._env.now_ms
+        partitions = self._env.partitions
         if now_ms < self._due_ms:
             return
         self._due_ms = now_ms + EVERY_MS
@@ -152,7 +155,8 @@ class Repairs:
                 del self._repairs[log_id]
         if now_ms >= self._look_at_ms:
             self._look_at_ms = now_ms + LOOK_EVERY_MS
-            noted, self._replicas.damaged = self._replicas.damaged, set()
+            noted = self._replicas.damaged
+            self._replicas.damaged = set()
             self._damaged = [
                 partition.log_id
                 for partition in self._rotation.due(also=[*self._damaged, *noted])
@@ -202,7 +206,8 @@ class Repairs:
         If they lack exactly the frames that can't be read here, they never catch up, and a new
         leader would not either.
         """
-        held, now_ms = partition.replica.successor_index, self._env.now_ms
+        held = partition.replica.successor_index
+        now_ms = self._env.now_ms
         before, until_ms = self._handing_over.get(partition.log_id, (None, 0.0))
         if before is None or held > before:
             self._handing_over[partition.log_id] = (held, now_ms + HAND_OVER_MS)
@@ -245,7 +250,8 @@ class Repairs:
         return self._repairs.get(log_id) is repair and log_id in self._env.partitions
 
     def _ask(self, log_id: LogId, first: int, done: Callable[[Reply | AegisError], None]) -> None:
-        env, repair = self._env, self._repairs[log_id]
+        env = self._env
+        repair = self._repairs[log_id]
         leader = env.partitions[log_id].replica.leader
         if leader is None:
             return
@@ -268,12 +274,14 @@ class Repairs:
             if isinstance(copied, AegisError):
                 log.debug("Log %s waits for its leader: %s", log_id, copied)
             elif repair.stage is Stage.ASK_AGAIN:
-                repair.copied, repair.stage = copied, Stage.COPY
+                repair.copied = copied
+                repair.stage = Stage.COPY
                 repair.target = copied.last_index
             elif self._is_current(log_id, repair):
                 self._write(log_id, repair, copied)
 
-        key, loader = self._env.shard_of(leader.node, log_id), partition.state.loader()
+        key = self._env.shard_of(leader.node, log_id)
+        loader = partition.state.loader()
         self._copies.start(key, log_id, loader, done, confirm=True)
 
     def _write(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
@@ -290,14 +298,16 @@ class Repairs:
 
     def _started(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
         partition = self._env.partitions[log_id]
-        repair.copied, repair.target = copied, copied.last_index
+        repair.copied = copied
+        repair.target = copied.last_index
         said = "Rebuilding %s up to index %s from its leader."
         log.log(_level(self._env, partition), said, partition.name, repair.target)
         repair.stage = Stage.COPY
         self._replicas.wait_for_round(partition)
 
     def _copied(self, log_id: LogId, reply: Reply | AegisError) -> None:
-        repair, partition = self._repairs[log_id], self._env.partitions[log_id]
+        repair = self._repairs[log_id]
+        partition = self._env.partitions[log_id]
         try:
             if isinstance(reply, AegisError):
                 raise reply
@@ -319,7 +329,8 @@ class Repairs:
     def _vote(self, log_id: LogId, partition: Partition) -> None:
         """Give our vote in the current term to the leader if no vote is known."""
         partition.step()
-        replica, store = partition.replica, self._env.store
+        replica = partition.replica
+        store = self._env.store
         state = store.hard_state(log_id)
         if state.vote is None and replica.leader is not None and state.term == replica.term:
             store.set_hard_state(log_id, HardState(state.term, replica.leader))
@@ -335,7 +346,8 @@ class Repairs:
         if partition.rounds_done < repair.vote_round:
             return
         repair.stage = Stage.FINISH
-        store, package = self._env.store, copied.package
+        store = self._env.store
+        package = copied.package
         body = package.body(rebuilding=False).to_values()
         # With the clock's marks, the frames that the state includes need not be read again.
         reads_all = package.marks is None or partition.is_table
@@ -372,11 +384,13 @@ class Repairs:
 
 def _checked(partition: Partition, data: Part) -> list[bytes]:
     """Return the frames in `data`, after checking that each follows the previous one."""
-    chain, index = partition.log.last_chain, partition.log.last_index
+    chain = partition.log.last_chain
+    index = partition.log.last_index
     frames = []
     for position, header in iter_frames(data):
         check_received(partition.log_id, data, position, index + 1, chain)
-        index, chain = header.index, header.chain
+        index = header.index
+        chain = header.chain
         frames.append(bytes(data[position : position + header.size]))
     return frames
 

@@ -145,14 +145,16 @@ class ReplicaReconciler:
         env = self._env
         if log_id in env.partitions or log_id in self._preparing or log_id in self._refused:
             return False
-        me, replicas = env.context.me, env.replicas_of(log_id)
+        me = env.context.me
+        replicas = env.replicas_of(log_id)
         if not replicas or not self._belongs_here(log_id):
             return False
         return me in replicas or me in env.table.founders_of(log_id)
 
     def _prepare(self) -> None:
         """Prepare the directories of the next replicas in a helper thread."""
-        store, table = self._env.store, self._env.table
+        store = self._env.store
+        table = self._env.table
         if self._preparing or not self._to_open or store.space.is_exhausted:
             return
         if table.index < self._newest_index:  # while damaged metadata is read again
@@ -162,7 +164,8 @@ class ReplicaReconciler:
             log_id, _ = self._to_open.popitem(last=False)
             placed = table.partition_of(log_id)
             if placed is not None and self._is_missing(log_id):
-                name, number = placed[0].name, placed[1].partition
+                name = placed[0].name
+                number = placed[1].partition
                 entries.append(ManifestEntry(log_id, name, number, table.founders_of(log_id)))
         if not entries:
             return

@@ -264,7 +264,10 @@ class SnapshotCopies:
         *,
         confirm: bool = False,
     ) -> None:
-        """Fetch a snapshot. confirm: the sender must confirm that it leads."""
+        """Fetch a snapshot.
+
+        confirm: the sender must confirm that it leads.
+        """
         copy = SnapshotCopy(self._env, key, log_id, confirm, loader, done)
         self._copies.append(copy)
         copy.tick()
@@ -278,7 +281,8 @@ class SnapshotCopies:
         rebuilding: bool,
     ) -> None:
         """Write a fetched snapshot. `done` gets what installs it, or None if it did not fit."""
-        snapshots, package = self._env.store.snapshots, copied.package
+        snapshots = self._env.store.snapshots
+        package = copied.package
         body = package.body(rebuilding=rebuilding).to_values()
         ticket = snapshots.begin_install(log_id, package.point, body)
 
@@ -301,7 +305,8 @@ class SnapshotCopies:
 
     def report(self) -> list[dict[str, Any]]:
         """Return the snapshots that do not fit on the disk, for a status answer."""
-        node, partitions = self._env.context.me.node, self._env.partitions
+        node = self._env.context.me.node
+        partitions = self._env.partitions
         return [
             {
                 "group": log_id,
@@ -322,12 +327,16 @@ class SnapshotCopies:
     # ---- removed replicas
 
     def drop_log(self, partition: Partition, members: Membership) -> None:
-        """Delete the log of a removed replica to free its space. members: the remaining ones.
+        """Delete the log of a removed replica to free its space.
+
+        members: the remaining ones.
 
         The replica keeps its term and vote. But with an empty log it would vote for any candidate.
         So it takes no part in elections until a leader adds it again and it is rebuilt (`repair`).
         """
-        log_id, env, end = partition.log_id, self._env, partition.log.end
+        log_id = partition.log_id
+        env = self._env
+        end = partition.log.end
         if log_id in self._installing:
             return
         self._installing.add(log_id)
@@ -356,7 +365,8 @@ class SnapshotCopies:
         The first call cuts the log, and only the second makes the replica intact. Otherwise a crash
         could leave the old frames with the empty state.
         """
-        log_id, env = partition.log_id, self._env
+        log_id = partition.log_id
+        env = self._env
         if log_id in self._installing or partition.log.resetting:
             return
         self._installing.add(log_id)

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 
 def register(env: Environment) -> None:
-    delete, describe = partial(delete_records, env), partial(describe_producers, env)
+    delete = partial(delete_records, env)
+    describe = partial(describe_producers, env)
     env.parts.register(handlers={DeleteRecords: delete, DescribeProducers: describe})
 
 

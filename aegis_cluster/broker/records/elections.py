@@ -34,7 +34,8 @@ class Elections:
 
     def must_wait(self, partition: Partition) -> bool:
         """Whether a write that arrives now has to be kept."""
-        log_id, now_ms = partition.log_id, self._env.now_ms
+        log_id = partition.log_id
+        now_ms = self._env.now_ms
         if log_id in self.waiting:
             return True
         if partition.is_electing:

@@ -153,7 +153,8 @@ class Fetches:
 
         strict: see `FetchCall`.
         """
-        items, committed = request.items, request.isolation is not Isolation.UNCOMMITTED
+        items = request.items
+        committed = request.isolation is not Isolation.UNCOMMITTED
         wait_ms = min(request.wait_ms, FETCH_WAIT_MS_MAX, exchange.request.ms_left)
         now_ms = self._env.now_ms
         call = FetchCall(exchange, items, now_ms + wait_ms, strict, committed, len(items))
@@ -171,7 +172,8 @@ class Fetches:
         quota = self._delays.budget(call.client, Direction.READ)
         is_old_poll = request.wait_ms > 0 and not is_patient(call.client)
         if isinstance(request.session, InSession) or is_old_poll:
-            call.quota, call.exchange.hold = quota, None
+            call.quota = quota
+            call.exchange.hold = None
         elif quota is not None:
             call.bytes_max = max(quota.rate // 10, 1)
 
@@ -185,7 +187,9 @@ class Fetches:
             session = self._sessions.of(call.client, step)  # the cache may have had no room
         self._clients.take_fetch(call.client, call.size)
         self._sessions.change(session, step, call.items)
-        call.session, call.items, call.bytes_max = session, [], step.bytes_max
+        call.session = session
+        call.items = []
+        call.bytes_max = step.bytes_max
 
     def _start(self, call: FetchCall, now_ms: int) -> None:
         if self._try(call) or call.done:
@@ -307,7 +311,9 @@ class Fetches:
 
     def _exceeds_quota(self, call: FetchCall, answers: dict[LogId, _Answer]) -> bool:
         """Whether these answers have to wait. If not, their expected size is counted."""
-        quota, pacer, now_ms = call.quota, self._delays.pacer, self._env.now_ms
+        quota = call.quota
+        pacer = self._delays.pacer
+        now_ms = self._env.now_ms
         if quota is None:
             return False
         sizes = [self._expected(log_id, answer) for log_id, answer in answers.items()]
@@ -357,7 +363,8 @@ class Fetches:
         """End the request of a session with the answers for these partitions, which leave it."""
         for item in items:
             self._sessions.take_out(session, item.log_id)
-        call.items, call.kept = items, len(session.items)
+        call.kept = len(session.items)
+        call.items = items
         self._in_sessions.pop(call.number, None)
         self._sessions.rest(session, self._env.now_ms)
         self._answer(call, answers)
@@ -368,7 +375,8 @@ class Fetches:
             self._try(call)
 
     def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Answer:
-        client, authorization = call.exchange.client, self._env.parts.authorization
+        client = call.exchange.client
+        authorization = self._env.parts.authorization
         try:
             if not client.caller.is_trusted and authorization is not None:
                 authorization.check_read(client, item.log_id)
@@ -493,6 +501,7 @@ class Fetches:
         if call.session is None:
             call.exchange.reply([results], parts)
             return
-        told, call.told = call.told, {}
+        told = call.told
+        call.told = {}
         logs = [*(item.log_id for item in call.items), *told]
         call.exchange.reply([[*results, *told.values()], logs, call.kept], parts)

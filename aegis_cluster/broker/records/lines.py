@@ -39,11 +39,15 @@ class Lines:
 
     def age(self) -> None:
         """Forget what was appended before the last call."""
-        self._recent, self._older = {}, self._recent
+        self._older = self._recent
+        self._recent = {}
 
 
 class Place:
-    """The place of one request in its line. origin: the link on which it has come."""
+    """The place of one request in its line.
+
+    origin: the link on which it has come.
+    """
 
     def __init__(self, lines: Lines, origin: bytes, line: Line) -> None:
         self._lines = lines

@@ -151,7 +151,11 @@ class ProduceCall(Results):
 
 
 class Produce:
-    """Handles the produce requests of one shard."""
+    """Handles the produce requests of one shard.
+
+    admit: checks with the transaction's coordinator whether a batch may be appended.
+    take_later: checks and appends a batch of delayed messages.
+    """
 
     def __init__(
         self,
@@ -161,8 +165,6 @@ class Produce:
         elections: Elections,
         take_later: TakeLater,
     ) -> None:
-        """admit: checks with the transaction's coordinator whether a batch may be appended.
-        take_later: checks and appends a batch of delayed messages."""
         self._env = env
         self._take_later = take_later
         self._clients = clients
@@ -175,7 +177,8 @@ class Produce:
 
     def handle(self, exchange: Exchange, request: messages.Produce) -> None:
         """Append each batch to its partition, in order."""
-        parts, name = exchange.parts, request.transactional_id or None
+        parts = exchange.parts
+        name = request.transactional_id or None
         if len(parts) != len(request.batches):
             raise PeerViolation("A produce request needs one raw part for each batch it names.")
         line = request.line if isinstance(request.line, messages.Line) else None

@@ -89,5 +89,6 @@ class ProducerIds:
             block = read(ProducerIdBlock, reply.fields)
         except AegisError:
             return
-        self._next, self._end = block.first, block.first + block.count
+        self._next = block.first
+        self._end = block.first + block.count
         self._serve()

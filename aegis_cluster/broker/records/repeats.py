@@ -56,7 +56,8 @@ def is_same(sent: bytes, stored: bytes) -> bool:
     if sent[BATCH_HEADER_BYTES:] == stored[BATCH_HEADER_BYTES:]:
         return True
     try:
-        records, kept = _contents(sent), _contents(stored)
+        records = _contents(sent)
+        kept = _contents(stored)
     except AegisError:
         return False
     return all(records.get(place) == content for place, content in kept.items())

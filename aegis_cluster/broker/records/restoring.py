@@ -35,7 +35,8 @@ def restore_batches(
     size = sum(map(len, exchange.parts))
     clients.take(exchange.client, size)
     exchange.on_answer(partial(clients.give_back, exchange.client, size))
-    partition, settings = env.leader(request.log), env.settings_of(request.log)
+    partition = env.leader(request.log)
+    settings = env.settings_of(request.log)
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
     role = role_by_name(partition.name.topic)
     if not is_plain or role.keeps_records or not role.is_writable:
@@ -48,7 +49,8 @@ def restore_batches(
     batches = list(map(bytes, exchange.parts))
     headers = list(map(_checked, batches))
     partition.step()  # the log's end then includes all that was proposed
-    end, restored = int(partition.log.end_offset), _restored_to(partition)
+    end = int(partition.log.end_offset)
+    restored = _restored_to(partition)
     for batch, header in zip(batches, headers, strict=True):
         decision = partition.state.producers.decide(header)
         if header.base_offset < restored or decision.known or decision.error is not None:

@@ -30,8 +30,11 @@ OWN_ITEMS: Final = 4
 
 @dataclass(slots=True, eq=False)
 class FetchSession:
-    """A fetch session. epoch: that of its next request. call: the number of its waiting request; 0:
-    it has none."""
+    """A fetch session.
+
+    epoch: that of its next request.
+    call: the number of its waiting request; 0: it has none.
+    """
 
     client: Client
     number: int
@@ -116,7 +119,8 @@ class FetchSessions:
 
     def rest(self, session: FetchSession, now_ms: int) -> None:
         """Keep a session whose request is answered, at the cost of the oldest ones."""
-        session.call, session.idle_since_ms = 0, now_ms
+        session.call = 0
+        session.idle_since_ms = now_ms
         size = self._idle[session] = OWN_ITEMS + len(session.items)
         self._idle_items += size
         while self._idle_items > limits.FETCH_ITEMS_IDLE_MAX:

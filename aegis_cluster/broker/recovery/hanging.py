@@ -54,12 +54,15 @@ class Hanging:
         env.parts.register(jobs=[(EVERY_MS, self.look), (RETRY_MS, self._retry)])
 
     def _retry(self) -> None:
-        retries, self._retries = self._retries, []
+        retries = self._retries
+        self._retries = []
         for retry in retries:
             retry()
 
     def look(self) -> None:
-        env, before, self._open = self._env, self._open, {}
+        env = self._env
+        before = self._open
+        self._open = {}
         if not any(recovery.lost_ms for recovery in env.table.recoveries.values()):
             return
         for log_id, partition in env.partitions.items():
@@ -99,7 +102,8 @@ class Hanging:
 
 
 def _open_in(partition: Partition) -> Open:
-    producers, fold = partition.state.producers, partition.state.fold
+    producers = partition.state.producers
+    fold = partition.state.fold
     epochs: dict[ProducerId, int] = {
         producer: epoch for producer, (epoch, _) in producers.open_transactions.items()
     }

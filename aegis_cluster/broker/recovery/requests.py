@@ -96,7 +96,8 @@ class RecoveryRequests:
     # ---- without a controller
 
     def _start(self, exchange: Exchange, request: RecoverLogs, start: NewStart) -> None:
-        env, me = self._env, self._env.context.me
+        env = self._env
+        me = self._env.context.me
         if self._is_starting:
             raise NotReady("This node is recovering the cluster's metadata already.")
         partition = env.partitions.get(METADATA_LOG)
@@ -141,7 +142,8 @@ class RecoveryRequests:
         return is_intact(partition) or (is_incomplete(partition) and self._env.has(partition))
 
     def _tick(self) -> None:
-        write, partition = self._once_durable, self._env.partitions.get(METADATA_LOG)
+        write = self._once_durable
+        partition = self._env.partitions.get(METADATA_LOG)
         if write and partition and not (partition.has_unfinished or partition.replica.has_effects):
             self._once_durable = None
             write()
@@ -175,13 +177,16 @@ class RecoveryRequests:
 
 
 def _snapshot(partition: Partition, table: MetadataTable, start: NewStart) -> Copied:
-    fold, me = MetadataFold(), partition.replica.me
+    fold = MetadataFold()
+    me = partition.replica.me
     fold.table = table
-    loader, blocks = partition.state.loader(), []
+    loader = partition.state.loader()
+    blocks = []
     for number, data in enumerate(PartitionState(fold).slices()):
         loader.add(data)
         blocks.append(encode_slice(METADATA_LOG, number, data))
-    index, offset = table.index, RecordOffset(table.index)
+    index = table.index
+    offset = RecordOffset(table.index)
     members = Membership.of([me], {*start.followers} - {me})
     point = index, start.term, partition.log.last_chain, offset
     marks = partition.time.marks_to(index)

@@ -37,7 +37,10 @@ POSITIONS_PER_LIST: Final = 10_000
 
 @dataclass(slots=True, eq=False)
 class Surveys:
-    """Answers the requests. is_ready: see `Survey`."""
+    """Answers the requests.
+
+    is_ready: see `Survey`.
+    """
 
     env: Environment
     is_ready: Callable[[], bool]
@@ -46,16 +49,19 @@ class Surveys:
         self.env.parts.register(handlers={AskSurvey: self._answer})
 
     def _answer(self, exchange: Exchange, request: AskSurvey) -> None:
-        env, packed = self.env, b""
+        env = self.env
+        packed = b""
         if request.with_table:
             table = whole_table(env).copy()
-            table.users, table.tokens = {}, {}
+            table.users = {}
+            table.tokens = {}
             packed = pack_body(list(table.slices()))
         highest: dict[LogId, int] = {}
         for partition in env.partitions.values() if request.with_positions else ():
             for log_id, offset in _positions(partition):
                 highest[log_id] = max(offset, highest.get(log_id, 0))
-        rows, size = list(highest.items()), POSITIONS_PER_LIST
+        rows = list(highest.items())
+        size = POSITIONS_PER_LIST
         exchange.reply(
             Survey(
                 node_to_fields(env.context.node_info),
@@ -91,7 +97,8 @@ def whole_table(env: Environment) -> MetadataTable:
 
 
 def _surveyed(env: Environment, partition: Partition) -> Surveyed:
-    replica, log = partition.replica, partition.log
+    replica = partition.replica
+    log = partition.log
     is_vacated = is_incomplete(partition) and log.last_index < log.first_index
     return Surveyed(
         *partition.name,
@@ -129,7 +136,8 @@ def _positions(partition: Partition) -> Iterator[tuple[LogId, int]]:
 
 def _with_tail(partition: Partition) -> Fold:
     """Return the table of one of the cluster's own logs as it is after its last frame."""
-    fold, log = partition.state.fold, partition.log
+    fold = partition.state.fold
+    log = partition.log
     assert fold is not None
     first = LogIndex(partition.applier.folded + 1)
     if first > log.last_index or partition.serving:

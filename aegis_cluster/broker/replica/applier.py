@@ -61,13 +61,18 @@ class Applier:
 
     def state_loaded(self, body: Body) -> None:
         """Note that the state is that of a snapshot now."""
-        self.loaded, self.time_ms = body.folded, body.time_ms
+        self.loaded = body.folded
+        self.time_ms = body.time_ms
         self._time.begin(body.time_ms, body.marks or ())
         self.timeline.load(body.timeline)
 
     def begin_after(self, index: LogIndex, offset: RecordOffset) -> None:
-        """Continue behind a snapshot. offset: the next one after its frame `index`."""
-        self.applied, self.high_watermark = index, offset
+        """Continue behind a snapshot.
+
+        offset: the next one after its frame `index`.
+        """
+        self.applied = index
+        self.high_watermark = offset
         self._unapplied.clear()
 
     def appended(self, frames: list[Framed], *, are_own: bool) -> None:
@@ -84,7 +89,8 @@ class Applier:
     def read_last_time(self) -> None:
         """Keep a new leader from dating frames before the last one, which may only be on disk.
         Raises `Corruption`."""
-        last, unapplied = self._log.last_index, self._unapplied
+        last = self._log.last_index
+        unapplied = self._unapplied
         if last > self.applied and not (unapplied and unapplied[-1].header.index == last):
             self._time.recovered(decode_header(self._log.read(last, last, 1).data).time_ms)
 
@@ -125,7 +131,9 @@ class Applier:
 
     def apply(self, framed: Framed) -> None:
         """Apply the frame that `take_next` has returned. After any error, the state is unusable."""
-        header, frame, state = framed.header, framed.data, self._state
+        header = framed.header
+        frame = framed.data
+        state = self._state
         is_new = header.index > self.loaded
         if header.time_ms > self.time_ms:
             self.time_ms = header.time_ms

@@ -62,7 +62,8 @@ class Campaigns:
             yield from [partition for partition in waiting if partition.is_internal]
             waiting = [partition for partition in waiting if not partition.is_internal]
         count = min(self._room, len(waiting))
-        start, self._next = self._next, self._next + count
+        start = self._next
+        self._next = self._next + count
         for number in range(start, start + count):
             yield waiting[number % len(waiting)]
 

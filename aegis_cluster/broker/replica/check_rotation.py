@@ -28,7 +28,10 @@ class CheckRotation:
         self._share = 0
 
     def due(self, *, everyone: bool = False, also: Iterable[LogId] = ()) -> list[Partition]:
-        """Return the replicas of the next share. also: those that cannot wait for theirs."""
+        """Return the replicas of the next share.
+
+        also: those that cannot wait for theirs.
+        """
         partitions = self._partitions
         if everyone or len(partitions) < REPLICAS_PER_CHECK:
             self._left = []

@@ -84,7 +84,8 @@ class Frames:
 
     def follow_log(self, *, was_cut: bool) -> None:
         """Continue at the log's end, after it was truncated or replaced."""
-        self.chain, self._chain_is_unproved = self._log.last_chain, was_cut
+        self.chain = self._log.last_chain
+        self._chain_is_unproved = was_cut
         self._next_offset = self._log.end_offset
 
     def propose_batch(self, entry: Entry, batch: bytes, offsets: int, annotation: bytes) -> Stamp:
@@ -99,19 +100,25 @@ class Frames:
         `CorruptRecord`."""
         # The chain is only known if our log ends with the frame before these. If it has another
         # frame at that index, the core refuses the request, and the log is corrected.
-        log, entries, reached, position = self._log, [], message.prev_index, 0
+        log = self._log
+        entries = []
+        reached = message.prev_index
+        position = 0
         chain = (
             self.chain if reached == log.end.index and message.prev_term == log.end.term else None
         )
         while position < len(frames):
             header = check_received(log.log_id, frames, position, reached + 1, chain)
-            index, end = header.index, position + header.size
+            index = header.index
+            end = position + header.size
             framed = self.received[index] = Framed(header, bytes(frames[position:end]))
             members = None if header.kind is DATA else _membership_in(framed)
             entries.append(
                 Entry(index, header.term, header.kind, header.size, members, index - reached - 1)
             )
-            chain, reached, position = header.chain, index, end
+            chain = header.chain
+            reached = index
+            position = end
         return replace(message, last_index=reached, entries=tuple(entries))
 
     def are_whole(self, message: AppendRequest, frames: Part) -> bool:
@@ -169,7 +176,8 @@ class Frames:
         is_known = kind in (FrameKind.NOOP, FrameKind.MEMBERSHIP) or proposal is not None
         invariant(is_known, "a proposal was lost", kind=kind)
         content = proposal if isinstance(proposal, Annotated) else Annotated(proposal or b"", b"")
-        time_ms, payload = self._time.now(), content.payload
+        time_ms = self._time.now()
+        payload = content.payload
         if kind is FrameKind.NOOP:
             time_ms, payload = self._time.set(entry.index)
         if entry.membership is not None:

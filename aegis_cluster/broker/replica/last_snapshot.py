@@ -19,7 +19,10 @@ no partition is served until all have done so."""
 
 
 class LastSnapshot:
-    """A replica's last snapshot. is_internal: whether the log is one of the cluster's own."""
+    """A replica's last snapshot.
+
+    is_internal: whether the log is one of the cluster's own.
+    """
 
     def __init__(self, *, is_internal: bool) -> None:
         self._is_internal = is_internal
@@ -34,7 +37,9 @@ class LastSnapshot:
         """The size of the frames that were applied after it."""
 
     def move_to(self, index: LogIndex, offset: RecordOffset, folded: LogIndex) -> None:
-        self.index, self.offset, self.folded = index, offset, max(index, folded)
+        self.folded = max(index, folded)
+        self.index = index
+        self.offset = offset
         self.bytes_since = 0
 
     def is_due(self, applied: LogIndex) -> bool:

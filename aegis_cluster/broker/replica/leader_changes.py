@@ -55,7 +55,10 @@ class LeaderChanges:
     def ended(
         self, name: TopicPartition, replica: Replica, leadership: Leadership, handover: str
     ) -> None:
-        """Note that a replica no longer leads. handover: the reason for its last handover."""
+        """Note that a replica no longer leads.
+
+        handover: the reason for its last handover.
+        """
         if leadership.has_handed_over:
             why = f"it has handed over, because {handover}"
         elif leadership.has_lost_majority:

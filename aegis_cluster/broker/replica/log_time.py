@@ -100,8 +100,10 @@ class LogTime:
 
     def set(self, at: LogIndex) -> tuple[int, bytes]:
         """Set the clock to the time of day, and return the append time and payload of its frame."""
-        clocks, wall_ms = self._clock.even_clocks(), self._clock.wall_ms()
-        lived_ms, known_ms = self.now(), self._lived_to(clocks)
+        clocks = self._clock.even_clocks()
+        wall_ms = self._clock.wall_ms()
+        lived_ms = self.now()
+        known_ms = self._lived_to(clocks)
         # A follower's clock is behind by the time that the last frame took to reach it.
         if not self._has_watched or known_ms - lived_ms < OFF_MS:
             lived_ms = max(lived_ms, known_ms)
@@ -139,7 +141,8 @@ class LogTime:
             self._run_from(time_ms)
 
     def _run_from(self, time_ms: int) -> None:
-        self._set_to_ms, self._set_at_ms = time_ms, self._clock.steady_ms()
+        self._set_at_ms = self._clock.steady_ms()
+        self._set_to_ms = time_ms
         self._is_ahead = False
 
     def read(self, at: LogIndex, time_ms: int, payload: bytes) -> None:
@@ -170,7 +173,10 @@ class LogTime:
         return [[*mark[:3], dict(mark.clocks)] for mark in self._marks if mark.at <= last]
 
     def begin(self, time_ms: int, marks: Iterable[Any]) -> None:
-        """Start from a snapshot. time_ms: the append time of its last frame."""
+        """Start from a snapshot.
+
+        time_ms: the append time of its last frame.
+        """
         self._marks = [Mark(*values[:4]) for values in marks]
         self._has_watched = False
         self._run_from(time_ms)

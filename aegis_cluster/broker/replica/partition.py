@@ -299,7 +299,9 @@ class Partition:
         self._manager.due(self)
 
     def receive(self, sender: Member, message: RaftMessage, frames: Part | None) -> None:
-        """Handle one Raft message. frames: the bytes that came with an `AppendRequest`.
+        """Handle one Raft message.
+
+        frames: the bytes that came with an `AppendRequest`.
 
         Raises `PeerViolation` if the frames are damaged or do not belong to the request.
         """
@@ -410,7 +412,8 @@ class Partition:
 
     def take_state(self, copied: Copied) -> None:
         """Replace the state by a later one. The log stays, and gets its frames as usual."""
-        package, before = copied.package, self.settled
+        package = copied.package
+        before = self.settled
         if self.leads or package.folded <= self.applier.folded:
             return
         copied.loader.finish()
@@ -420,7 +423,8 @@ class Partition:
 
     def _forget_terms(self) -> None:
         """Cut Raft's log where all members have it. A new one is then offered a snapshot."""
-        held, replica = self.state.settled.committed.held, self.replica
+        held = self.state.settled.committed.held
+        replica = self.replica
         if replica.log.first_index <= held <= min(self.applied, replica.commit_hint):
             replica.compact(held)
             self.log.forget_terms(held)
@@ -430,7 +434,10 @@ class Partition:
         self._manager.want_snapshot(self)
 
     def tick(self, is_patient: bool = False) -> None:
-        """Run one tick of the shard's clock. is_patient: see `Replica.tick`."""
+        """Run one tick of the shard's clock.
+
+        is_patient: see `Replica.tick`.
+        """
         if self._frames.proposed:
             self.step()
         if self._offers.open:
@@ -494,7 +501,7 @@ class Partition:
         lost.
 
         own: the caller has appended this entry, so `otherwise` gets `OutcomeUnknown`. Other callers
-        have changed nothing yet, and get `NotLeader`.
+            have changed nothing yet, and get `NotLeader`.
         """
         if index <= self.applier.applied:
             then()
@@ -534,8 +541,10 @@ class Partition:
         self._manager.due(self)
 
     def take_over(self, term: Term, batches: Sequence[tuple[bytes, int]]) -> None:
-        """Lead as the only voter; see `Replica.take_over`. batches: the first ones of the term,
-        each with its number of offsets."""
+        """Lead as the only voter; see `Replica.take_over`.
+
+        batches: the first ones of the term, each with its number of offsets.
+        """
         self.step()
         replica = self.replica
         alone = Membership.of([replica.me])
@@ -561,7 +570,8 @@ class Partition:
 
     def set_log_start(self, offset: RecordOffset) -> LogIndex:
         """Propose that the log starts at `offset`. Raises `NotLeader`, `Throttled`."""
-        payload, note = pack_body(offset), self._start_note(offset)
+        payload = pack_body(offset)
+        note = self._start_note(offset)
         size = FRAME_HEADER_BYTES + len(note) + len(payload)
         entry = self.replica.propose(FrameKind.LOG_START, size)
         self._frames.proposed[entry.index, entry.term] = Annotated(payload, note)
@@ -601,14 +611,18 @@ class Partition:
 
     def round_done(self, number: int) -> None:
         """Finish the effects that waited for the rounds up to `number`, which are on disk now."""
-        self.rounds_done, unfinished = number, self._unfinished
+        unfinished = self._unfinished
+        self.rounds_done = number
         while unfinished and unfinished[0][1] <= number:
             self._finish(unfinished.popleft()[0])
         if self.replica.commit_index - self.applier.applied >= FOLLOWER_APPLIES_FRAMES:
             self._manager.apply_soon(self)
 
     def step_aside(self, to: Member | None = None, why: str = "it was asked to") -> None:
-        """Hand leadership to a voter, by default the most advanced one. why: for the log."""
+        """Hand leadership to a voter, by default the most advanced one.
+
+        why: for the log.
+        """
         if self.leads and not self.replica.transferring:
             self._handover = why
             with suppress(Refused):
@@ -657,7 +671,10 @@ class Partition:
         if effects.install is not None:
             self._install(effects.install)
         if effects.truncate_from is not None and not self._truncate(effects.truncate_from):
-            effects.truncate_from, effects.append, effects.send, effects.reply = None, (), (), ()
+            effects.truncate_from = None
+            effects.append = ()
+            effects.send = ()
+            effects.reply = ()
             effects.needs_disk = effects.durable is not None or effects.install is not None
         if effects.append:
             frames = self._frames.take(effects.append, self.replica.term)
@@ -667,7 +684,8 @@ class Partition:
 
     def _finish(self, effects: Effects) -> None:
         """Send the messages that waited for the disk, and tell the core what is durable."""
-        replica, log = self.replica, self.log
+        replica = self.replica
+        log = self.log
         if effects.durable is not None:
             self.sending.send_all(effects.send)
         if effects.reply:
@@ -717,7 +735,8 @@ class Partition:
 
     def capture(self) -> tuple[Package, Iterator[bytes]]:
         """Return the start of this log and its current state, which later frames do not change."""
-        begin, folded = self.log.begin, self.applier.folded
+        begin = self.log.begin
+        folded = self.applier.folded
         package = Package(
             begin.index,
             begin.term,
@@ -739,7 +758,8 @@ class Partition:
         if self._copied is None or self._copied[0].package.index != install.index:
             raise InvariantBroken("a snapshot is installed with its state", at=install.index)
         copied, ticket = self._copied
-        package, self._copied = copied.package, None
+        package = copied.package
+        self._copied = None
         self._store.snapshots.install(ticket)
         copied.loader.finish()
         self._begin_after(package.index, package.next_offset, package.body(rebuilding=False))
@@ -812,7 +832,8 @@ class Partition:
 
     def _apply(self, framed: Framed) -> bool:
         """Apply a frame. If that fails, stop this partition and return False."""
-        header, settled = framed.header, self.state.settled.committed
+        header = framed.header
+        settled = self.state.settled.committed
         try:
             self.applier.apply(framed)
         except Exception as error:  # noqa: BLE001 - one bad log must not end the shard

@@ -129,10 +129,11 @@ class ProducerTable:
     """The producers of one partition.
 
     Leaders call `decide` and `appended`, and every replica calls `apply`.
+
+    producers_max: the limit; None means `PRODUCERS_MAX`.
     """
 
     def __init__(self, producers_max: int | None = None) -> None:
-        """producers_max: the limit; None means `PRODUCERS_MAX`."""
         self._producers_max = producers_max or PRODUCERS_MAX
         self.applied_states: OrderedDict[ProducerId, ProducerState] = OrderedDict()
         self._overlay: dict[ProducerId, ProducerState] = {}
@@ -459,7 +460,8 @@ def _end(state: ProducerState, epoch: int, serial: int) -> None:
     """Apply a marker, which ends the open transaction and, without a serial, its epoch."""
     if epoch > state.epoch or not serial:
         state.batches.clear()
-    state.epoch, state.serial = epoch, serial
+    state.epoch = epoch
+    state.serial = serial
     state.open_since = None
 
 

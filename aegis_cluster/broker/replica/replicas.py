@@ -141,7 +141,9 @@ class ReplicaManager:
         self.on_advance(partition)  # answers the fetches that wait for its data
 
     def _open(self, recovered: RecoveredLog) -> Partition:
-        entry, snapshot, damage = recovered.entry, recovered.snapshot, recovered.log.damage
+        entry = recovered.entry
+        snapshot = recovered.snapshot
+        damage = recovered.log.damage
         body = None if snapshot is None else body_from_values(snapshot.body)
         first = Membership.of(entry.voters or (UNKNOWN,))
         start, changes = recovered_membership(recovered, first, body)
@@ -184,7 +186,8 @@ class ReplicaManager:
         changes: Sequence[tuple[LogIndex, Membership]],
         damaged: bool,
     ) -> Replica:
-        stored, snapshot = recovered.log, recovered.snapshot
+        stored = recovered.log
+        snapshot = recovered.snapshot
         is_users = not is_internal_topic(recovered.entry.topic)
         return Replica(
             new_config(
@@ -234,7 +237,10 @@ class ReplicaManager:
         return not self._awake
 
     def tick(self, is_patient: bool = False) -> None:
-        """Run one Raft tick for every replica that is not quiet. is_patient: see `Replica.tick`."""
+        """Run one Raft tick for every replica that is not quiet.
+
+        is_patient: see `Replica.tick`.
+        """
         self._is_patient = is_patient
         self.changes.flush()
         self._ticks += 1
@@ -244,7 +250,8 @@ class ReplicaManager:
             self._awake = {
                 partition.log_id: partition for partition in self._rotation.due(also=self._awake)
             }
-        quiet, waiting = [], []
+        quiet = []
+        waiting = []
         for log_id, partition in self._awake.items():
             replica = partition.replica
             if replica.quiet or (replica.damaged and replica.leader is None):
@@ -266,7 +273,8 @@ class ReplicaManager:
     def turn(self, now_ms: int) -> None:
         """Process the replicas that are due, and those that become due by that."""
         if self._deferred and not self._is_held:
-            deferred, self._deferred = self._deferred, {}
+            deferred = self._deferred
+            self._deferred = {}
             for partition in deferred.values():
                 partition.apply_committed()
         if self.hurry.due_ms is not None and self.hurry.due_ms <= now_ms:
@@ -274,7 +282,8 @@ class ReplicaManager:
                 partition.replica.hurry()
                 self.due(partition)
         while self._due:
-            due, self._due = self._due, {}
+            due = self._due
+            self._due = {}
             for log_id, partition in due.items():
                 # A step of `__cluster/0` may have removed the replicas of a deleted topic.
                 if self.partitions.get(log_id) is partition:
@@ -308,7 +317,8 @@ class ReplicaManager:
         if written is None and left:
             return None
         number = self._round_number
-        members, self._waiting = self._waiting, {}
+        members = self._waiting
+        self._waiting = {}
         for log_id in left:
             if log_id in members:
                 self._waiting[log_id] = members.pop(log_id)

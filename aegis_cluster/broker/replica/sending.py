@@ -43,7 +43,8 @@ class Sending:
 
     def send_all(self, envelopes: tuple[Envelope, ...]) -> None:
         for envelope in envelopes:
-            to, message = envelope.to, envelope.message
+            to = envelope.to
+            message = envelope.message
             if not isinstance(message, AppendRequest) or message.last_index <= message.prev_index:
                 self._send(self._log_id, to, message, None)
             elif self._replica.membership.learners and self.is_paced(to, message.prev_index + 1):
@@ -80,7 +81,8 @@ class Sending:
 
     def _send_append(self, to: Member, message: AppendRequest) -> None:
         """Send an append request with its frames, from memory or, later, from disk."""
-        first, last = LogIndex(message.prev_index + 1), message.last_index
+        first = LogIndex(message.prev_index + 1)
+        last = message.last_index
         if first <= self._log.begin.index:
             return  # just deleted after a snapshot; the core asks again
         cached = self._log.read_cached(first, last, RAFT_APPEND_BYTES_MAX)
@@ -92,7 +94,8 @@ class Sending:
             self._send_from_disk(to, message)
 
     def _send_from_disk(self, to: Member, message: AppendRequest) -> None:
-        first, last = LogIndex(message.prev_index + 1), message.last_index
+        first = LogIndex(message.prev_index + 1)
+        last = message.last_index
 
         def done(result: ReadResult | None) -> None:
             # After a change of term, the log may have been cut while the thread was reading it.

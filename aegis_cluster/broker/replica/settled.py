@@ -57,9 +57,11 @@ class Settled(NamedTuple):
 
     def timed(self, last_tombstone: int | None, time: LogTime, kept_ms: int) -> Settled:
         """Return it with the time of new tombstones begun, and that of old ones ended."""
-        waiting, expired_to = self.waiting, self.expired_to
+        waiting = self.waiting
+        expired_to = self.expired_to
         while waiting and time.age(waiting[0][1]) >= kept_ms:
-            expired_to, waiting = waiting[0][0], waiting[1:]
+            expired_to = waiting[0][0]
+            waiting = waiting[1:]
         counted_to = waiting[-1][0] if waiting else expired_to
         has_new = last_tombstone is not None and counted_to <= last_tombstone
         is_due = not waiting or time.age(waiting[-1][1]) >= kept_ms // STEPS

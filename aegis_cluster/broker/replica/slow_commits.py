@@ -40,7 +40,8 @@ class SlowCommits:
 
     def follow(self, partition: Partition, now_ms: int) -> None:
         """Watch a leader as long as its newest entries were sent only to a bare majority."""
-        replica, commits = partition.replica, self._commits
+        replica = partition.replica
+        commits = self._commits
         if partition.log_id in commits:
             if replica.commit_index < commits[partition.log_id].index:
                 return

@@ -96,14 +96,17 @@ class SnapshotMaker:
             making.blocks.append(encode_slice(making.partition.log_id, number, data))
             return
         making.is_written = True
-        store, ticket, blocks = self._store, making.ticket, making.blocks
+        store = self._store
+        ticket = making.ticket
+        blocks = making.blocks
         self._read_later(
             lambda: store.snapshots.write(ticket, blocks),
             lambda has_room: self._written(making, now_ms, has_room=has_room),
         )
 
     def _written(self, making: _Making, now_ms: int, *, has_room: bool) -> None:
-        store, ticket = self._store, making.ticket
+        store = self._store
+        ticket = making.ticket
         if not has_room:
             self._not_before_ms[ticket.log_id] = now_ms + AGAIN_MS
         if not has_room or not store.snapshots.put(ticket):
@@ -113,7 +116,8 @@ class SnapshotMaker:
 
     def _saved(self, making: _Making) -> None:
         self._making = None
-        partition, last = making.partition, making.partition.snapshot
+        partition = making.partition
+        last = making.partition.snapshot
         if not partition.integrity.is_usable:
             return  # its log was removed or replaced in the meantime
         last.size_bytes = sum(map(len, making.blocks))
@@ -124,7 +128,8 @@ class SnapshotMaker:
 
 def _may_snapshot(partition: Partition) -> bool:
     """Whether the current state can be saved: the log on our own disk must reach as far."""
-    log, durable = partition.log, partition.replica.durable_index
+    log = partition.log
+    durable = partition.replica.durable_index
     return (
         partition.applier.folded > 0
         and log.begin.index <= partition.applied <= min(durable, log.durable_index)

@@ -158,12 +158,13 @@ def recovered_membership(
     """Return the membership at a replica's start, and the later changes in its log.
 
     first: the membership before the first frame that the log ever had. With a snapshot, the
-    membership at its index is used instead, because everything below is committed and never
-    truncated.
+        membership at its index is used instead, because everything below is committed and never
+        truncated.
     """
     start = recovered.log.begin.index
     if body is not None and recovered.snapshot is not None:
-        first, start = body.membership, recovered.snapshot.at
+        first = body.membership
+        start = recovered.snapshot.at
     changes: list[tuple[LogIndex, Membership]] = []
     for index, payload in recovered.log.memberships:
         membership = membership_from_fields(decode_fields(payload))

@@ -34,11 +34,13 @@ FOLD: Final = "fold"
 
 
 class PartitionState:
-    """The whole state of one partition: its producers and the state machines of services."""
+    """The whole state of one partition: its producers and the state machines of services.
+
+    fold: applies the records of the cluster's own topics.
+    noted: apply the annotations of frames, by their names in a snapshot.
+    """
 
     def __init__(self, fold: Fold | None = None, noted: Mapping[str, Fold] | None = None) -> None:
-        """fold: applies the records of the cluster's own topics.
-        noted: apply the annotations of frames, by their names in a snapshot."""
         self.producers = ProducerTable()
         self.fold = fold
         self.settled = SettledFold(self.producers)

@@ -66,14 +66,16 @@ class Timeline:
 
     def find_removed_end(self, log: PartitionLog, producers: ProducerTable, start: int) -> int:
         """The same for a new start. Raises `Corruption`."""
-        end, size = start, 0
+        end = start
+        size = 0
         for _ in range(LOOK_BACK_FRAMES):
             if end <= log.log_start_offset:
                 return min(end, self.removed_end(log.log_start_offset))
             found = batch_before(log, end)
             if found is None or size > LOOK_BACK_BYTES or _had_records(*found, producers):
                 break
-            end, size = found[1].base_offset, size + found[0].size
+            end = found[1].base_offset
+            size = size + found[0].size
         return end
 
     def to_values(self) -> list[Any]:
@@ -83,7 +85,8 @@ class Timeline:
         """Start from a snapshot. Those of releases up to 0.3 have no values."""
         self.tail = (0, 0)
         spans, first, end = values or [[], 0, 0]
-        self._spans, self._empty = [TermSpan(*span) for span in spans], (first, end)
+        self._spans = [TermSpan(*span) for span in spans]
+        self._empty = (first, end)
         self._term = self._spans[-1].term if spans else -1
         self._last_ms = self._spans[-1].last_ms if spans else 0
 

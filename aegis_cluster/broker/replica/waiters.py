@@ -17,8 +17,10 @@ if TYPE_CHECKING:
 
 
 class Waiter(Value):
-    """A waiting callback. own: it has appended the entry, whose outcome is unknown if leadership is
-    lost."""
+    """A waiting callback.
+
+    own: it has appended the entry, whose outcome is unknown if leadership is lost.
+    """
 
     then: Callable[[], None]
     otherwise: Callable[[AegisError], None]
@@ -66,5 +68,7 @@ class Waiters:
         for index in sorted(self._commits):
             waiters += self._commits[index]
         waiters += self._reads.values()
-        self._commits, self.syncs, self._reads = {}, deque(), {}
+        self._commits = {}
+        self.syncs = deque()
+        self._reads = {}
         return waiters

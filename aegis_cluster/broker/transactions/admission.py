@@ -54,7 +54,8 @@ class Admission:
 
         joins: the partition is added to the transaction by this (KIP-890, part 2).
         """
-        producer, epoch = ProducerId(batch.producer_id), batch.producer_epoch
+        producer = ProducerId(batch.producer_id)
+        epoch = batch.producer_epoch
         key = (partition.log_id, producer, epoch, name)
         if key in self._waiting:
             self._waiting[key].append(go)
@@ -79,7 +80,9 @@ class Admission:
     def _ask(
         self, partition: Partition, name: str | None, batch: BatchHeader, joins: bool, done: Go
     ) -> None:
-        env, producer, epoch = self._env, ProducerId(batch.producer_id), batch.producer_epoch
+        env = self._env
+        producer = ProducerId(batch.producer_id)
+        epoch = batch.producer_epoch
         if name is None:
             done(InvalidBatch("A transaction's batch comes with its transactional id."))
             return

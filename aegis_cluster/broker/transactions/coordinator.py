@@ -71,7 +71,11 @@ class _Waiting:
 
 
 class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
-    """The transactional ids of one partition, for one term of its leadership."""
+    """The transactional ids of one partition, for one term of its leadership.
+
+    producers_are_dead: the producers of all transactions in the log have ended, but for those that
+        keep their epoch: they are other programs, and may come back.
+    """
 
     def __init__(
         self,
@@ -83,8 +87,6 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         producers_are_dead: bool = False,
         recoveries: Callable[[], Mapping[LogId, Recovery]] = dict,
     ) -> None:
-        """producers_are_dead: the producers of all transactions in the log have ended, but for
-        those that keep their epoch: they are other programs, and may come back."""
         super().__init__(partition, partition.state.of(TransactionFold), now_ms)
         self._sender = sender
         self._fresh_id = fresh_id
@@ -117,7 +119,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         self, exchange: Exchange, request: BeginProducer, deadline_ms: int | None = None
     ) -> None:
         """Reply [producer id, epoch] once the previous producer's transaction has ended."""
-        name, deadline_ms = request.key, deadline_ms or self._now_ms + exchange.wait_ms
+        name = request.key
+        deadline_ms = deadline_ms or self._now_ms + exchange.wait_ms
         try:
             txn = self._owned(name)
             commands = decisions.begin(txn, request, self._fresh_id)
@@ -143,7 +146,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
     ) -> None:
         """Reply once all these logs have joined the transaction: [serial] to a log that verifies
         it, and [] to a producer."""
-        name, deadline_ms = request.key, deadline_ms or self._now_ms + exchange.wait_ms
+        name = request.key
+        deadline_ms = deadline_ms or self._now_ms + exchange.wait_ms
         try:
             commands = decisions.join(name, self._owned(name), request.identity, participants)
             self._append(name, commands)
@@ -165,12 +169,11 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         The decision may be an earlier and different one. Epoch -1 means that another producer has
         taken over.
         """
-        name, identity = request.key, request.identity
+        name = request.key
+        identity = request.identity
         self._append(name, self._lost(name, self.fold.get(name)))
-        txn, serial = (
-            self.fold.get(name),
-            request.serial if isinstance(request.serial, int) else None,
-        )
+        txn = self.fold.get(name)
+        serial = request.serial if isinstance(request.serial, int) else None
         end = (
             decisions.end_epoch
             if request.raises_epoch is True
@@ -247,7 +250,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 
     def _lost(self, name: str, txn: Transaction | None) -> list[TransactionCommand]:
         """Return the commands that abort a transaction which a recovery may have cut."""
-        recoveries, partition = self._recoveries(), self.partition
+        recoveries = self._recoveries()
+        partition = self.partition
         if txn is None or not recoveries:
             return []
         if not recovered.must_abort(txn, partition.log_id, recoveries, partition.time.now()):

@@ -64,8 +64,11 @@ def begin(
     or has already used the identity that the first request returned. The same holds for a producer
     that continues (`known`: its last identity) after another has taken over.
     """
-    name, token, known = request.key, request.token, request.known
-    timeout_ms, client = request.timeout_ms, request.client
+    name = request.key
+    token = request.token
+    known = request.known
+    timeout_ms = request.timeout_ms
+    client = request.client
     keeps_epoch = request.keeps_epoch is True
     kind = BeginKeeping if keeps_epoch else Begin
     if txn is None:
@@ -122,6 +125,7 @@ def end(
     """End the producer's transaction, or return the earlier decision on it, which is final.
 
     serial: which one it is, if the producer keeps its epoch.
+
     Raises `ProducerFenced`, `NoOpenTransaction`.
     """
     if txn is not None and serial is not None:

@@ -172,7 +172,8 @@ def _page(
     request: messages.ListTransactions,
     sees: Callable[[str], bool],
 ) -> list[Any]:
-    transactions, age = coordinator.fold.table.transactions, coordinator.partition.time.age
+    transactions = coordinator.fold.table.transactions
+    age = coordinator.partition.time.age
     names = sorted(name for name in transactions if name > request.after and sees(name))
     listed = [transactions[name] for name in names[: request.count]]
     rows = [

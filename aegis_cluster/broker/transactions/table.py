@@ -43,7 +43,10 @@ SLICE_ROWS = 100
 
 
 class EndedTransaction(NamedTuple):
-    """The outcome of one transaction. time_ms: the time of the decision."""
+    """The outcome of one transaction.
+
+    time_ms: the time of the decision.
+    """
 
     producer: ProducerId
     epoch: int
@@ -90,7 +93,10 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
         return self.outcomes[-1].committed if self.outcomes and self.serial != 0 else None
 
     def marker(self, term: int) -> Marker:
-        """Return the marker of a decided transaction. term: that of its coordinator."""
+        """Return the marker of a decided transaction.
+
+        term: that of its coordinator.
+        """
         serial = (self.serial or 0) if self.follower == self.identity else 0
         epoch = self.identity.epoch + (0 if serial else 1)
         return Marker(self.identity.producer, epoch, self.phase is Phase.COMMITTING, term, serial)
@@ -118,7 +124,10 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
 def moved(
     before: Transaction | None, command: TransactionCommand, time_ms: int
 ) -> Transaction | None:
-    """Return a transactional id after one command. time_ms: the append time of its frame."""
+    """Return a transactional id after one command.
+
+    time_ms: the append time of its frame.
+    """
     if isinstance(command, Forget):
         return None
     if isinstance(command, Begin):
@@ -198,7 +207,10 @@ class TransactionTable:
         return state
 
     def apply(self, command: TransactionCommand, time_ms: int) -> None:
-        """Apply one committed command. time_ms: the append time of its frame."""
+        """Apply one committed command.
+
+        time_ms: the append time of its frame.
+        """
         after = moved(self.transactions.get(command.name), command, time_ms)
         if after is None:
             self.transactions.pop(command.name, None)

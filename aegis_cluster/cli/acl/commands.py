@@ -78,7 +78,9 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
       aegis acl add --user shop --producer --topic orders
       aegis acl add --user billing --consumer --topic orders --group billing
     """
-    cluster, deadline, rules = engine.cluster, engine.deadline(None), list(by_rule(grants))
+    cluster = engine.cluster
+    deadline = engine.deadline(None)
+    rules = list(by_rule(grants))
     if not versions.may_write(versions.GRANTS, cluster.metadata.release):
         rules += dict.fromkeys(rule for grant in grants for rule in grant.former_rules())
     acls, own, recorded = await _read(cluster, user, deadline)
@@ -130,7 +132,8 @@ async def remove(
     """
     if everything and grants:
         raise click.UsageError("Give either --all, or the ACLs to remove.")
-    cluster, deadline = engine.cluster, engine.deadline(None)
+    cluster = engine.cluster
+    deadline = engine.deadline(None)
     acls, own, recorded = await _read(cluster, user, deadline)
     live = in_force(recorded, own)
     planned = Removal(sorted(own), {}, set()) if everything else removal(grants, live, own)

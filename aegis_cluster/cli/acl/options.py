@@ -189,7 +189,8 @@ def _presets(
     """Return a grant for each job and topic, so that topics can be removed one by one."""
     grants = []
     for job, given in jobs.items():
-        preset, value = sets.PRESETS[job], "" if given is True else given
+        preset = sets.PRESETS[job]
+        value = "" if given is True else given
         if job in ("processor", "connector") and not is_topic_name(value):
             raise click.UsageError(f"{value!r} is not the name of one application or feed.")
         if "topic" in preset.resources and "topic" not in named and not value:

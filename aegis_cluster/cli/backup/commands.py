@@ -177,7 +177,8 @@ def _remove(
             f"No space is freed while backup {number_of(name)} cannot be read, because any file"
             f" may belong to it. Remove it with `aegis backup delete {archive} {name}`."
         )
-    backups, freed = counted(len(plan.removed), "backup"), tables.size(plan.freed_bytes)
+    backups = counted(len(plan.removed), "backup")
+    freed = tables.size(plan.freed_bytes)
     lines = [f"removed {backups}, and freed {freed}"]
     if dry_run:
         lines = [

@@ -170,7 +170,9 @@ def _new_cluster(
             without_keys=options["without_keys"],
             progress=show,
         )
-    cluster_id, nodes, summary = restored.cluster_id, restored.nodes, restored.summary
+    cluster_id = restored.cluster_id
+    nodes = restored.nodes
+    summary = restored.summary
     note(*_about_security(restored, is_embedded=wanted is None))
     holder = "an embedded engine" if wanted is None else counted(nodes, "node")
     lines = [
@@ -266,7 +268,8 @@ async def _one_topic(
     from aegis_cluster.backup.restore.logs import SavedCluster
     from aegis_cluster.backup.restore.topic import TopicRestore
 
-    name, timeout = options["name"] or source, options["timeout_ms"] / 1000
+    name = options["name"] or source
+    timeout = options["timeout_ms"] / 1000
     async with connect(options["bootstrap"], timeout) as engine:
         try:
             backup = await asyncio.to_thread(_chosen, archive, options)

@@ -27,8 +27,12 @@ MAKE_ROOM: Final = "Delete topics, shorten their retention, or make the disk lar
 
 
 class Check(NamedTuple):
-    """The result of a check. area: limits, clock, disk, ports or doors. code: for scripts. do:
-    empty if all is well."""
+    """The result of a check.
+
+    area: limits, clock, disk, ports or doors.
+    code: for scripts.
+    do: empty if all is well.
+    """
 
     area: str
     level: Level
@@ -38,7 +42,10 @@ class Check(NamedTuple):
 
 
 def judge(facts: Facts, replicas: int) -> Iterator[Check]:
-    """Check the facts of a node. replicas: the most that one shard has."""
+    """Check the facts of a node.
+
+    replicas: the most that one shard has.
+    """
     yield from _limits(facts, replicas)
     yield from _memory(facts)
     if facts["is_clock_synchronised"]:
@@ -56,7 +63,8 @@ def judge(facts: Facts, replicas: int) -> Iterator[Check]:
 
 
 def _limits(facts: Facts, replicas: int) -> Iterator[Check]:
-    limit, needed = facts["open_files_limit"], replicas + OTHER_FILES
+    limit = facts["open_files_limit"]
+    needed = replicas + OTHER_FILES
     advised = max(FILES_ADVISED, 2 * needed)
     what = f"A shard may open {limit:,} files, and needs {needed:,} and two for each client."
     if limit >= advised:
@@ -122,7 +130,8 @@ def _listeners(facts: Facts) -> Iterator[Check]:
 
 
 def _listener(listener: Facts) -> Check:
-    kind, at = listener["kind"], HostPort(listener["host"], listener["port"])
+    kind = listener["kind"]
+    at = HostPort(listener["host"], listener["port"])
     name = {"native": "Its own protocol", "kafka": "Kafka's protocol"}.get(kind, "HTTP")
     if listener["is_local"] and (url := listener.get("public_url")):
         what = f"A proxy offers HTTP at {at} as {url}."
@@ -159,8 +168,10 @@ def _listener(listener: Facts) -> Check:
 
 
 def skew(ahead_ms: int) -> Check:
-    """Check a node's clock. ahead_ms: how far a node's clock is at least ahead of this
-    machine's."""
+    """Check a node's clock.
+
+    ahead_ms: how far a node's clock is at least ahead of this machine's.
+    """
     if abs(ahead_ms) < SKEW_WARNING_MS:
         return Check("clock", "ok", "clock_agrees", "The clock agrees with this machine's.")
     side = "ahead of" if ahead_ms > 0 else "behind"

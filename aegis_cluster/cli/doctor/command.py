@@ -68,7 +68,8 @@ def doctor(
     else:
         checks = _of_path((path or Path.cwd()).absolute(), timeout_ms / 1000)
     levels = [check.level for its_checks in checks.values() for check in its_checks]
-    problems, warnings = levels.count("problem"), levels.count("warning")
+    problems = levels.count("problem")
+    warnings = levels.count("warning")
     if as_json:
         rows = [{"node": name, **check._asdict()} for name, its in checks.items() for check in its]
         write_json({"problems": problems, "warnings": warnings, "checks": rows})
@@ -106,7 +107,8 @@ async def _of_cluster(bootstrap: str, timeout: float, **access: Unpack[Access]) 
     async with client_for(bootstrap, timeout, stale_ok=True, **access) as (cluster, deadline):
         await cluster.connect(deadline)
         infos = [info for _, info in sorted(cluster.metadata.nodes.items())]
-        what, do = "No node has joined yet.", "Start a majority of the nodes."
+        what = "No node has joined yet."
+        do = "Start a majority of the nodes."
         nobody = {"the cluster": [Check("ports", "problem", "no_nodes", what, do)]}
         return await check_nodes(cluster, infos, deadline) or nobody
 

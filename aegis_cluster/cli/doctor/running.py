@@ -58,7 +58,9 @@ class _Node:
         return any(other.node in shard.linked for shard in self.shards)
 
     async def ask(self) -> None:
-        cluster, info, routes = self._cluster, self.info, self._cluster.metadata.routes
+        cluster = self._cluster
+        info = self.info
+        routes = self._cluster.metadata.routes
         ways = (routes.control, routes.data)
         endpoints = [way(info, shard) for shard in range(info.shards) for way in ways]
         deadline = min(self._deadline, cluster.deadline(ANSWER_S))

@@ -41,7 +41,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """How this command reaches the cluster. like: a node whose keys and rules it may use."""
+    """How this command reaches the cluster.
+
+    like: a node whose keys and rules it may use.
+    """
 
     addresses: str
     cluster_id: str
@@ -49,7 +52,8 @@ class Cluster:
     seconds: float
 
     def _access(self) -> Access:
-        config, own = settings(), self.like.security
+        config = settings()
+        own = self.like.security
         keys = configured_links(config)
         if keys is None and own.gateway is not None and own.peers is not None:
             keys = load_client_keys(ClientKeys(own.gateway, own.peers))
@@ -118,11 +122,15 @@ class Cluster:
             }
 
     async def wait_for(self, name: str, *, is_limited: bool) -> None:
-        """Return when the node runs, has its share, and is in sync. is_limited: for `seconds`."""
+        """Return when the node runs, has its share, and is in sync.
+
+        is_limited: for `seconds`.
+        """
         async with self.client() as client:
             end = client.deadline(self.seconds) if is_limited else math.inf
             await moves.follow(client, partial(_has_share, name), MoveProgressReport(), end)
-            catching_up, tell_at = CatchingUp(name), client.now() + STUCK_S
+            catching_up = CatchingUp(name)
+            tell_at = client.now() + STUCK_S
             while client.now() < end:
                 missing = ["no node answers"]
                 with suppress(Unavailable):

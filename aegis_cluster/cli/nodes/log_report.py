@@ -93,7 +93,10 @@ def _segments(segments: list[dict[str, Any]]) -> None:
 
 
 def _offsets(start: int | None, end: int | None) -> str:
-    """The first and last offset. end: the one after the last."""
+    """The first and last offset.
+
+    end: the one after the last.
+    """
     if start is None or end is None or start == end:
         return "no offsets"
     return f"offsets {start} to {end - 1}"

@@ -57,7 +57,8 @@ async def _carry_out(
 ) -> tuple[Planned, Moves]:
     """Send a request, and return its plan and the last look at the cluster.
 
-    until: wait for this. begun: the sentence before the wait, in which `{}` is the plan's extent.
+    until: wait for this.
+    begun: the sentence before the wait, in which `{}` is the plan's extent.
     """
     from aegis_cluster.client.admin import moves
     from aegis_cluster.client.admin.status import client_for
@@ -138,7 +139,8 @@ async def _change(name: str, act: Act, *, dry_run: bool, wait: bool, **more: Any
         text = f"That is possible for {name}, which has never started. Nothing was changed."
         return _output(planned, moves, text, dry_run=True, node=name, state="joining", done=False)
     row = node_in(moves, name)
-    name, is_done = row.name, not dry_run and has_ended(moves)
+    name = row.name
+    is_done = not dry_run and has_ended(moves)
     follow = f"`aegis node {act} {name} --wait` follows it."
     if row.state == "removed":
         text = f"{name} is decommissioned. It exits automatically, and its data can be deleted."
@@ -242,7 +244,8 @@ async def rebalance(dry_run: bool, wait: bool, cancel: bool, rate: int) -> Outpu
     planned, moves = await _carry_out(
         Rebalance(cancel, dry_run, rate), until=is_balanced if wait else None, begun="Rebalancing"
     )
-    is_done, extent = not dry_run and is_balanced(moves), move_report.extent(planned)
+    is_done = not dry_run and is_balanced(moves)
+    extent = move_report.extent(planned)
     if dry_run:
         text = "Nothing was changed." if cancel else f"{extent.capitalize()}. Nothing was changed."
     elif cancel:

@@ -163,12 +163,14 @@ class MoveProgressReport:
             self._tell(look, now)
 
     def _tell(self, moves: Moves, now: float) -> None:
-        summary, left = _summary(moves), _left(moves)
+        summary = _summary(moves)
+        left = _left(moves)
         if self._first is None or left >= self._first[1]:
             self._first = now, left
         if now < self._tell_at or summary == self._told:
             return
-        self._tell_at, self._told = now + TELL_EVERY_S, summary
+        self._tell_at = now + TELL_EVERY_S
+        self._told = summary
         began, most = self._first
         if stuck := sum(bool(row.stuck) for row in moves.moves):
             summary += f"; {amount(stuck)} stuck, see `aegis cluster moves`"

@@ -160,7 +160,8 @@ def _add_here(
     from aegis_cluster.node.directory.adding import without_keys
 
     deadline = time.monotonic() + seconds
-    here, nodes = cluster_meant(None), load_nodes(Path.cwd())
+    here = cluster_meant(None)
+    nodes = load_nodes(Path.cwd())
     cluster = Cluster(*here, nodes[-1].config, seconds)
     number = _next_number(load_nodes(Path.cwd(), with_removed=True), asyncio.run(cluster.nodes()))
     change = added_node([n for n in nodes if n.config.node_id != number], number, options)

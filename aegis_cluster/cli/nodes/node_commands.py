@@ -159,7 +159,8 @@ def format_command(config_files: tuple[Path, ...], join: str | None) -> Output:
           --config nodes/node-3.toml
     """
     formatted = format_files(config_files, join)
-    values, lines = [], []
+    values = []
+    lines = []
     for config, made in formatted:
         values.append(
             {

@@ -30,8 +30,12 @@ from aegis_cluster.monitoring.explain.gather import metadata_topic
 def print_status(
     view: dict[str, Any], expected: Sequence[str], *, with_internal: bool, partitions: bool
 ) -> None:
-    """Print a `status`. expected: names of nodes that should be in it. with_internal: also the
-    internal topics that are well. partitions: a row for each."""
+    """Print a `status`.
+
+    expected: names of nodes that should be in it.
+    with_internal: also the internal topics that are well.
+    partitions: a row for each.
+    """
     topics = [t for t in view["topics"] if with_internal or trouble_of(t) or not t["internal"]]
     of_cluster = (*problems(view, expected), *_reduced(view), *_short_of_memory(view))
     troubles = "; ".join([*of_cluster, *troubled_consumers(view)])
@@ -104,7 +108,8 @@ def _is_stuck(node: dict[str, Any]) -> bool:
 
 
 def _out_of_reach(node: dict[str, Any], view: dict[str, Any]) -> str:
-    name, others = node["name"], f"{listed(node['reached_by'])} can"
+    name = node["name"]
+    others = f"{listed(node['reached_by'])} can"
     led = [p for p in _partitions(view).values() if is_led_elsewhere(p) and p["leader"] == name]
     if not led:
         return f"this machine cannot reach {name}, though {others}"
@@ -114,7 +119,8 @@ def _out_of_reach(node: dict[str, Any], view: dict[str, Any]) -> str:
 
 def _states(nodes: list[dict[str, Any]]) -> Iterator[str]:
     for node in nodes:
-        name, state = node["name"], node.get("state", "active")
+        name = node["name"]
+        state = node.get("state", "active")
         if state == "draining":
             yield f"{name} is drained until `aegis node undrain {name}`."
         elif state != "active":
@@ -140,12 +146,14 @@ def _lacks_controller(view: dict[str, Any]) -> bool:
 def _own_logs(view: dict[str, Any]) -> str:
     """Say where the cluster's own state is, and how many more nodes may fail."""
     own = view["metadata"]
-    voters, alive = own["replicas"], {node["name"] for node in view["nodes"] if node["alive"]}
+    voters = own["replicas"]
+    alive = {node["name"] for node in view["nodes"] if node["alive"]}
     where = f"{METADATA_TOPIC} is on {listed(voters, 7)}"
     if set(own["wanted"]) != set(voters):
         where += f" (soon on {listed(own['wanted'], 7)})"
     if own["leader"] is None:
-        needed, have = len(voters) // 2 + 1, len(alive.intersection(voters))
+        needed = len(voters) // 2 + 1
+        have = len(alive.intersection(voters))
         return f"{where}; a controller needs {needed} of them, and has {have}."
     logs = [
         own,
@@ -166,7 +174,10 @@ def _partitions(view: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str]:
-    """Find the problems of the cluster, the worst first. expected: see `print_status`."""
+    """Find the problems of the cluster, the worst first.
+
+    expected: see `print_status`.
+    """
     partitions = _partitions(view)
     known = {node["name"] for node in view["nodes"]}
     unstarted = view.get("unstarted", ())

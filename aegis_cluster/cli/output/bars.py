@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 class Bars:
-    """One bar for each name. unit: what is counted; "bytes" are shown with their rate."""
+    """One bar for each name.
+
+    unit: what is counted; "bytes" are shown with their rate.
+    """
 
     def __init__(self, unit: str) -> None:
         self._progress: Progress | None = None
@@ -71,7 +74,8 @@ class Meter:
     """
 
     def __init__(self, doing: str, unit: str) -> None:
-        self._doing, self._unit = visible(doing), unit
+        self._doing = visible(doing)
+        self._unit = unit
         self._is_terminal = sys.stderr.isatty()
         self._due = time.monotonic() + (1 if self._is_terminal else 10)
         self._width = 0

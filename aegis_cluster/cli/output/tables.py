@@ -31,7 +31,10 @@ class Red(str):
 
 
 def show(columns: Sequence[str], rows: Iterable[Sequence[object]], *, empty: str = "") -> None:
-    """Print a table. empty: a sentence that stands for a table without rows."""
+    """Print a table.
+
+    empty: a sentence that stands for a table without rows.
+    """
     table = [list(columns), *(list(map(_text, row)) for row in rows)]
     if len(table) == 1:
         if empty:
@@ -112,7 +115,10 @@ def size(value: int | None) -> str:
 
 
 def offsets(start: int | None, end: int | None) -> str:
-    """The first and the last offset of a log. end: the one after the last."""
+    """The first and the last offset of a log.
+
+    end: the one after the last.
+    """
     if start is None or end is None:
         return "-"
     return "none" if start >= end else f"{start} to {end - 1}"

@@ -42,13 +42,20 @@ def escape_unwritable() -> None:
 
 
 class Sentences:
-    """are_json: whether they are printed as the lines of a log in JSON, for its collector."""
+    """How a command prints its own sentences.
+
+    are_json: whether they are printed as the lines of a log in JSON, for its collector.
+    """
 
     are_json = False
 
 
 def say(*lines: str, colour: str | None = None, err: bool = False, level: str = "info") -> None:
-    """Print sentences for people. err: to standard error. level: for a log in JSON."""
+    """Print sentences for people.
+
+    err: to standard error.
+    level: for a log in JSON.
+    """
     if Sentences.are_json:
         fields = {"process": os.getpid(), "job": None, "source": "aegis"}
         write(*(json_line(time.time(), level, line, **fields) for line in lines), err=err)

@@ -38,9 +38,10 @@ def read_rows(
 ) -> Iterator[Row]:
     """The rows of a source in order. Raises `BadInput` at the first invalid one.
 
-    separator: of a CSV file; None to find it out. first: the line at which to start, or in a JSON
-    document the number of the value. The header is read in any case. columns: the names for a CSV
-    file without a header.
+    separator: of a CSV file; None to find it out.
+    first: the line at which to start, or in a JSON document the number of the value. The header is
+        read in any case.
+    columns: the names for a CSV file without a header.
     """
     form = decided(source, kind)
     if form in ("csv", "tsv"):

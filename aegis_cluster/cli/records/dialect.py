@@ -42,7 +42,9 @@ def dialect_of(
 ) -> tuple[Dialect, Iterator[Line]]:
     """The dialect, and all lines from the header on.
 
-    separator: None to find it out; `preferred` is tried first. Raises `BadInput`.
+    separator: None to find it out; `preferred` is tried first.
+
+    Raises `BadInput`.
     """
     sample = _first_rows(lines)
     if sample and (said := _SAID.fullmatch(text_of(sample[0]))):

@@ -34,8 +34,9 @@ def numbered(stream: Stream) -> Iterator[Line]:
 def from_line(lines: Iterator[Line], first: int, *, before: int = 0) -> Iterator[Line]:
     """Skip the lines before `first`, even if they are invalid.
 
-    before: the number of lines that were read already. Raises `BadInput` if the input ends before
-    `first`.
+    before: the number of lines that were read already.
+
+    Raises `BadInput` if the input ends before `first`.
     """
     number = before
     for number, raw in lines:

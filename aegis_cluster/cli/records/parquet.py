@@ -38,10 +38,12 @@ def parquet_rows(source: Source, first: int) -> Iterator[Row]:
         arrow, parquet = map(importlib.import_module, ("pyarrow", "pyarrow.parquet"))
     except ImportError:
         raise BadInput("is a Parquet file; to read it, run `pip install pyarrow`") from None
-    number, remarks = 0, list[str]()
+    number = 0
+    remarks = list[str]()
     try:
         file = parquet.ParquetFile(source.raw)
-        names, total = file.schema_arrow.names, file.metadata.num_rows
+        names = file.schema_arrow.names
+        total = file.metadata.num_rows
         if twice := sorted(name for name, count in Counter(names).items() if count > 1):
             raise BadInput(f"has the columns {shortened(map(repr, twice))} twice")
         if first > total + 1:

@@ -6,10 +6,13 @@ from typing import Any, NamedTuple
 
 
 class BadInput(Exception):
-    """The input is invalid. line: where, from 1 on; None for the file as a whole."""
+    """The input is invalid.
+
+    line: where, from 1 on; None for the file as a whole.
+    unit: what `line` counts.
+    """
 
     def __init__(self, what: str, line: int | None = None, *, unit: str = "line") -> None:
-        """unit: what `line` counts."""
         super().__init__(what if line is None else f"{unit} {line}: {what}")
         self.line = line
 

@@ -69,10 +69,12 @@ _NO_TEXT: Final = (
 
 
 class Source:
-    """An open input, decompressed and converted to UTF-8, with its position."""
+    """An open input, decompressed and converted to UTF-8, with its position.
+
+    encoding: of the text, unless a byte order mark names another one.
+    """
 
     def __init__(self, raw: Input, name: str, size: int | None, *, encoding: str = UTF_8) -> None:
-        """encoding: of the text, unless a byte order mark names another one."""
         self.name = name
         self.size = size
         """The size of the file; None for a pipe."""
@@ -189,7 +191,8 @@ class _Changed(io.RawIOBase):
             chunk = self._read(len(buffer))
             self._ended = not chunk
             self._waiting = self._change(chunk)
-        chunk, self._waiting = self._waiting[: len(buffer)], self._waiting[len(buffer) :]
+        chunk = self._waiting[: len(buffer)]
+        self._waiting = self._waiting[len(buffer) :]
         buffer[: len(chunk)] = chunk
         return len(chunk)
 

@@ -38,13 +38,17 @@ _FIELD_BYTES: Final = 100
 
 
 class CsvInput:
-    """A CSV input."""
+    """A CSV input.
+
+    separator: None to find it out; `preferred` is tried first.
+    names: of the columns, if there is no header.
+
+    Raises `BadInput`.
+    """
 
     def __init__(
         self, source: Source, separator: str | None, preferred: str, names: Sequence[str] = ()
     ) -> None:
-        """separator: None to find it out; `preferred` is tried first. names: of the columns, if
-        there is no header. Raises `BadInput`."""
         csv.field_size_limit(LINE_BYTES_MAX)
         self._source = source
         lines = numbered(source.with_line_ends())
@@ -58,7 +62,8 @@ class CsvInput:
     @property
     def described(self) -> str:
         """The format in words."""
-        separator, count = self._dialect.separator, len(self.names)
+        separator = self._dialect.separator
+        count = len(self.names)
         name = SEPARATORS.get(separator, repr(separator))
         using = "" if separator == "," else f" with {name}"
         return f"CSV{using}, {count} column{'' if count == 1 else 's'}"
@@ -66,7 +71,8 @@ class CsvInput:
     def rows(self, first: int) -> Iterator[Row]:
         """Rows from that line on, each a dict of strings."""
         self._feed.skip_to(first)
-        names, columns = self.names, len(self.names)
+        names = self.names
+        columns = len(self.names)
         is_first = bool(self._header_line)
         if is_first and any(map(_VALUE.fullmatch, names)):
             self._doubt_the_header()

@@ -82,8 +82,10 @@ def _has_half_characters(text: str, value: Any) -> bool:
 
 
 def line_values(source: Source, lines: Iterator[Line], *, is_guess: bool = False) -> Iterator[Row]:
-    """One row for each line that is not blank. is_guess: nobody has said that the lines are JSON,
-    so one that is not is taken as text."""
+    """One row for each line that is not blank.
+
+    is_guess: nobody has said that the lines are JSON, so one that is not is taken as text.
+    """
     decoder = _Decoder()
     for line in lines:
         text = text_of(line)
@@ -121,8 +123,13 @@ def _line_value(decoder: _Decoder, text: str, number: int) -> Any:
 
 
 def begins_a_document(head: bytes, *, is_whole: bool) -> bool:
-    """Whether the first bytes of an input are JSON values. is_whole: nothing follows them."""
-    text, decoder, at = head.decode(errors="replace"), _Decoder(), 0
+    """Whether the first bytes of an input are JSON values.
+
+    is_whole: nothing follows them.
+    """
+    text = head.decode(errors="replace")
+    decoder = _Decoder()
+    at = 0
     try:
         while (space := _SPACE.match(text, at)) and space.end() < len(text):
             _, at = decoder.raw_decode(text, space.end())
@@ -214,7 +221,8 @@ class _Text:
                 raise self.bad("nested too deeply", number) from error
             else:
                 if self._ended or self._text[end : end + 1] not in _NUMBER_GOES_ON | {""}:
-                    written, self._at = self._text[self._at : end], end
+                    written = self._text[self._at : end]
+                    self._at = end
                     return value, written
             decoder.losses.clear()
             if len(self._text) - self._at > LINE_BYTES_MAX:

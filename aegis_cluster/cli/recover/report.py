@@ -124,7 +124,8 @@ def _about_metadata(plan: Plan) -> Iterator[str]:
 
 
 def _about(plan: Plan, step: Step) -> str:
-    node, choice = _name(plan, step.choice.member), step.choice
+    node = _name(plan, step.choice.member)
+    choice = step.choice
     if step.is_empty:
         said = f"{step.name} begins again on {node}: ALL of its records are lost."
     elif choice.may_lose:

@@ -57,8 +57,11 @@ Target = tuple[str, int | None]
 
 
 class Recovering:
-    """One run of the command. bootstrap: the addresses that the operator has given. targets: None
-    for the whole cluster."""
+    """One run of the command.
+
+    bootstrap: the addresses that the operator has given.
+    targets: None for the whole cluster.
+    """
 
     def __init__(
         self,
@@ -125,7 +128,8 @@ class Recovering:
         first = await self._ask_shard(endpoint, ask)
         if first is None:
             return None
-        info, routes = node_from_fields(first.node), self._cluster.metadata.routes
+        info = node_from_fields(first.node)
+        routes = self._cluster.metadata.routes
         shards = await asyncio.gather(
             *(self._ask_shard(routes.control(info, shard), ask) for shard in range(info.shards)[1:])
         )
@@ -168,7 +172,8 @@ class Recovering:
                 " restore a backup; `aegis log salvage` saves the records of a stopped node."
             )
         endpoint = self._cluster.metadata.routes.control(survivors.nodes[source])
-        survey, loader = await self._ask_shard(endpoint, AskSurvey(with_table=True)), TableLoader()
+        survey = await self._ask_shard(endpoint, AskSurvey(with_table=True))
+        loader = TableLoader()
         if survey is None:
             raise NotReady(f"The node at {endpoint} has stopped answering. Run the command again.")
         try:
@@ -196,13 +201,18 @@ class Recovering:
     # ---- deciding and waiting
 
     async def carry_out(self, agreed: Plan, deadline: float, *, look_again: bool = False) -> Plan:
-        """Recover, and return the plan once all its partitions serve. look_again: time has passed
-        since it was made. Raises `Refused`, `OutcomeUnknown`."""
+        """Recover, and return the plan once all its partitions serve.
+
+        look_again: time has passed since it was made.
+
+        Raises `Refused`, `OutcomeUnknown`.
+        """
         self._deadline = deadline
         plan = await self.plan(deadline) if look_again else agreed
         if plan.is_empty or plan.exceeds(agreed):
             raise Refused("The cluster has changed meanwhile, and nothing was done. Run it again.")
-        choices, start = [step.choice for step in plan.steps], plan.start
+        choices = [step.choice for step in plan.steps]
+        start = plan.start
         for first in range(0, max(1, len(choices)), CHOICES_MAX):
             await self._decide(
                 plan, RecoverLogs(choices[first : first + CHOICES_MAX], start), deadline
@@ -231,7 +241,8 @@ class Recovering:
                 return
 
     async def _served(self, plan: Plan, deadline: float) -> None:
-        pauses, endpoints = Pauses(LOOKS, deadline), list(self._alive)
+        pauses = Pauses(LOOKS, deadline)
+        endpoints = list(self._alive)
         waiting: dict[LogId, tuple[str, int]] = {
             step.choice.log: (str(step.name), step.choice.term) for step in plan.steps
         }

@@ -88,7 +88,8 @@ async def issue(engine: StreamingEngine, name: str, out: Path | None) -> Output:
     Example:
       aegis keys issue billing --out billing.credential
     """
-    pair, links = new_pair(name), configured_links(settings())
+    pair = new_pair(name)
+    links = configured_links(settings())
     if links is None or not engine.cluster.has_keys:
         raise ConfigError("This cluster has no keys, so its clients need no credential.")
     deadline = engine.deadline(None)

@@ -84,7 +84,8 @@ async def consume(
     """
     from aegis_cluster import AckMode, Offset, SubscribeConfig
 
-    is_json, is_filtered = is_json or kind == "json", conditions != Conditions()
+    is_json = is_json or kind == "json"
+    is_filtered = conditions != Conditions()
     if group is not None and (is_filtered or partition is not None or last):
         raise click.UsageError("A group reads all messages; leave out --group to choose some.")
     if last is not None:

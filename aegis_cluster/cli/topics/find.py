@@ -153,7 +153,8 @@ async def print_found(
     **where: Any,
 ) -> int:
     """Print what a search finds, and return how many."""
-    printed, deadline = 0, functools.partial(engine.deadline, None)
+    printed = 0
+    deadline = functools.partial(engine.deadline, None)
     search = search_of(topic, conditions, **where)
     payloads = Payloads(engine.session, deadline)
     with Meter(f"Searching {topic}", "offsets") as progress:

@@ -50,7 +50,10 @@ def checked(row: Row) -> Row:
 
 
 class MessageRows:
-    """The rows for one topic. remark: counts remarks about a line."""
+    """The rows for one topic.
+
+    remark: counts remarks about a line.
+    """
 
     def __init__(
         self,
@@ -61,9 +64,13 @@ class MessageRows:
         repartition: bool,
         is_delayed: bool,
     ) -> None:
-        self._cluster, self._deadline = engine.cluster, partial(engine.deadline, None)
-        self._name, self._count = target.name, len(target.partitions)
-        self._remark, self._repartition, self._is_delayed = remark, repartition, is_delayed
+        self._cluster = engine.cluster
+        self._deadline = partial(engine.deadline, None)
+        self._name = target.name
+        self._count = len(target.partitions)
+        self._remark = remark
+        self._repartition = repartition
+        self._is_delayed = is_delayed
         self._codec = Payloads(engine.session, self._deadline)
         self._partitions = resending.Partitions(
             target, lambda name: self._cluster.topic(name, self._deadline())
@@ -86,7 +93,8 @@ class MessageRows:
                 raise row.bad(str(error)) from error
 
     async def _message(self, row: Row, originals: dict[Position, Record]) -> Routed:
-        new, key = row.value, row.value.key
+        new = row.value
+        key = row.value.key
         if resending.has_views(new):
             self._remark(await resending.apply_edits(new, self._name, self._codec), row.line)
         message = message_from_json(new)
@@ -96,7 +104,8 @@ class MessageRows:
         return Routed(message.key, message.payload, message.headers, message.timestamp, partition)
 
     async def _partition(self, row: Row, originals: dict[Position, Record]) -> int | None:
-        new, key = row.value, bytes_of(row.value.key)
+        new = row.value
+        key = bytes_of(row.value.key)
         partition = await self._partitions.of(new)
         if partition is None:
             return None

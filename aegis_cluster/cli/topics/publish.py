@@ -181,7 +181,8 @@ def publish(
     if kind == MESSAGES and key is not None:
         raise click.UsageError("--format messages has keys of its own; leave out --key.")
     are_messages = kind == MESSAGES
-    tally, when = PublishProgress(first), when_of(delay, at)
+    tally = PublishProgress(first)
+    when = when_of(delay, at)
     try:
         with open_source(file, encoding) as source, Bars("bytes") as bars:
             kind = format_of_objects(source) if are_messages else kind

@@ -24,10 +24,12 @@ def records(count: int) -> str:
 
 
 class PublishProgress:
-    """The rows that were published, and the rows whose result is unknown."""
+    """The rows that were published, and the rows whose result is unknown.
+
+    first: the first line to publish.
+    """
 
     def __init__(self, first: int = 1) -> None:
-        """first: the first line to publish."""
         self.published = 0
         self.partitions: dict[int, int] = {}
         self._started = time.monotonic()
@@ -39,7 +41,8 @@ class PublishProgress:
     def sending(self, rows: list[Row]) -> None:
         """Note that these rows are being sent; their result is unknown until `count`."""
         self._sending = rows
-        self._next, self._unit = rows[-1].next_line, rows[-1].unit
+        self._next = rows[-1].next_line
+        self._unit = rows[-1].unit
 
     def count(self, receipts: list[Any]) -> None:
         """Count the rows of these receipts as published."""
@@ -71,7 +74,8 @@ class PublishProgress:
             ]
             self.count(error.receipts)
         elif self._sending:
-            first, last = self._sending[0].line, self._sending[-1].line
+            first = self._sending[0].line
+            last = self._sending[-1].line
             if isinstance(error, Refused):
                 self._next = first
             else:

@@ -80,7 +80,8 @@ def _total(topic: Topic, field: str) -> int | None:
 
 def _messages(topic: Topic) -> str:
     """The number of offsets. In a compacted topic, some of them have no message any more."""
-    start, end = _total(topic, "log_start"), _total(topic, "high_watermark")
+    start = _total(topic, "log_start")
+    end = _total(topic, "high_watermark")
     if start is None or end is None:
         return "-"
     compacts = "compact" in topic.get("settings", {}).get("cleanup", "")
@@ -88,7 +89,10 @@ def _messages(topic: Topic) -> str:
 
 
 def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None:
-    """Print a row for each partition. with_names: with that of its topic."""
+    """Print a row for each partition.
+
+    with_names: with that of its topic.
+    """
     rows = []
     for topic in topics:
         for partition in topic["partitions"]:

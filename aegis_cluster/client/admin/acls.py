@@ -77,7 +77,10 @@ async def set_mode(
     cluster: ClusterClient, mode: Mode, deadline: float, *, without_keys: bool = False
 ) -> None:
     """Set the mode, on all nodes that answer. Raises `Refused`, also if nobody could change the
-    rules afterwards. without_keys: see `SetMode`."""
+    rules afterwards.
+
+    without_keys: see `SetMode`.
+    """
     if mode is not Mode.OFF:
         await _require_release(cluster, deadline)
     done = await cluster.ask_controller(SetMode(mode, without_keys), deadline)
@@ -135,7 +138,8 @@ class AclCache:
         self.has_keys = reply.has_keys
         if self.is_known and reply.version <= self.acls.version:
             return
-        added, removed = list(chain(*reply.added)), list(chain(*reply.removed))
+        added = list(chain(*reply.added))
+        removed = list(chain(*reply.removed))
         if reply.is_whole:
             self._take(Acls(reply.mode, added, reply.version))
         else:
@@ -143,7 +147,8 @@ class AclCache:
             self._take(self.acls)
 
     def _take(self, acls: Acls) -> None:
-        self.acls, self.is_known = acls, True
+        self.acls = acls
+        self.is_known = True
         for changed in self.on_change:
             changed()
 

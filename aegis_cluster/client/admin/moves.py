@@ -49,7 +49,9 @@ async def follow(
 ) -> Moves:
     """Wait until the moves are done, also through times without a controller.
 
-    tell: gets each look before that, or why it has failed. Raises `RequestTimeout`.
+    tell: gets each look before that, or why it has failed.
+
+    Raises `RequestTimeout`.
     """
     while cluster.now() < deadline:
         try:

@@ -28,7 +28,10 @@ class Blame(Enum):
 
 
 class Shortfall(NamedTuple):
-    """One reason against readiness. where: the log that it is about, if any."""
+    """One reason against readiness.
+
+    where: the log that it is about, if any.
+    """
 
     what: str
     where: str = ""

@@ -25,12 +25,14 @@ async def replicate_all(
 ) -> None:
     """Return when every log has at least so many voters, and each was seen in sync.
 
-    tell: gets the bytes that all replicas have, and those that they will have. Raises
-    `RequestTimeout` after `patience_s` without progress, and `Forbidden`.
+    tell: gets the bytes that all replicas have, and those that they will have.
+
+    Raises `RequestTimeout` after `patience_s` without progress, and `Forbidden`.
     """
     sizes: dict[LogId, int] = {}  # as first seen, so that new writes do not count as progress
     done: set[LogId] = set()
-    best, deadline = (0, 0), cluster.deadline(patience_s)
+    best = (0, 0)
+    deadline = cluster.deadline(patience_s)
     while True:
         await _widen_topics(cluster, replicas, patience_s)
         survey = await take_survey(cluster, cluster.deadline(SHARD_S))
@@ -53,7 +55,8 @@ async def replicate_all(
         copied = _copied(survey, sizes)
         tell(copied, max(copied, replicas * sum(sizes.values())))
         if (len(done), copied) > best:
-            best, deadline = (len(done), copied), cluster.deadline(patience_s)
+            best = (len(done), copied)
+            deadline = cluster.deadline(patience_s)
         elif cluster.now() > deadline:
             why = _why(survey, rows[waiting])
             raise RequestTimeout(f"Nothing was copied for {patience_s:g} s; {waiting} {why}.")

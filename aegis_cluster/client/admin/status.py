@@ -126,7 +126,9 @@ async def finalize(
     bootstrap: str, timeout: float, without: Sequence[str] = (), **access: Unpack[Access]
 ) -> str:
     """Finalize the cluster at the newest release, so that no node can go back to an older one.
-    Returns the name of the release. without: names of nodes that need not answer.
+    Returns the name of the release.
+
+    without: names of nodes that need not answer.
 
     Raises `UnsupportedVersion` if a node runs an older release; `NotReady`, which names a node that
     does not answer; `Unavailable`, `WrongCluster`, `RequestTimeout`, `OutcomeUnknown`.
@@ -221,7 +223,10 @@ async def _look_twice(
 async def ask_shard(
     cluster: ClusterClient, endpoint: str, deadline: float, logs: Sequence[LogId] | None = None
 ) -> Status | None:
-    """The status of a shard; None if it does not answer. logs: see `AskStatus`."""
+    """The status of a shard; None if it does not answer.
+
+    logs: see `AskStatus`.
+    """
     request = AskStatus() if logs is None else AskStatus(list(logs))
     try:
         return await cluster.ask(endpoint, request, deadline, connect_s=deadline - cluster.now())
@@ -363,7 +368,10 @@ async def _ask_view(cluster: ClusterClient, info: NodeInfo, deadline: float) -> 
 
 def _add_view(status: dict[str, Any], views: Mapping[int, ViewAnswer]) -> None:
     """Add the newest copy of the view to a `status`: `status["view"]`, and figures of each node and
-    shard. views: by node id, in the order of `status["nodes"]`."""
+    shard.
+
+    views: by node id, in the order of `status["nodes"]`.
+    """
     for node, own in zip(status["nodes"], views.values(), strict=True):
         node["view"] = {name: own.get(name) for name in ("state", "why", "role")}
     best = max(views.values(), key=_rank, default={"state": "down", "why": "no node was asked"})

@@ -41,7 +41,10 @@ def keeping_up(leader: ReplicaReport, committed_before: int) -> list[NodeId]:
 
 
 class Bounds(NamedTuple):
-    """The offsets that a partition has. records_end: see `ReplicaReport`."""
+    """The offsets that a partition has.
+
+    records_end: see `ReplicaReport`.
+    """
 
     start: int
     end: int
@@ -55,7 +58,11 @@ class Bounds(NamedTuple):
 
 
 class OutOfSync(NamedTuple):
-    """A replica that is behind. reason: a key of `REASONS`. frames: how many it lacks, if known."""
+    """A replica that is behind.
+
+    reason: a key of `REASONS`.
+    frames: how many it lacks, if known.
+    """
 
     node: NodeId
     reason: str
@@ -63,9 +70,12 @@ class OutOfSync(NamedTuple):
 
 
 class PartitionStatus(NamedTuple):
-    """One partition. report: that of its leader; None if it has none, or if only its followers
-    have named it (`followed`). unreached: the replicas that only other nodes reach, unless they are
-    known to be behind."""
+    """One partition.
+
+    report: that of its leader; None if it has none, or if only its followers have named it
+        (`followed`).
+    unreached: the replicas that only other nodes reach, unless they are known to be behind.
+    """
 
     log: LogId
     replicas: Sequence[NodeId]
@@ -100,7 +110,8 @@ class Survey:
     def __init__(
         self, nodes: Mapping[NodeInfo, Sequence[Status | None]], infos: Mapping[str, TopicInfo]
     ) -> None:
-        self.nodes, self.infos = nodes, infos
+        self.nodes = nodes
+        self.infos = infos
         self.names = {info.node: info.name for info in nodes}
         self._shards = {info.node: shards for info, shards in nodes.items()}
         answers = [(n, shard) for n, shards in self._shards.items() for shard in shards if shard]
@@ -197,7 +208,8 @@ class Survey:
         newest = max(heard.values(), key=lambda it: (it.term, it.leader), default=None)
         if newest is None:
             return PartitionStatus(log, replicas)
-        leader, voters = newest.leader, newest.voters
+        leader = newest.leader
+        voters = newest.voters
         followers = {
             node: report.commit_index
             for node, report in heard.items()

@@ -43,7 +43,8 @@ async def list_keys(
 ) -> tuple[list[ClusterKey], list[str]]:
     """Return the client keys of a user, or of all, and a sentence for each node whose keys are
     unknown. Raises `Forbidden`."""
-    until, unknown = min(deadline, cluster.deadline_in(NODE_S)), []
+    until = min(deadline, cluster.deadline_in(NODE_S))
+    unknown = []
 
     async def ask(node: NodeInfo) -> list[Key]:
         endpoint = cluster.metadata.routes.control(node)
@@ -86,8 +87,11 @@ class Account:
 
 @dataclass(slots=True)
 class Accounts:
-    """All users. by_name: also has `*` for everybody's ACLs, and `DEFAULT` for default quotas.
-    unknown: a sentence for each part that could not be read."""
+    """All users.
+
+    by_name: also has `*` for everybody's ACLs, and `DEFAULT` for default quotas.
+    unknown: a sentence for each part that could not be read.
+    """
 
     mode: Mode
     unknown: list[str]

@@ -32,7 +32,8 @@ async def advising(
         user, operation, kind, name = (error.details[key] for key in ("user", *Need._fields))
         named = tuple((option, it) for option, names in resources.items() for it in names if it)
         grant = Grant(user, job, value, named)
-        need, rules = Need(Operation(operation), Kind(kind), name), grant.rules()
+        need = Need(Operation(operation), Kind(kind), name)
+        rules = grant.rules()
         is_complete = value or not named or grant.names("topic")  # not with only patterns
         if not is_complete or not decide(RuleSet(rules), Caller(user), need).is_allowed:
             raise

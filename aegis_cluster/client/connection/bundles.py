@@ -45,8 +45,10 @@ class _Change(NamedTuple):
 
 
 class Bundles:
-    """Bundles changes of topics. ask: sends one request to an endpoint, as `ClusterClient.ask`
-    does."""
+    """Bundles changes of topics.
+
+    ask: sends one request to an endpoint, as `ClusterClient.ask` does.
+    """
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
@@ -111,7 +113,8 @@ def _bundled(changes: list[_Change]) -> Iterator[list[_Change]]:
     for change in changes:
         if bundle and (len(bundle) == TOPIC_CHANGES_MAX or size >= BUNDLE_BYTES):
             yield bundle
-            bundle, size = [], 0
+            bundle = []
+            size = 0
         if not change.outcome.cancelled():
             bundle.append(change)
             size += len(msgspec.msgpack.encode(list(change.request))) if len(changes) > 1 else 0

@@ -100,7 +100,16 @@ NODES_S: Final = 10.0
 
 
 class ClusterClient:
-    """The connections and metadata that all parts of an engine share; belongs to one event loop."""
+    """The connections and metadata that all parts of an engine share; belongs to one event loop.
+
+    context: a shared ZeroMQ context, which the caller closes; None: create one.
+    keys: the keys for all links; None: links are not encrypted.
+    insecure: allow unencrypted links to other machines.
+    cluster_id: connect only to the cluster with this id; "": accept the first cluster that answers.
+    stale_ok: accept metadata from a node that has not caught up since its start. This allows to
+        inspect a cluster that is not healthy.
+    caller: for whom a gateway acts on all links.
+    """
 
     def __init__(
         self,
@@ -114,15 +123,6 @@ class ClusterClient:
         cluster_id: str = "",
         caller: Caller | None = None,
     ) -> None:
-        """context: a shared ZeroMQ context, which the caller closes; None: create one.
-
-        keys: the keys for all links; None: links are not encrypted. insecure: allow unencrypted
-        links to other machines. cluster_id: connect only to the cluster with this id; "": accept
-        the first cluster that answers.
-
-        stale_ok: accept metadata from a node that has not caught up since its start. This allows to
-        inspect a cluster that is not healthy. caller: for whom a gateway acts on all links.
-        """
         self._caller = caller
         self._stale_ok = stale_ok
         self._keys = keys
@@ -182,8 +182,9 @@ class ClusterClient:
     def link(self, endpoint: str, number: int = 0, caller: Caller | None = None) -> Link:
         """The link to an address, which is opened on first use. Raises `Misuse` after `close`.
 
-        number: that of the link, for a caller that needs more than one. A node limits what it
-        does for each. caller: the user for whom a gateway acts on this link.
+        number: that of the link, for a caller that needs more than one. A node limits what it does
+            for each.
+        caller: the user for whom a gateway acts on this link.
         """
         if self._closed:
             raise Misuse("The engine is closed.")
@@ -202,7 +203,8 @@ class ClusterClient:
                 insecure=self._insecure,
                 caller=caller or self._caller,
             )
-            link.delays, link.watch = self.delays, self._watchdog.watch
+            link.delays = self.delays
+            link.watch = self._watchdog.watch
             self.links[name] = link
             if self.failure is not None:
                 link.fail(self.failure)
@@ -210,7 +212,8 @@ class ClusterClient:
 
     def _control_of(self, link: Link) -> Link | None:
         """The control link to the shard of a link; None if no other node could be asked."""
-        hello, known = link.hello, self.metadata
+        hello = link.hello
+        known = self.metadata
         if hello is None or len(known.nodes) < 2:
             return None
         node = known.nodes.get(NodeId(hello.node))
@@ -232,7 +235,8 @@ class ClusterClient:
             return f" {self.name_server()}"
         names = []
         for _, node in sorted(self.metadata.nodes.items()):
-            routes, shards = self.metadata.routes, range(node.shards)
+            routes = self.metadata.routes
+            shards = range(node.shards)
             ends = [way(node, shard) for way in (routes.control, routes.data) for shard in shards]
             links = [self.links[end] for end in ends if end in self.links]
             if links and not any(link.is_ready for link in links):
@@ -368,7 +372,8 @@ class ClusterClient:
             one in known.topics or one in known.hidden for one in topics
         ):
             return
-        index, until = known.index, self.now() + min(AROUND_S, (deadline - self.now()) / 2)
+        index = known.index
+        until = self.now() + min(AROUND_S, (deadline - self.now()) / 2)
         try:
             newest = await self.ask(
                 await self.controller_endpoint(until), AskMetadata(0, [], True), until
@@ -509,8 +514,10 @@ class ClusterClient:
     ) -> R:
         """Have the controller execute a change.
 
-        before_again: see `ask_until`. Raises the controller's refusal; `RequestTimeout` if it has
-        not executed the request in time; `OutcomeUnknown`.
+        before_again: see `ask_until`.
+
+        Raises the controller's refusal; `RequestTimeout` if it has not executed the request in
+        time; `OutcomeUnknown`.
         """
 
         async def ask(_: Failures) -> R:
@@ -598,11 +605,14 @@ class ClusterClient:
 
     async def await_everybody(self, index: int, deadline: float, release: int = 0) -> None:
         """Wait until every shard that answers has applied a change, so that leaders follow it, too.
-        A shard that is down applies it after its start. release: the release that shards have to
-        report."""
+        A shard that is down applies it after its start.
+
+        release: the release that shards have to report.
+        """
 
         async def has_applied(endpoint: str) -> None:
-            pauses, reported = Pauses(RETRY, deadline), -1
+            pauses = Pauses(RETRY, deadline)
+            reported = -1
             with contextlib.suppress(AegisError):
                 while reported < release and self.now() < deadline:
                     until = min(deadline, self.now() + NODE_REPLY_S)
@@ -671,8 +681,9 @@ class ClusterClient:
         """Finalize the cluster at the newest release. Returns the release at which it is then.
 
         wanted: the feature that needs this; such a call goes no further than to its release, and
-        has no effect in a cluster with several nodes. "": an operator has asked for it. Raises
-        `UnsupportedVersion`; `NotReady` with the reason, if it is not possible in time;
+            has no effect in a cluster with several nodes. "": an operator has asked for it.
+
+        Raises `UnsupportedVersion`; `NotReady` with the reason, if it is not possible in time;
         `RequestTimeout`, `OutcomeUnknown`.
         """
         pauses = Pauses(RETRY, deadline)
@@ -716,8 +727,12 @@ class ClusterClient:
         await self.await_everybody(done.index, deadline)
 
     async def users(self, names: Sequence[str] | None, deadline: float) -> list[User]:
-        """Return those of these users that exist, by name. names: None: all. Raises
-        `Unavailable`."""
+        """Return those of these users that exist, by name.
+
+        names: None: all.
+
+        Raises `Unavailable`.
+        """
         asked = AskUsers(None if names is None else list(names))
         return (await self.ask_any(asked, deadline)).users
 

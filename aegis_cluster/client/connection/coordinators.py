@@ -113,8 +113,10 @@ async def _require_long_names(cluster: ClusterClient, deadline: float) -> None:
 async def ask_all(
     cluster: ClusterClient, request: Callable[[int], ToCoordinator[R]], deadline: float
 ) -> list[R]:
-    """Send a request to the coordinator of every partition. request: returns the request for a
-    partition."""
+    """Send a request to the coordinator of every partition.
+
+    request: returns the request for a partition.
+    """
     home = request(0).home
     if not await exists(cluster, deadline, home):
         return []
@@ -152,7 +154,8 @@ async def positions_of(
     coordinator confirms its leadership first, so they are up to date.
 
     stable: wait for transactions that may still change one of them (KIP-447). Members that start
-    reading there need this. noted: see `AskOffsets`.
+        reading there need this.
+    noted: see `AskOffsets`.
     """
     asked = None if partitions is None else tuple(OfPartition(*p) for p in sorted(partitions))
     request = AskOffsets(group, asked, stable, noted or UNSET)
@@ -177,6 +180,7 @@ async def commit_positions(
 
     logs: the log of each partition; a topic that was deleted and created again has other logs.
     producer: id and epoch, to commit as part of that producer's transaction.
+
     Raises `MemberFenced`, `ProducerFenced`, `GroupNotEmpty`, `RequestTimeout`, `OutcomeUnknown`.
     """
     rows = tuple(

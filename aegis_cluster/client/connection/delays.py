@@ -20,8 +20,10 @@ POLL_NOTICE_S: Final = 3.0
 
 
 class Delays:
-    """The quota delays of all links of one client. total_s: the time that notices have covered so
-    far."""
+    """The quota delays of all links of one client.
+
+    total_s: the time that notices have covered so far.
+    """
 
     def __init__(self) -> None:
         self.total_s = 0.0

@@ -23,10 +23,11 @@ async def first_answer(
     """Return the first reply (None if there is none), and the errors of the other nodes.
 
     asks: functions that send the request to one node each. They return an error if another node
-    should be asked, and raise one that ends the search. silent_s: seconds to wait before the next
-    node is asked, too.
+        should be asked, and raise one that ends the search.
+    silent_s: seconds to wait before the next node is asked, too.
     """
-    waiting, tasks = list(asks), Tasks()
+    waiting = list(asks)
+    tasks = Tasks()
     asked: list[asyncio.Task[T | AegisError]] = []
     failures: list[AegisError] = []
     try:

@@ -50,9 +50,12 @@ async def ask_leader(
 ) -> T:
     """Call `ask` with the leader's address, the partition's log and a deadline until it succeeds.
 
-    find: returns the topic; called before each attempt. try_s: the seconds to wait for one leader.
-    is_read, knows_repeats: see `ask_until`. on_failure: gets the failure of each attempt before the
-    deadline. Raises the leader's refusal, `RequestTimeout`, `OutcomeUnknown`.
+    find: returns the topic; called before each attempt.
+    try_s: the seconds to wait for one leader.
+    is_read, knows_repeats: see `ask_until`.
+    on_failure: gets the failure of each attempt before the deadline.
+
+    Raises the leader's refusal, `RequestTimeout`, `OutcomeUnknown`.
     """
     info = await find()
 
@@ -60,7 +63,8 @@ async def ask_leader(
         nonlocal info
         if failures.count:
             info = await find()
-        log, metadata = info.partitions[partition].log_id, cluster.metadata
+        log = info.partitions[partition].log_id
+        metadata = cluster.metadata
         leader = metadata.address_of(info, partition)
         try:
             if leader is None:
@@ -100,7 +104,8 @@ async def ask_leader(
 
     delays = cluster.delays
     deadline = max(deadline, delays.until)  # a quota has delayed an earlier step of the call
-    span_s, before_s = deadline - cluster.now(), delays.total_s
+    span_s = deadline - cluster.now()
+    before_s = delays.total_s
     try:
         return await ask_in_time()
     except RequestTimeout:  # it had no effect, and may have waited behind delayed requests

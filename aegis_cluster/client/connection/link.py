@@ -90,7 +90,12 @@ class WrongPort(Unavailable):
 
 class Link:
     """Connects in the background, and again after each failure, until `close`. `ready` waits for
-    the connection."""
+    the connection.
+
+    keys: the keys for encryption; None: the link is not encrypted.
+    insecure: allow that for another machine, too.
+    caller: the user for whom a gateway acts on this link.
+    """
 
     def __init__(
         self,
@@ -103,8 +108,6 @@ class Link:
         insecure: bool = False,
         caller: Caller | None = None,
     ) -> None:
-        """keys: the keys for encryption; None: the link is not encrypted. insecure: allow that for
-        another machine, too. caller: the user for whom a gateway acts on this link."""
         self._caller = caller
         self.endpoint = endpoint
         self.hello: Hello | None = None
@@ -290,8 +293,10 @@ class Link:
     ) -> Reply:
         """Send a request with a long reply, whose deadline is extended while its bytes arrive.
 
-        wait_s: seconds that the other side may wait before it answers. answer_s: the longest time
-        without new bytes after that. Raises the errors of `request`.
+        wait_s: seconds that the other side may wait before it answers.
+        answer_s: the longest time without new bytes after that.
+
+        Raises the errors of `request`.
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
         deadline = self._loop.time() + wait_s + answer_s
@@ -341,8 +346,9 @@ class Link:
         """Send a request at once. Returns its number.
 
         done: called with the result or error of `request` as soon as it is known, without another
-        turn of the event loop. It is not called at the deadline. Raises `Unavailable` if nothing
-        was sent; `done` is not called then.
+            turn of the event loop. It is not called at the deadline.
+
+        Raises `Unavailable` if nothing was sent; `done` is not called then.
         """
         if not self.is_ready:
             raise Unavailable(f"There is no connection to {self.endpoint} now.")
@@ -372,7 +378,8 @@ class Link:
         """Refuse later requests, because the other side has failed permanently. Requests without a
         reply end as unknown."""
         self.refusal = refusal
-        self._is_greeted, self.is_ready = True, False
+        self._is_greeted = True
+        self.is_ready = False
         self._fail_pending()
         self._news.set()
 
@@ -459,7 +466,8 @@ class Link:
         self._send_hello(_HELLO)
 
     def _send_hello(self, number: int) -> bool:
-        fields, socket = naming(self._me, self._caller), self._dialer.socket
+        fields = naming(self._me, self._caller)
+        socket = self._dialer.socket
         message = encode_request(Api.HELLO, fields, correlation=number, ms_left=HELLO_MS)
         return socket is not None and socket.send(message)
 
@@ -478,7 +486,8 @@ class Link:
 
     def _fail_pending(self, why: str = "") -> None:
         why = why or f"The connection to {self.endpoint} broke before an answer."
-        pending, self._pending = self._pending, {}
+        pending = self._pending
+        self._pending = {}
         self._deadlines.clear()
         self._alarm.cancel()
         for done in pending.values():
@@ -525,7 +534,8 @@ class Link:
                 agree(self.hello)
             except UnsupportedVersion as refusal:
                 self.refusal = refusal
-        self._is_greeted, self.is_ready = True, self.refusal is None
+        self._is_greeted = True
+        self.is_ready = self.refusal is None
         self._news.set()
 
     def _take_timeout(self, link_ms: int) -> None:

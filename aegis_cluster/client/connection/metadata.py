@@ -42,13 +42,19 @@ def no_topic(name: str) -> TopicNotFound:
 
 
 def hidden_topic(name: str, user: str) -> Forbidden:
-    """The error for a topic that ACLs hide from this client. user: "" if no node has told it."""
+    """The error for a topic that ACLs hide from this client.
+
+    user: "" if no node has told it.
+    """
     return forbidden(user or "NAME", Need(Operation.DESCRIBE, Kind.TOPIC, name))
 
 
 class ShardAddress(NamedTuple):
-    """The address of a shard. endpoint: for produce and fetch requests. control: for all other
-    requests."""
+    """The address of a shard.
+
+    endpoint: for produce and fetch requests.
+    control: for all other requests.
+    """
 
     node: NodeId
     shard: int
@@ -140,7 +146,7 @@ class Metadata:
         """The request for these topics; None: for all.
 
         leaders: False if only their descriptions matter. It then asks for what has changed, unless
-        that says nothing about one of them.
+            that says nothing about one of them.
         """
         names = None if topics is None or len(topics) > NAMES_MAX else list(topics)
         request = wire.AskMetadata(self.index, names, stale_ok)
@@ -205,7 +211,10 @@ class Metadata:
             del self.hidden[next(iter(self.hidden))]
 
     def _merge_topics(self, answered: Sequence[wire.LedTopic], covered: Sequence[str]) -> None:
-        """covered: topics that do not exist unless they are answered."""
+        """Take the topics of a node's answer.
+
+        covered: topics that do not exist unless they are answered.
+        """
         fresh: dict[str, TopicInfo | None] = dict.fromkeys(covered)
         for led in answered:
             info = topic_from_fields(led.topic)
@@ -316,7 +325,8 @@ class Metadata:
         shard = node.shard_of(described.log_id)
         address = self._addresses.get((leader, shard))
         if address is None:
-            data, control = self.routes.data(node, shard), self.routes.control(node, shard)
+            data = self.routes.data(node, shard)
+            control = self.routes.control(node, shard)
             address = self._addresses[leader, shard] = ShardAddress(leader, shard, data, control)
         return address
 

@@ -28,8 +28,11 @@ RESTART: Final = Backoff(0.5, 0.5)
 
 @dataclass(slots=True)
 class Failures:
-    """The failed attempts of one request. best: the failure that explains most. is_unsure: whether
-    a try got no reply, so that it may have taken effect."""
+    """The failed attempts of one request.
+
+    best: the failure that explains most.
+    is_unsure: whether a try got no reply, so that it may have taken effect.
+    """
 
     count: int = 0
     last: AegisError | None = None
@@ -49,13 +52,16 @@ async def ask_until(
 ) -> T:
     """Call `ask` until it succeeds, or raises an error for which `passes` is false.
 
-    late: returns the error to raise at the deadline. is_read: whether the request changes nothing,
-    so that a lost reply does no harm. knows_repeats: whether nodes recognise a repeated request. If
-    they do not, a refusal after a lost reply becomes `OutcomeUnknown`, because the first request
-    may have succeeded. before_again: called after each pause; its errors end the attempts.
+    late: returns the error to raise at the deadline.
+    is_read: whether the request changes nothing, so that a lost reply does no harm.
+    knows_repeats: whether nodes recognise a repeated request. If they do not, a refusal after a
+        lost reply becomes `OutcomeUnknown`, because the first request may have succeeded.
+    before_again: called after each pause; its errors end the attempts.
     """
-    now, failures = asyncio.get_running_loop().time, Failures()
-    pauses, held_pauses = Pauses(RETRY, deadline), Pauses(RETRY_HELD, deadline)
+    now = asyncio.get_running_loop().time
+    failures = Failures()
+    pauses = Pauses(RETRY, deadline)
+    held_pauses = Pauses(RETRY_HELD, deadline)
     with IN_FLIGHT.get():
         while now() < deadline:
             try:
@@ -67,7 +73,8 @@ async def ask_until(
                             f"An earlier try was not answered, and now: {error}", now=str(error)
                         ) from error
                     raise
-                failures.count, failures.last = failures.count + 1, error
+                failures.count = failures.count + 1
+                failures.last = error
                 failures.is_unsure |= isinstance(error, OutcomeUnknown) and not is_read
                 if failures.best is not None and now() >= deadline:
                     # An attempt that was cut short says less.

@@ -26,7 +26,13 @@ SILENT_MS: Final = 1_000
 
 
 class ClientSocket(LinkSocket):
-    """A socket for one connection. It belongs to one event loop, and only its thread may use it."""
+    """A socket for one connection. It belongs to one event loop, and only its thread may use it.
+
+    endpoint: with an IP address.
+    handshakes: sets the socket up with keys, if there are any.
+    on_event: gets `CONNECTED`, `LOST`, or ZeroMQ's event after a failed handshake, after which the
+        socket cannot be used.
+    """
 
     silent_ms = SILENT_MS
 
@@ -39,11 +45,6 @@ class ClientSocket(LinkSocket):
         on_message: Callable[[list[Part]], None],
         on_event: Callable[[int], None],
     ) -> None:
-        """endpoint: with an IP address. handshakes: sets the socket up with keys, if there are any.
-
-        on_event: gets `CONNECTED`, `LOST`, or ZeroMQ's event after a failed handshake, after which
-        the socket cannot be used.
-        """
         super().__init__(context, endpoint, handshakes)
         self._loop = asyncio.get_running_loop()
         self._on_message = on_message

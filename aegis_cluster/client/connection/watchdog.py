@@ -89,8 +89,10 @@ class Watchdog:
             return wait.looks * LOOK_S >= link.timeout_s
         is_due = wait.looks >= POLL_LOOKS or not link.only_polls
         if is_due and (control := self._control_of(link)) is not None:
-            wait.looks, wait.probed = 0, control
-            wait.probed_replies, wait.probed_bytes = control.replies, control.received_bytes
+            wait.looks = 0
+            wait.probed = control
+            wait.probed_replies = control.replies
+            wait.probed_bytes = control.received_bytes
             control.probe()
         return False
 

@@ -49,7 +49,10 @@ class _Run:
 
 
 class Accumulator:
-    """The batches of one public producer, or of one transaction. Belongs to one event loop."""
+    """The batches of one public producer, or of one transaction. Belongs to one event loop.
+
+    within: the transaction to which all records belong.
+    """
 
     def __init__(
         self,
@@ -58,7 +61,6 @@ class Accumulator:
         *,
         within: InTransaction | None = None,
     ) -> None:
-        """within: the transaction to which all records belong."""
         self.sender = Sender(cluster, options, within)
         self.buffer = self.sender.buffer
         self.posts = Posts(self.sender, self._put_row, self._put_columns)
@@ -77,6 +79,7 @@ class Accumulator:
         """Add one record. Waits only while the buffer is full, and once to find the topic.
 
         is_bare: whether the caller gave only a value, so that `continue_run` may follow.
+
         Raises `TopicNotFound`, `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
         """
         info = self._cluster.metadata.topics.get(topic) if type(topic) is str else None
@@ -105,7 +108,8 @@ class Accumulator:
         run = self._runs.get(topic)
         if run is None or not 0.0 <= time.time() - run.second < 0.001:
             return None
-        batch, size = run.batch, len(value) + BUFFERED_RECORD_EXTRA_BYTES
+        batch = run.batch
+        size = len(value) + BUFFERED_RECORD_EXTRA_BYTES
         if size > run.size_max or self.sender.backlog or not batch.admit(1, size, batch.deadline):
             return None
         batch.rows.append((run.time_ms, None, value, ()))
@@ -140,7 +144,8 @@ class Accumulator:
         self, info: TopicInfo, partition: int, row: Row, deadline: float, is_posted: bool
     ) -> OpenBatch | None:
         """Returns the batch whose last record it is now; None if the buffer is full."""
-        size, target = row_bytes(row), self._partitions.get((info.name, partition))
+        size = row_bytes(row)
+        target = self._partitions.get((info.name, partition))
         if target is None or target.info is not info:
             target = self._target(info, partition)
         if size > target.record_bytes_max or (row[1] is None and target.needs_keys):
@@ -166,16 +171,20 @@ class Accumulator:
         is_posted: bool = False,
     ) -> tuple[BatchOutcome, int, int] | None:
         """Add as many records as fit to one batch, from index `start` on. The caller has checked
-        them. partition: None: that of records without a key.
+        them.
+
+        partition: None: that of records without a key.
 
         Returns the outcome of the batch, the index of the first record in it, and the number of
         added records; None if the buffer is full.
         """
         number = self.partition_of(info, None) if partition is None else partition
         target = self._target(info, number)
-        left, slots = self._options.batch_bytes, BATCH_RECORDS_MAX
+        left = self._options.batch_bytes
+        slots = BATCH_RECORDS_MAX
         if target.open is not None:
-            left, slots = target.open.left, slots - target.open.count
+            left = target.open.left
+            slots = slots - target.open.count
         left = min(left, self.buffer.limit - self.buffer.used)
         cut, size = columns.cut(start, max(1, min(left // columns.largest, slots)))
         count = len(cut[2])
@@ -258,7 +267,8 @@ class Accumulator:
         batch = OpenBatch(self.buffer, self._options, target.info, target.partition)
         sender.excuse_stall(batch.since)  # before the new deadline, which must not move
         batch.admit(count, size, deadline)
-        target.open, sender.busy[target.log_id] = batch, target
+        target.open = batch
+        sender.busy[target.log_id] = target
         self._cluster.renew_aside(batch.since)  # sending alone would never refresh the metadata
         sender.wake()
         return batch
@@ -287,7 +297,8 @@ class Accumulator:
         """Wait until records have left the buffer. Returns the deadline, moved by the delays of
         quotas meanwhile. Raises `RequestTimeout`."""
         self.sender.wake()
-        delays, room = self._cluster.delays, self.buffer.more_room()
+        delays = self._cluster.delays
+        room = self.buffer.more_room()
         undelayed = deadline - delays.total_s
         try:
             while (wait_s := undelayed + delays.total_s - self._cluster.now()) > 0:
@@ -334,9 +345,12 @@ class Accumulator:
         self.sender.wake()
 
     async def finish(self, until: float, *, outwaits_quota: bool = False) -> None:
-        """Refuse new records, and wait until every record has an outcome. until: the latest time to
-        wait, in the event loop's time. After a permanent failure of the cluster, do not wait.
-        outwaits_quota: the delays of quotas move that time."""
+        """Refuse new records, and wait until every record has an outcome.
+
+        until: the latest time to wait, in the event loop's time. After a permanent failure of the
+            cluster, do not wait.
+        outwaits_quota: the delays of quotas move that time.
+        """
         self.close_batches()
         if self.posts.batched is not None and self._cluster.failure is None:
             left = max(0.0, until - self._cluster.now())  # a topic must be found first

@@ -56,8 +56,9 @@ class ProducerOptions:
 class InTransaction(NamedTuple):
     """The transaction in which a producer sends.
 
-    join: registers partitions with the coordinator. sticky: by topic, the next partition for
-    records without a key, which the next transaction uses, too.
+    join: registers partitions with the coordinator.
+    sticky: by topic, the next partition for records without a key, which the next transaction uses,
+        too.
     """
 
     transactional_id: str
@@ -91,7 +92,10 @@ class OpenBatch:
 
     def admit(self, count: int, size: int, deadline: float) -> bool:
         """Account for records if they fit, as any do into an empty batch. The caller then adds them
-        to `rows`, or by `append`. size: that of all of them in the buffer."""
+        to `rows`, or by `append`.
+
+        size: that of all of them in the buffer.
+        """
         buffer = self._buffer
         if self.count and not (
             size <= self.left
@@ -132,7 +136,9 @@ class OpenBatch:
     def _tell(self, result: Outcome | AegisError) -> None:
         """Tell the callers the outcome. With `acks="none"` they get one when the batch is sent, and
         a later error only counts as a loss."""
-        buffer, outcome, count = self._buffer, self.outcome, self.count
+        buffer = self._buffer
+        outcome = self.outcome
+        count = self.count
         buffer.under_way.discard(outcome)
         if not isinstance(result, AegisError):
             if not outcome.is_known:
@@ -146,7 +152,10 @@ class OpenBatch:
 
 @dataclass(slots=True, eq=False)
 class PartitionBuffer:
-    """The batches of one partition. on_close: called when its open batch is closed."""
+    """The batches of one partition.
+
+    on_close: called when its open batch is closed.
+    """
 
     info: TopicInfo
     partition: int
@@ -180,7 +189,8 @@ class PartitionBuffer:
 
     def close_batch(self) -> None:
         """Move the open batch to the queue."""
-        batch, self.open = self.open, None
+        batch = self.open
+        self.open = None
         if batch is not None:
             self.on_close(self)
             self.queue.add(batch.close())

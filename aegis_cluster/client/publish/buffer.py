@@ -42,7 +42,8 @@ class Buffer:
 
     def give_back(self, size: int) -> None:
         self.used -= size
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)

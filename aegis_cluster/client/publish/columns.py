@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 class Columns:
     """Encoded records with the same headers, as lists. A value of None is a tombstone.
 
-    timestamp_ms: the timestamp of all records, unless `times` has one for each. keys: None: no
-    record has a key.
+    timestamp_ms: the timestamp of all records, unless `times` has one for each.
+    keys: None: no record has a key.
     """
 
     __slots__ = (
@@ -38,8 +38,10 @@ class Columns:
         *,
         are_checked: bool = False,
     ) -> None:
-        """Raises `Misuse` for a timestamp that a record cannot have. are_checked: whether `times`
-        is known to have none."""
+        """Raises `Misuse` for a timestamp that a record cannot have.
+
+        are_checked: whether `times` is known to have none.
+        """
         self.timestamp_ms = timestamp_ms
         self.keys = keys
         self.values = values
@@ -72,8 +74,10 @@ class Columns:
         return zip(times, keys, self.values, repeat(self.headers))
 
     def parts(self, partitions: int, *, start: int = 0) -> list[Part]:
-        """Split the records by the partitions of their keys. start: the number of the first
-        record."""
+        """Split the records by the partitions of their keys.
+
+        start: the number of the first record.
+        """
         count = len(self.values)
         if self.keys is None or partitions == 1:
             return [(None if self.keys is None else 0, range(start, start + count), self)]
@@ -87,7 +91,9 @@ class Columns:
 
     def chosen(self, indexes: Sequence[int]) -> Columns:
         """The records at these indexes."""
-        keys, values, times = self.keys, self.values, self.times
+        keys = self.keys
+        values = self.values
+        times = self.times
         return Columns(
             self.timestamp_ms,
             None if keys is None else [keys[index] for index in indexes],

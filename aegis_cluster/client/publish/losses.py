@@ -35,12 +35,15 @@ _SENDING: Final[set[LossLog]] = set()
 
 
 class LossLog:
-    """The warnings of one producer."""
+    """The warnings of one producer.
+
+    is_awaited: whether each caller waits for its message.
+    """
 
     def __init__(self, accumulator: Accumulator, *, is_awaited: bool) -> None:
-        """is_awaited: whether each caller waits for its message."""
         self._accumulator = accumulator
-        self._loop, self._lost = accumulator.buffer.loop, accumulator.buffer.lost
+        self._loop = accumulator.buffer.loop
+        self._lost = accumulator.buffer.lost
         self._timer: asyncio.TimerHandle | None = None
         self._warned_at = -math.inf
         self._lost.on_loss = self._warn_soon
@@ -61,8 +64,10 @@ class LossLog:
             self.warn()
 
     def warn(self, unfinished: int = 0, why: str = "") -> None:
-        """Log the losses since the last warning. unfinished: the number of messages that get no
-        outcome any more, for the reason `why`."""
+        """Log the losses since the last warning.
+
+        unfinished: the number of messages that get no outcome any more, for the reason `why`.
+        """
         count, first = self._lost.take()
         if count + unfinished:
             log.warning(

@@ -47,7 +47,10 @@ class Routed(Message):
 
 @dataclass(slots=True)
 class _Run:
-    """Consecutive records in one batch, from index `index` on. numbers: those of their inputs."""
+    """Consecutive records in one batch, from index `index` on.
+
+    numbers: those of their inputs.
+    """
 
     numbers: Sequence[int]
     index: int
@@ -55,8 +58,10 @@ class _Run:
 
 @dataclass(slots=True)
 class Outcomes:
-    """The outcome of every input of one call. refused: by number, the errors of inputs that are in
-    no batch."""
+    """The outcome of every input of one call.
+
+    refused: by number, the errors of inputs that are in no batch.
+    """
 
     batches: defaultdict[BatchOutcome, list[_Run]] = field(
         default_factory=lambda: defaultdict(list)
@@ -104,8 +109,10 @@ class Outcomes:
 
 
 class Publication:
-    """One call of `publish_many`. partition: the partition of all messages; None: chosen by their
-    keys."""
+    """One call of `publish_many`.
+
+    partition: the partition of all messages; None: chosen by their keys.
+    """
 
     def __init__(
         self,
@@ -211,8 +218,10 @@ class Publication:
     async def _add_part(
         self, partition: int | None, numbers: Sequence[int], columns: Columns
     ) -> None:
-        """Add the records of one partition to its batches. partition: None: chosen for each
-        batch."""
+        """Add the records of one partition to its batches.
+
+        partition: None: chosen for each batch.
+        """
         accumulator = self._accumulator
         done = 0
         while done < len(numbers):
@@ -258,7 +267,8 @@ def _chunks(
             yield start, chunk, None
             start += len(chunk)
         return
-    values, names = list(messages), list(keys)
+    values = list(messages)
+    names = list(keys)
     if len(values) != len(names):
         raise Misuse(f"{len(values)} messages came with {len(names)} keys; give one for each.")
     for start in range(0, len(values), CHUNK):
@@ -319,10 +329,12 @@ def _partly(
 def _receipts(stored: Stored, runs: list[_Run]) -> Iterator[BatchReceipt]:
     """One receipt for each group of consecutive records, because records of other callers may be
     between them."""
-    index, count = runs[0].index, 0
+    index = runs[0].index
+    count = 0
     for run in runs:
         if run.index != index + count:
             yield BatchReceipt(stored.partition, stored.offset_at(index), count)
-            index, count = run.index, 0
+            index = run.index
+            count = 0
         count += len(run.numbers)
     yield BatchReceipt(stored.partition, stored.offset_at(index), count)

@@ -21,7 +21,10 @@ NO_OFFSET: Final = -1
 
 
 class Stored(Value):
-    """Where a batch is stored. time_ms: the time at which the leader stored it, since 1970."""
+    """Where a batch is stored.
+
+    time_ms: the time at which the leader stored it, since 1970.
+    """
 
     partition: int
     base_offset: int
@@ -37,7 +40,8 @@ class Stored(Value):
 class Lost:
     """Counts messages of one producer that may not be stored, and whose sender has got no error.
 
-    first: the error of the first of these messages. on_loss: called when messages are added.
+    first: the error of the first of these messages.
+    on_loss: called when messages are added.
     taken: the number of calls of `take`.
     """
 
@@ -55,16 +59,19 @@ class Lost:
 
     def take(self) -> tuple[int, BaseException | None]:
         """Return the count and the first error, and begin to count again."""
-        count, self.count = self.count, 0
+        count = self.count
+        self.count = 0
         self.taken += 1
         return count, self.first
 
 
 class BatchOutcome:
-    """The outcome of one batch. Callers await a `waiter`."""
+    """The outcome of one batch. Callers await a `waiter`.
+
+    lost: counts the messages that are not stored and that no caller waits for.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, lost: Lost) -> None:
-        """lost: counts the messages that are not stored and that no caller waits for."""
         self._loop = loop
         self._lost = lost
         self._counted_after = 0
@@ -77,8 +84,10 @@ class BatchOutcome:
         return self._outcome is not None
 
     def waiter(self, count: int = 1) -> asyncio.Future[Stored]:
-        """A future for one caller, which has to await it at once. count: the number of messages
-        that the caller waits for."""
+        """A future for one caller, which has to await it at once.
+
+        count: the number of messages that the caller waits for.
+        """
         waiter: asyncio.Future[Stored] = self._loop.create_future()
         if self._outcome is None:
             self._waiters.append((waiter, count))
@@ -87,8 +96,11 @@ class BatchOutcome:
         return waiter
 
     def end(self, outcome: Stored | BaseException, count: int) -> None:
-        """End the batch. outcome: an error if the messages may not be stored. count: the number of
-        messages."""
+        """End the batch.
+
+        outcome: an error if the messages may not be stored.
+        count: the number of messages.
+        """
         self._outcome = outcome
         if isinstance(outcome, BaseException):
             self._counted_after = self._lost.taken

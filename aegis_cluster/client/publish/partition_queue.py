@@ -52,8 +52,8 @@ Outcome = tuple[int, int]
 class PendingBatch:
     """A closed batch without an outcome.
 
-    done: called once, with the offset and time, or with the error. unanswered: whether an attempt
-    to send it got no reply, so that it may have been appended.
+    done: called once, with the offset and time, or with the error.
+    unanswered: whether an attempt to send it got no reply, so that it may have been appended.
     """
 
     builder: BatchBuilder
@@ -130,13 +130,15 @@ class PartitionQueue:
     def fail(self, failure: AegisError) -> None:
         """End all waiting batches, and all later ones, with this error."""
         self.failure = self.failure or failure
-        waiting, self.waiting = list(self.waiting), deque()
+        waiting = list(self.waiting)
+        self.waiting = deque()
         for batch in waiting:
             batch.done(self.failure)
 
     def end_waiting(self, gone: AegisError) -> None:
         """End the waiting batches, because their topic or their embedded node is gone."""
-        waiting, self.waiting = self.waiting, deque()
+        waiting = self.waiting
+        self.waiting = deque()
         for batch in waiting:
             batch.done(_unknown(gone.message) if batch.unanswered else gone)
 
@@ -145,8 +147,10 @@ class PartitionQueue:
 
         why: the error for all of them; None: an error that fits each batch.
         """
-        sent, waiting = self.in_flight, self.waiting
-        self.in_flight, self.waiting = [], deque()
+        sent = self.in_flight
+        waiting = self.waiting
+        self.in_flight = []
+        self.waiting = deque()
         for batch in sent:
             batch.unanswered = True
         for batch in (*sent, *waiting):
@@ -203,7 +207,8 @@ class PartitionQueue:
                 producer_epoch=self._producer_epoch,
                 base_sequence=sequence,
             )
-        batch.epoch, batch.sequence = self.epoch, sequence
+        batch.epoch = self.epoch
+        batch.sequence = sequence
         batch.floor = self.committed_end
         self.next_sequence = (sequence + batch.count) % SEQUENCES
 
@@ -246,8 +251,10 @@ class PartitionQueue:
             self._again(batch)
 
     def retry(self, batch: PendingBatch, *, unanswered: bool, at: float) -> None:
-        """Send a batch again, at the time `at` or later. unanswered: whether it may have been
-        appended."""
+        """Send a batch again, at the time `at` or later.
+
+        unanswered: whether it may have been appended.
+        """
         if not self._returned(batch):
             return
         batch.unanswered |= unanswered
@@ -262,8 +269,10 @@ class PartitionQueue:
             batch.deadline += seconds
 
     def expire(self, now: float, absent: Callable[[], str] = str) -> None:
-        """End batches whose deadline has passed. Those that may have been appended end as
-        unknown. absent: see `ClusterClient.absent`."""
+        """End batches whose deadline has passed. Those that may have been appended end as unknown.
+
+        absent: see `ClusterClient.absent`.
+        """
         for batch in (*self.in_flight, *self.waiting):
             if batch.deadline <= now:
                 self._expire(now, absent)

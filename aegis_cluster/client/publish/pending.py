@@ -20,12 +20,13 @@ class Pending:
     """A message that is being sent; `await` it to get its receipt, or its error.
 
     Awaiting is optional: the message is sent in any case, and `flush` raises its error.
+
+    place: the index of the message in its batch.
     """
 
     __slots__ = ("_batch", "_index", "_topic")
 
     def __init__(self, topic: str, batch: BatchOutcome, place: int) -> None:
-        """place: the index of the message in its batch."""
         self._topic = topic
         self._batch = batch
         self._index = place

@@ -57,8 +57,8 @@ class Posting:
         The message leaves when the program awaits something.
 
         value: the payload, as in `engine.publish`. It is encoded now, so later changes of a list or
-        dict have no effect. Nothing waits for the message: `flush`, and the end of the producer's
-        block, raise the first error of a message that is not stored.
+            dict have no effect. Nothing waits for the message: `flush`, and the end of the
+            producer's block, raise the first error of a message that is not stored.
 
         Raises `UnsupportedPayload`, `MessageTooLarge`, `KeyRequired`, and `BufferFull`, which is
         also a `BufferError`: `await drain()` now and then prevents it.
@@ -78,7 +78,8 @@ class Posting:
         else:
             item = to_row(value, now_ms(), key, headers, timestamp)
             check_row(0, item[0], item[3])
-            size, key = row_bytes(item), item[1]
+            size = row_bytes(item)
+            key = item[1]
         try:
             queue = self._queues[topic]
         except (KeyError, TypeError):  # what has no hash is no name
@@ -113,7 +114,8 @@ class LoopPosting(Posting):
         full. A program that calls `post` in a loop awaits this after every thousand messages or so.
         Raises `RequestTimeout` if the cluster stores nothing."""
         await asyncio.sleep(0)
-        accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
+        accumulator = self._accumulator_now()
+        deadline = self._deadline(timeout)
         sender = accumulator.sender
         if sender.stalled_s >= self._stalled_s + CATCH_UP_S:
             self._stalled_s = sender.stalled_s
@@ -125,7 +127,10 @@ class LoopPosting(Posting):
             deadline = await accumulator.wait_for_room(deadline)
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool, pause: float = 0.0) -> Queue:
-        """pause: the seconds after which the event loop takes the messages."""
+        """Return the queue for a posted message.
+
+        pause: the seconds after which the event loop takes the messages.
+        """
         try:
             deadline = self._deadline(None)
         except RuntimeError:

@@ -41,8 +41,9 @@ deadline applies to all."""
 class Queue:
     """Posted messages of one topic that are in no batch yet.
 
-    size_max: the size of the largest message that the topic accepts. needs_keys: whether every
-    message needs a key. deadline: the time by which the messages must be stored.
+    size_max: the size of the largest message that the topic accepts.
+    needs_keys: whether every message needs a key.
+    deadline: the time by which the messages must be stored.
     """
 
     __slots__ = (
@@ -77,7 +78,8 @@ class Queue:
         """Give the next messages the present millisecond."""
         time_ms = now_ms()
         self.times.append((len(self.items), time_ms))
-        self.since, self.until = time_ms / 1_000, (time_ms + 1) / 1_000
+        self.since = time_ms / 1_000
+        self.until = (time_ms + 1) / 1_000
 
     def pop_all(self) -> tuple[list[Any], list[tuple[int, int]]]:
         """Remove all items, and return them with their `times`. Another thread may add more
@@ -95,7 +97,10 @@ NO_QUEUE.left = 0
 
 
 class Posts:
-    """The posted messages of one producer, or of one transaction, that are in no batch yet."""
+    """The posted messages of one producer, or of one transaction, that are in no batch yet.
+
+    put_row, put_columns: add messages to batches, with their deadline.
+    """
 
     everywhere: Final[WeakSet[Posts]] = WeakSet()
 
@@ -105,7 +110,6 @@ class Posts:
         put_row: Callable[[TopicInfo, Row, float], None],
         put_columns: Callable[[TopicInfo, Columns, float], None],
     ) -> None:
-        """put_row, put_columns: add messages to batches, with their deadline."""
         self.queues: dict[str, Queue] = {}
         """By topic, the queue that accepts messages."""
         self.batched: asyncio.Future[None] | None = None
@@ -144,8 +148,12 @@ class Posts:
     def queue_for(
         self, topic: str, size: int, *, has_key: bool, deadline: float, pause: float
     ) -> Queue:
-        """The queue of a topic, with room for a message of this size. pause: the seconds until its
-        messages are taken. Raises `MessageTooLarge`, `KeyRequired`, `BufferFull`."""
+        """The queue of a topic, with room for a message of this size.
+
+        pause: the seconds until its messages are taken.
+
+        Raises `MessageTooLarge`, `KeyRequired`, `BufferFull`.
+        """
         info = self._known_topic(arguments.name(topic))
         if info is not None:
             check_message(info, size, has_key=has_key)
@@ -171,7 +179,8 @@ class Posts:
         queue = self.queues[topic] = Queue(self, topic, info, room, deadline)
         self._sender.wake_later(pause)
         if self.batched is None:
-            self.batched, self._sender.backlog = self.loop.create_future(), self
+            self.batched = self.loop.create_future()
+            self._sender.backlog = self
         return queue
 
     def take_all(self) -> None:
@@ -197,7 +206,10 @@ class Posts:
             raise self._sender.ended()
 
     def end(self, error: AegisError | None) -> None:
-        """Count all messages as lost. error: None: they were not sent."""
+        """Count all messages as lost.
+
+        error: None: they were not sent.
+        """
         error = error or RequestTimeout("The producer was closed before it could be stored.")
         for queue in list(self._all()):
             self._lose(queue, error)
@@ -221,7 +233,9 @@ class Posts:
 
     def _free(self, queue: Queue) -> None:
         """Give back the reserved room."""
-        reserved, queue.reserved, queue.left = queue.reserved, 0, 0
+        reserved = queue.reserved
+        queue.reserved = 0
+        queue.left = 0
         self._buffer.give_back(reserved)
 
     def _take(self, queue: Queue) -> None:
@@ -319,7 +333,9 @@ def _for_each(times: list[tuple[int, int]], count: int) -> list[int]:
 
 def _as_columns(items: list[Any], at_ms: int, each_ms: list[int] | None) -> Columns | None:
     """Turn the items of a queue into columns; None if their headers differ, or only some have keys.
-    each_ms: their times; None: all have `at_ms`."""
+
+    each_ms: their times; None: all have `at_ms`.
+    """
     kinds = set(map(type, items))
     if kinds == {bytes}:
         return Columns(at_ms, None, items, [], each_ms, are_checked=True)

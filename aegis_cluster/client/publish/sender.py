@@ -86,7 +86,11 @@ Taken = tuple[PartitionBuffer, PendingBatch]
 
 
 class _Attempt(NamedTuple):
-    """A request in flight. until: it is given up at this time. number: that on its link."""
+    """A request in flight.
+
+    until: it is given up at this time.
+    number: that on its link.
+    """
 
     until: float
     link: Link
@@ -181,8 +185,10 @@ class Sender:
         return PartitionQueue(producer_id, self.first_epoch, self._within is not None)
 
     def stop(self, why: AegisError | None) -> None:
-        """Send no more. why: the error for all records without an outcome; None: one that fits
-        each batch."""
+        """Send no more.
+
+        why: the error for all records without an outcome; None: one that fits each batch.
+        """
         self.is_ended = self._is_stopped = True
         self.is_ready = False
         self._alarm.cancel()
@@ -345,7 +351,8 @@ class Sender:
     def _take(self, targets: list[PartitionBuffer], now: float) -> list[Taken]:
         """Take batches for one request, one from each partition after the other."""
         taken: list[Taken] = []
-        size, turns = 0, list(targets)
+        size = 0
+        turns = list(targets)
         for target in turns:
             queue = target.queue
             if queue.waiting and queue.can_send(now):
@@ -358,7 +365,10 @@ class Sender:
         return taken
 
     def _send(self, link: Link, address: ShardAddress, batches: list[Taken], now: float) -> None:
-        named, parts, deadline, size = [], [], -math.inf, 0
+        named = []
+        parts = []
+        deadline = -math.inf
+        size = 0
         for target, batch in batches:
             named.append(Batch(target.log_id, target.info.name, target.partition))
             parts.append(batch.data)
@@ -366,7 +376,8 @@ class Sender:
             size += len(batch.data)
         request = Produce(named)
         if self._within is not None:
-            request.acks, request.transactional_id = Acks.QUORUM, self._within.transactional_id
+            request.acks = Acks.QUORUM
+            request.transactional_id = self._within.transactional_id
         elif self.options.acks is not Acks.QUORUM:
             request.acks = self.options.acks
         self._requests += 1
@@ -383,7 +394,8 @@ class Sender:
         self._give_up_at = min(self._give_up_at, until)
         for target, batch in batches:
             if target.asked != address.node:
-                target.asked, target.moved_at = address.node, self.loop.time()
+                target.asked = address.node
+                target.moved_at = self.loop.time()
             if batch.sent is not None:
                 batch.sent()
 
@@ -449,7 +461,8 @@ class Sender:
     def _retry(
         self, target: PartitionBuffer, batch: PendingBatch, error: AegisError, *, unanswered: bool
     ) -> None:
-        now, backoff = self.loop.time(), QUICK_RETRY if target.failures < QUICK_RETRIES else RETRY
+        now = self.loop.time()
+        backoff = QUICK_RETRY if target.failures < QUICK_RETRIES else RETRY
         pause_s = backoff.pause_s(target.failures, error)
         target.failures += 1
         target.not_before = max(target.not_before, now + asked_s(error))
@@ -460,7 +473,8 @@ class Sender:
     def _follow_leader(self, target: PartitionBuffer) -> None:
         """Retry at once if another node is known to lead the partition now. If nodes name each
         other, or a node that cannot be reached, only the first retry is without a pause."""
-        leader, now = self.cluster.metadata.leaders.get(target.log_id), self.loop.time()
+        leader = self.cluster.metadata.leaders.get(target.log_id)
+        now = self.loop.time()
         is_new = leader is not None and leader != target.asked
         if is_new and now >= target.moved_at + FOLLOW_S:
             target.moved_at = now
@@ -523,7 +537,8 @@ class Sender:
     def _locate(self, target: PartitionBuffer) -> None:
         """Refresh the metadata of a topic, because its leaders or the topic itself may have
         changed."""
-        topic, has_leader = target.info.name, target.log_id in self.cluster.metadata.leaders
+        topic = target.info.name
+        has_leader = target.log_id in self.cluster.metadata.leaders
         self.tasks.once(("topic", topic), partial(self._refresh, topic, has_leader))
 
     async def _refresh(self, topic: str, has_leader: bool) -> None:

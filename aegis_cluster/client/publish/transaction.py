@@ -139,7 +139,8 @@ class TransactionalProducer:
                 known=self._last,
                 token=self._token,
             )
-            self._token, self._heard_at = uuid.uuid4().hex, self.cluster.now()
+            self._token = uuid.uuid4().hex
+            self._heard_at = self.cluster.now()
         except ProducerFenced as error:
             self._fenced = error
             raise
@@ -154,19 +155,25 @@ class TransactionalProducer:
             )
         self._open = transaction
         if self.identity is not None and self.cluster.now() - self._heard_at > IDLE_S:
-            self.identity, self._last = None, self.identity
+            self._last = self.identity
+            self.identity = None
 
     def ended(self, identity: Identity | None, last: Identity | None) -> None:
-        """Note the end of the open transaction. identity: that of the next one; None: not known.
-        last: the identity of the ended one."""
+        """Note the end of the open transaction.
+
+        identity: that of the next one; None: not known.
+        last: the identity of the ended one.
+        """
         self._open = None
         if identity != self.identity:
             self._heard_at = asyncio.get_running_loop().time()
-        self.identity, self._last = identity, last or self._last
+        self.identity = identity
+        self._last = last or self._last
 
     def committed(self, used: set[TopicPartition]) -> None:
         """Note the partitions of a committed transaction."""
-        self.usual, self._last_used = used & self._last_used, used
+        self.usual = used & self._last_used
+        self._last_used = used
 
     def fenced(self, error: ProducerFenced) -> None:
         """Note that another producer owns the transactional id. This one must not take it back."""
@@ -274,7 +281,8 @@ class Transaction(LoopPosting, LegacyMethods):
         failed already.
         """
         accumulator = self._accumulator_now()
-        now, (thread, until, deadline) = accumulator.sender.loop.time(), self._shared
+        now = accumulator.sender.loop.time()
+        (thread, until, deadline) = self._shared
         if timeout is not None:
             deadline = self._deadline(timeout)
         elif now >= until or thread != get_ident():
@@ -287,10 +295,8 @@ class Transaction(LoopPosting, LegacyMethods):
             row = to_row(message, now_ms(), key, headers, timestamp)
             pending = await accumulator.send(topic, row, deadline)
         else:
-            when, row = (
-                delayed.When.of(delay, at),
-                to_row(message, delayed.UNDATED, key, headers, timestamp),
-            )
+            when = delayed.When.of(delay, at)
+            row = to_row(message, delayed.UNDATED, key, headers, timestamp)
             pending = await delayed.send(
                 self._owner.session, accumulator, topic, row, when, deadline
             )
@@ -310,8 +316,10 @@ class Transaction(LoopPosting, LegacyMethods):
         """Add many messages, or plain payloads, as fast as `publish_many`. Returns once they are
         buffered.
 
-        keys: one key for each payload. partition: the partition of all messages; None: chosen by
-        their keys. Raises the errors of `send`.
+        keys: one key for each payload.
+        partition: the partition of all messages; None: chosen by their keys.
+
+        Raises the errors of `send`.
         """
         publication = await self._publication(topic, partition, timeout)
         await publication.add(messages, keys)
@@ -330,7 +338,8 @@ class Transaction(LoopPosting, LegacyMethods):
     async def _publication(
         self, topic: str, partition: int | None, timeout: Timeout
     ) -> Publication:
-        accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
+        accumulator = self._accumulator_now()
+        deadline = self._deadline(timeout)
         self._before_message()
         info = await self._owner.cluster.topic(topic, deadline, Operation.WRITE)
         return Publication(accumulator, info, deadline, partition_in(info, partition))
@@ -342,7 +351,7 @@ class Transaction(LoopPosting, LegacyMethods):
         subscriber has delivered so far count as handled; if not, they are delivered again.
 
         unmoved: add positions that have not moved, too. The commit is then rejected if this member
-        has lost one of its partitions, even if it has read nothing from them.
+            has lost one of its partitions, even if it has read nothing from them.
 
         Raises `MemberFenced` if the group has given a partition to another member meanwhile,
         `ProducerFenced` or `TransactionAborted` if the transaction has failed already, and `Misuse`
@@ -351,14 +360,16 @@ class Transaction(LoopPosting, LegacyMethods):
         """
         hint = "give what engine.subscribe() returned"
         arguments.instance(subscriber, Subscriber, "subscriber", hint)
-        accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
+        accumulator = self._accumulator_now()
+        deadline = self._deadline(timeout)
         reader = subscriber.consumer.transactional
         reader.is_committed_by(self._owner)
         try:
             positions = reader.in_hand(unmoved=unmoved)
             if positions:
                 await self._send_buffered(accumulator)
-                cluster, group = self._owner.cluster, subscriber.group_id
+                cluster = self._owner.cluster
+                group = subscriber.group_id
                 partition = await coordinators.partition_of_group(cluster, group, deadline)
                 await self._use([partition])
                 assert self._identity is not None
@@ -392,7 +403,8 @@ class Transaction(LoopPosting, LegacyMethods):
         if self._has_messages:
             return
         self._has_messages = True
-        owner, self._coming = self._owner, self._owner.usual - self._registered
+        owner = self._owner
+        self._coming = self._owner.usual - self._registered
         if not self._coming:
             return
 
@@ -508,7 +520,8 @@ class Transaction(LoopPosting, LegacyMethods):
     async def _end(self, *, committed: bool, deadline: float) -> EndResult:
         """Ask the coordinator to end the transaction. After that, this object cannot be used,
         whatever the answer is."""
-        owner, identity = self._owner, self._identity
+        owner = self._owner
+        identity = self._identity
         assert identity is not None
         follower: Identity | None = None
         if not committed:
@@ -547,8 +560,10 @@ class Transaction(LoopPosting, LegacyMethods):
             await self._drop(None)
 
     async def _drop(self, follower: Identity | None = None) -> None:
-        """End the use of this object. follower: the identity of the next transaction; None: not
-        known."""
+        """End the use of this object.
+
+        follower: the identity of the next transaction; None: not known.
+        """
         if not self._over:
             self._over = True
             self._owner.ended(follower, self._identity)
@@ -576,7 +591,8 @@ class Transaction(LoopPosting, LegacyMethods):
         the transactional id since and the coordinator has forgotten the outcome; `RequestTimeout`
         or `OutcomeUnknown` if no coordinator answers in time.
         """
-        owner, identity = self._owner, self._identity
+        owner = self._owner
+        identity = self._identity
         if not self._over or identity is None:
             raise Misuse("Ask for the outcome after the transaction's block.")
         if not self._joined:

@@ -48,9 +48,11 @@ async def begin_producer(
     """Take over a transactional id. The earlier producer is fenced, and its transaction aborted.
 
     known: the caller's last identity, if the outcome of that transaction is unknown. It is aborted,
-    and `ProducerFenced` is raised if another producer has taken over since. token: the token of an
-    earlier call whose reply was lost. With a new one, the coordinator would think that the earlier
-    call was from another producer. Raises `RequestTimeout`, `OutcomeUnknown`.
+        and `ProducerFenced` is raised if another producer has taken over since.
+    token: the token of an earlier call whose reply was lost. With a new one, the coordinator would
+        think that the earlier call was from another producer.
+
+    Raises `RequestTimeout`, `OutcomeUnknown`.
     """
     request = BeginProducer(name, timeout_ms, client, token or uuid.uuid4().hex, known)
     begun = await ask_coordinator(cluster, request, deadline)

@@ -21,9 +21,10 @@ class TransactionListing:
     """A transactional id in the result of `engine.list_transactions()`.
 
     state: `"idle"`, `"open"`, or, once decided, `"committing"` or `"aborting"` until every
-    partition has applied the decision. open_seconds: the time since the transaction began.
-    partitions: the number of partitions in the transaction. client: host and process of the
-    producer.
+        partition has applied the decision.
+    open_seconds: the time since the transaction began.
+    partitions: the number of partitions in the transaction.
+    client: host and process of the producer.
     """
 
     transactional_id: str
@@ -35,7 +36,10 @@ class TransactionListing:
 
 @dataclass(frozen=True, slots=True)
 class PastOutcome:
-    """The outcome of an earlier transaction. reason: why it was aborted; `""` if committed."""
+    """The outcome of an earlier transaction.
+
+    reason: why it was aborted; `""` if committed.
+    """
 
     committed: bool
     reason: str
@@ -49,9 +53,11 @@ class TransactionDescription:
     """A transactional id, with its present transaction and the outcomes of earlier ones.
 
     partitions: the partitions in the transaction that is open or ending, including those with the
-    positions of groups. waiting: the partitions that have not applied the decision yet.
-    timeout_seconds: the time after which the coordinator aborts an open transaction. outcomes: the
-    outcomes of the last transactions, the newest last. coordinator: the number of the node.
+        positions of groups.
+    waiting: the partitions that have not applied the decision yet.
+    timeout_seconds: the time after which the coordinator aborts an open transaction.
+    outcomes: the outcomes of the last transactions, the newest last.
+    coordinator: the number of the node.
     """
 
     transactional_id: str

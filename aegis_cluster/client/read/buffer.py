@@ -189,7 +189,8 @@ class ReadBuffer:
         return messages
 
     def _more_of(self, block: Block, limit: int) -> list[ReceivedMessage]:
-        start, messages = block.at, block.more_messages(min(limit, len(block.columns)))
+        start = block.at
+        messages = block.more_messages(min(limit, len(block.columns)))
         if messages and self.membership is not None:
             offsets = block.columns.offsets[start : block.at]
             self.membership.positions.each_handed_out(block.partition, offsets)
@@ -220,7 +221,8 @@ class ReadBuffer:
                 return False
             # So that it commits soon, however long the run is.
             self.membership.positions.all_handled()
-        run.messages, self._run = block.messages, (run, block, block.at)
+        run.messages = block.messages
+        self._run = (run, block, block.at)
         return True
 
     def fail_run(self) -> None:
@@ -234,7 +236,8 @@ class ReadBuffer:
         of them except the last one."""
         if self._run is None:
             return
-        (run, block, start), self._run = self._run, None
+        (run, block, start) = self._run
+        self._run = None
         run.messages = ()
         if self.membership is not None and block.at > start:
             offsets = block.columns.offsets[start : block.at]
@@ -250,7 +253,8 @@ class ReadBuffer:
             self._blocks.popleft()
         if not self._blocks or self._is_claimed(self._blocks[0]):
             return  # this runs for every message, so it must not look at all blocks
-        first, partition = self._blocks[0], self._blocks[0].partition
+        first = self._blocks[0]
+        partition = self._blocks[0].partition
         mine = takewhile(lambda block: block.partition == partition, self._blocks)
         offsets = (block.columns.offsets[block.at : block.at + most] for block in mine)
         upto = max(islice(chain.from_iterable(offsets), most)) + 1
@@ -369,7 +373,8 @@ class ReadBuffer:
         """A reader waits for the registry as it does for records."""
         if self._schemas is None or not self._schemas.is_behind:
             return True
-        now, self.is_waiting = asyncio.get_running_loop().time(), True
+        now = asyncio.get_running_loop().time()
+        self.is_waiting = True
         wait_s = self._session.request_timeout if deadline is None else deadline - now
         try:
             await self._schemas.load(now + max(wait_s, REGISTRY_WAIT_S_MIN))
@@ -382,7 +387,8 @@ class ReadBuffer:
     def _pass_what_is_no_message(self) -> None:
         """Move the group's position over offsets without a message at the end, such as the marker
         of a transaction. Otherwise the group would seem to lag."""
-        partition, self._filled = self._filled, None
+        partition = self._filled
+        self._filled = None
         if partition is None or self.membership is None:
             return
         position = self.position(partition)

@@ -43,7 +43,10 @@ class Span(NamedTuple):
 
 
 def point_in(spans: Sequence[Span], offset: int) -> Point:
-    """The point after the last record below an offset. spans: consecutive batches."""
+    """The point after the last record below an offset.
+
+    spans: consecutive batches.
+    """
     count = bisect_left(spans, offset, key=itemgetter(0))
     if not count:
         return Point(offset)
@@ -67,7 +70,8 @@ class Checkpoint:
             prints: Mapping[int, int] = {}
             if isinstance(given, str):
                 first, _, second = given.rpartition(",,")
-                prints, offsets = _numbers(first), _numbers(second)
+                prints = _numbers(first)
+                offsets = _numbers(second)
             else:
                 offsets = dict(given.items())
             numbers = (*offsets, *offsets.values(), *prints.values())

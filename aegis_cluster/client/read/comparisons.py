@@ -39,7 +39,11 @@ _DAY: Final = re.compile(r"\d{4}-\d\d-\d\d")
 
 
 class Comparison(NamedTuple):
-    """A comparison. typed: the text after the sign. wanted: that without its spaces and quotes."""
+    """A comparison.
+
+    typed: the text after the sign.
+    wanted: that without its spaces and quotes.
+    """
 
     sign: str
     typed: str
@@ -71,7 +75,8 @@ def parse(texts: Iterable[str], *, needs_value: bool = True) -> dict[str, Compar
             )
         comparisons = parsed.setdefault(_unquoted(name), Comparisons())
         if found:
-            sign, typed = _SPELLINGS.get(found[0], found[0]), text[found.end() :]
+            sign = _SPELLINGS.get(found[0], found[0])
+            typed = text[found.end() :]
             if sign == "=" and any(earlier.sign == sign for earlier in comparisons):
                 raise Misuse(f"{name!r:.80} is given twice; search for one value at a time.")
             comparisons.append(Comparison(sign, typed, _unquoted(typed)))

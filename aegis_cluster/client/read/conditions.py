@@ -59,8 +59,12 @@ class Conditions:
     def matches(
         self, message: ReceivedMessage, stored: ReceivedMessage | None = None, typed: Any = None
     ) -> bool:
-        """Whether a message matches. message: as it is shown. stored: before it was decoded. typed:
-        its payload with the declared types, if it has any."""
+        """Whether a message matches.
+
+        message: as it is shown.
+        stored: before it was decoded.
+        typed: its payload with the declared types, if it has any.
+        """
         stored = stored or message
         if self.key is not None and not meets([message.key, stored.key], self.key):
             return False

@@ -155,8 +155,11 @@ class TopicConsumer:
         await self._end(has_begun=True, is_well=is_well)
 
     async def _end(self, *, has_begun: bool, is_well: bool) -> None:
-        """Stop reading and leave the group. has_begun: whether the block was entered. is_well:
-        whether the block ends without an exception."""
+        """Stop reading and leave the group.
+
+        has_begun: whether the block was entered.
+        is_well: whether the block ends without an exception.
+        """
         if is_well:
             self._end_well()
         else:
@@ -282,9 +285,11 @@ class TopicConsumer:
     async def seek_checkpoint(
         self, checkpoint: Checkpoint | str | Mapping[int, int] | None, timeout: Timeout
     ) -> None:
-        topic, stored = self._only_topic(), Checkpoint.of(checkpoint or "")
+        topic = self._only_topic()
+        stored = Checkpoint.of(checkpoint or "")
         await self.start()
-        cluster, deadline = self.session.cluster, self.session.deadline(timeout, self.timeout)
+        cluster = self.session.cluster
+        deadline = self.session.deadline(timeout, self.timeout)
         mine = [partition.partition for partition in self.buffer.coming or self.assignment]
         if not stored.points:
             stored = self.checkpoint.only(mine)
@@ -302,7 +307,8 @@ class TopicConsumer:
                 self.membership.positions.moved_to(TopicPartition(topic, number), point.offset)
 
     def chosen(self, partitions: Iterable[int | TopicPartition] | None) -> list[TopicPartition]:
-        reader, coming = self.buffer.reader(), self.buffer.coming
+        reader = self.buffer.reader()
+        coming = self.buffer.coming
         if partitions is None:
             return [*reader.positions, *coming]
         hint = "give a list of partitions"
@@ -437,7 +443,8 @@ class TopicConsumer:
                 raise Misuse("This subscriber is closed; subscribe again.")
             if self.buffer.fetcher is None:
                 self.session.users.add(self)  # from here on the engine closes it
-                topics, group = self.topics.names, [self.config.group_id]
+                topics = self.topics.names
+                group = [self.config.group_id]
                 try:
                     async with advising(
                         self.session.cluster, "consumer", topic=topics, group=group
@@ -482,7 +489,8 @@ class TopicConsumer:
 
     async def _join(self, group: str, next_log: int, deadline: float) -> None:
         """Become a member of the group, which assigns the partitions."""
-        config, defaults = self.config, self.session.settings.consumer
+        config = self.config
+        defaults = self.session.settings.consumer
         ack_mode = config.ack_mode or (AckMode.AUTO if defaults.auto_commit else AckMode.MANUAL)
         self.acks_by_asking = ack_mode is AckMode.AUTO and not self.transactional.is_on
         self.has_runs = self.acks_by_asking and not self.buffer.claims and self.filter is None

@@ -55,7 +55,8 @@ class ConsumerGroup:
 
         Raises `GroupNotFound`, `RequestTimeout`.
         """
-        cluster, deadline = self._session.cluster, self._session.deadline(timeout)
+        cluster = self._session.cluster
+        deadline = self._session.deadline(timeout)
         state = await coordinator.describe_group(cluster, self.name, deadline)
         offsets = await coordinator.ask_coordinator(cluster, AskOffsets(self.name, None), deadline)
         committed = {position.topic_partition: position for position in offsets.positions}
@@ -87,7 +88,8 @@ class ConsumerGroup:
         Transaction markers count. Partitions without a committed offset are left out, because
         their lag is unknown. Raises `GroupNotFound`, `RequestTimeout`.
         """
-        cluster, deadline = self._session.cluster, self._session.deadline(timeout)
+        cluster = self._session.cluster
+        deadline = self._session.deadline(timeout)
         group = await self.describe(timeout=timeout)
         queues = await share_progress(cluster, group, deadline)
         ends = await offsets_of_topics(cluster, group.topics, deadline)
@@ -109,15 +111,17 @@ class ConsumerGroup:
 
         to: `"earliest"`, `"latest"`, `Offset.at(n)` or `Offset.at_time(t)`, in every partition.
         topics: default: all topics in which the group has positions. A transaction that is open now
-        can no longer change the positions in these partitions. Raises `GroupNotFound`,
-        `GroupNotEmpty`, `TopicNotFound`, and `OffsetOutOfRange` for an offset that a partition does
-        not have. After an error, all positions are unchanged.
+            can no longer change the positions in these partitions.
+
+        Raises `GroupNotFound`, `GroupNotEmpty`, `TopicNotFound`, and `OffsetOutOfRange` for an
+        offset that a partition does not have. After an error, all positions are unchanged.
         """
         to = Offset.of(to)
         if topics is not None and not isinstance(topics, str):
             hint = "give a topic's name or a list of names"
             topics = [arguments.name(name) for name in arguments.many(topics, "topics", hint)]
-        cluster, deadline = self._session.cluster, self._session.deadline(timeout)
+        cluster = self._session.cluster
+        deadline = self._session.deadline(timeout)
         description = await self.describe(timeout=timeout)
         if description.members:
             raise GroupNotEmpty(

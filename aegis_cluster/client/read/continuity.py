@@ -44,8 +44,9 @@ class Continuity(StrEnum):
 class CheckpointStatus(NamedTuple):
     """The result of `engine.check_checkpoint`.
 
-    reason: a sentence, unless the topic continues. next: where to read on. After a loss, that is
-    the oldest record that was appended after those that were read; None if it cannot be told.
+    reason: a sentence, unless the topic continues.
+    next: where to read on. After a loss, that is the oldest record that was appended after those
+        that were read; None if it cannot be told.
     """
 
     continuity: Continuity
@@ -68,8 +69,12 @@ async def check(
     *,
     also: Iterable[int] = (),
 ) -> CheckpointStatus:
-    """Compare a checkpoint with a topic. also: partitions that begin at their oldest record if it
-    lacks them. Raises `TopicNotFound`, `RequestTimeout`."""
+    """Compare a checkpoint with a topic.
+
+    also: partitions that begin at their oldest record if it lacks them.
+
+    Raises `TopicNotFound`, `RequestTimeout`.
+    """
 
     async def judged(number: int) -> tuple[Continuity, Point | None]:
         if number >= len(info.partitions):

@@ -93,8 +93,9 @@ class Stored(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Chunk:
-    """Fetched frames of one partition. position: the offset after them.
+    """Fetched frames of one partition.
 
+    position: the offset after them.
     aborted: ranges of aborted records, each with producer id, first and last offset.
     """
 
@@ -191,7 +192,10 @@ class Fetcher:
 
     def guard(self, partition: TopicPartition, before: int) -> None:
         """Raise `OffsetOutOfRange` if a partition that was just added or moved gets another
-        history. before: the fingerprint of the record before its position."""
+        history.
+
+        before: the fingerprint of the record before its position.
+        """
         self._cursor(partition).fingerprint = before
 
     def remove(self, topic: str) -> None:
@@ -242,7 +246,8 @@ class Fetcher:
 
     def take_log_starts(self) -> dict[TopicPartition, int]:
         """The first offsets above 0 that were learned since the last call."""
-        starts, self._log_starts = self._log_starts, {}
+        starts = self._log_starts
+        self._log_starts = {}
         return starts
 
     def log_id_of(self, topic: str) -> LogId | None:
@@ -338,7 +343,8 @@ class Fetcher:
         begin before its position."""
         if (chunk := await self._next_chunk(deadline)) is None:
             return None
-        frames, batches = chunk.frames, []
+        frames = chunk.frames
+        batches = []
         for position, header in iter_frames(frames, chunk.decoded):
             if header.kind is FrameKind.DATA:
                 batch = frame_payload(frames, header, position)
@@ -522,7 +528,8 @@ class Fetcher:
         self._room.set()
 
     def _take_frames(self, cursor: _Cursor, frames: bytes, result: FetchResult) -> None:
-        known_to, annotated = result.aborted_to, None
+        known_to = result.aborted_to
+        annotated = None
         for position, header in iter_frames(frames):
             if header.kind is FrameKind.DATA:
                 batch = batch_header(frame_payload(frames, header, position))
@@ -596,7 +603,8 @@ class Fetcher:
         cursor.failures += 1
 
     def _fail(self, error: AegisError) -> None:
-        self._failure, self.failure_of = error, None
+        self._failure = error
+        self.failure_of = None
         self._news.set()
 
     # ---- finding leaders
@@ -678,7 +686,8 @@ def _is_denied(error: AegisError) -> bool:
 
 def _lacks_no_record(offset: int, error: AegisError) -> bool:
     """Whether a fetch was refused only because markers or aborted records have expired."""
-    end, start = error.details.get("removed_end"), error.details.get("log_start")
+    end = error.details.get("removed_end")
+    start = error.details.get("log_start")
     return isinstance(end, int) and isinstance(start, int) and end <= offset < start
 
 

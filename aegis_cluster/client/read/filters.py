@@ -23,10 +23,13 @@ if TYPE_CHECKING:
 class EventFilter:
     """Selects messages that meet all given conditions.
 
-    keys: the key is one of these. key_prefix: the key is text that begins with this. headers: the
-    message has these headers with these values. where: a function that gets the message and returns
-    whether to deliver it. If it raises an exception, every read raises the same one until the
-    reader seeks past that message. Raises `Misuse`.
+    keys: the key is one of these.
+    key_prefix: the key is text that begins with this.
+    headers: the message has these headers with these values.
+    where: a function that gets the message and returns whether to deliver it. If it raises an
+        exception, every read raises the same one until the reader seeks past that message.
+
+    Raises `Misuse`.
     """
 
     keys: Set[str | bytes] | None = None

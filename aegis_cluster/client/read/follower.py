@@ -36,12 +36,17 @@ class TopicFollower(ABC):
     async def catch_up(
         self, cluster: ClusterClient, deadline: float, *, waits: bool = False
     ) -> None:
-        """Apply the committed records up to the present end. waits: for open transactions, instead
-        of stopping before them. Raises `TopicNotFound`, `RequestTimeout`."""
+        """Apply the committed records up to the present end.
+
+        waits: for open transactions, instead of stopping before them.
+
+        Raises `TopicNotFound`, `RequestTimeout`.
+        """
         ends = await list_offsets(cluster, self.topic, deadline)
         info = cluster.metadata.topic(self.topic)
         if info.identity != self._identity:
-            self._identity, self._positions = info.identity, {}
+            self._identity = info.identity
+            self._positions = {}
             self.reset()
         self.removed = sum(end.log_start for end in ends.values())
         for partition, end in ends.items():

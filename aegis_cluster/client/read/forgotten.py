@@ -22,11 +22,13 @@ log = logging.getLogger(__name__)
 
 
 class Member:
-    """A subscriber in a group. Making one has the earlier ones watched for a moment."""
+    """A subscriber in a group. Making one has the earlier ones watched for a moment.
+
+    progress: returns how often the application has waited for messages, and its positions; None
+        while it waits, or has no partitions.
+    """
 
     def __init__(self, cluster_id: str, group: str, progress: Callable[[], Progress]) -> None:
-        """progress: returns how often the application has waited for messages, and its positions;
-        None while it waits, or has no partitions."""
         self.key = os.getpid(), cluster_id, group
         self._progress = progress
         self.loop = asyncio.get_running_loop()

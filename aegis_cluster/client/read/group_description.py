@@ -10,10 +10,11 @@ from aegis_cluster.ids import TopicPartition
 class MemberDescription:
     """A member of a consumer group.
 
-    static: whether it has a fixed name, which it keeps after a restart. revoking: partitions that
-    it has to give up. target: partitions that it will have after the rebalance. silent_until_ms:
-    the milliseconds after which the group excludes it without a heartbeat. unacknowledged: the
-    number of messages that it got, if it has never acknowledged one; else 0.
+    static: whether it has a fixed name, which it keeps after a restart.
+    revoking: partitions that it has to give up.
+    target: partitions that it will have after the rebalance.
+    silent_until_ms: the milliseconds after which the group excludes it without a heartbeat.
+    unacknowledged: the number of messages that it got, if it has never acknowledged one; else 0.
     """
 
     member_id: str
@@ -34,12 +35,14 @@ class MemberDescription:
 class GroupDescription:
     """The state, members and positions of a consumer group.
 
-    state: `"empty"`, `"stable"` or `"rebalancing"`. coordinator: the name of the coordinator's
-    node. last: the member that left last, if it had never acknowledged a message; only its name,
-    client and `unacknowledged` are known. committed_ms: the time at which each position was
-    committed, in milliseconds since 1970. type: `"consumer"`, or `"share"` for a Kafka share group,
-    whose progress is in the queues of its name on `share_topics`. has_hidden_topics: it also reads
-    topics that ACLs hide from this user.
+    state: `"empty"`, `"stable"` or `"rebalancing"`.
+    coordinator: the name of the coordinator's node.
+    last: the member that left last, if it had never acknowledged a message; only its name, client
+        and `unacknowledged` are known.
+    committed_ms: the time at which each position was committed, in milliseconds since 1970.
+    type: `"consumer"`, or `"share"` for a Kafka share group, whose progress is in the queues of its
+        name on `share_topics`.
+    has_hidden_topics: it also reads topics that ACLs hide from this user.
     """
 
     name: str

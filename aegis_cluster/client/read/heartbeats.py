@@ -49,8 +49,11 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class MemberConfig:
-    """The settings of a group member. static: the name is fixed, so a restart keeps the
-    assignment. next_log: see `Beat`."""
+    """The settings of a group member.
+
+    static: the name is fixed, so a restart keeps the assignment.
+    next_log: see `Beat`.
+    """
 
     group: str
     name: str
@@ -62,9 +65,13 @@ class MemberConfig:
 
 @dataclass(frozen=True, slots=True)
 class Assigned:
-    """The assignment of a member. epoch: the epoch to use in commits. session: the id under which
-    the member has joined. logs: the log of the first partition of each assigned topic; a topic that
-    was created again has another one."""
+    """The assignment of a member.
+
+    epoch: the epoch to use in commits.
+    session: the id under which the member has joined.
+    logs: the log of the first partition of each assigned topic; a topic that was created again has
+        another one.
+    """
 
     session: str
     epoch: int
@@ -80,7 +87,10 @@ Other errors end the membership."""
 
 class GroupSession:
     """Keeps a member in its group with heartbeats. Call it from the subscriber's event loop, where
-    it calls `on_news`."""
+    it calls `on_news`.
+
+    unacknowledged: see `Membership`; called in the background thread.
+    """
 
     def __init__(
         self,
@@ -89,7 +99,6 @@ class GroupSession:
         on_news: Callable[[News], None],
         unacknowledged: Callable[[], int] = lambda: 0,
     ) -> None:
-        """unacknowledged: see `Membership`; called in the background thread."""
         self.config = config
         self.trouble: AegisError | None = None
         """The best reason that a node has given since the last heartbeat with a reply."""
@@ -109,15 +118,20 @@ class GroupSession:
         """Join the group without any partitions. After `MemberFenced`, call this to join again."""
         if self._running is not None:
             self._running.cancel()
-        self._session, self._version = uuid.uuid4().hex, 0
+        self._session = uuid.uuid4().hex
+        self._version = 0
         self._owned = frozenset()
         self._running = self._background.spawn(self._run(self._session))
         watch(self._running, partial(self._broke_down, self._session))
 
     def reads(self, partitions: frozenset[TopicPartition], version: int) -> None:
         """Report at once which partitions the member reads or will read. The other partitions are
-        given up. version: the version of the assignment that the member follows."""
-        self._owned, self._version = partitions, version
+        given up.
+
+        version: the version of the assignment that the member follows.
+        """
+        self._owned = partitions
+        self._version = version
         self._background.call(self._wake)
 
     async def leave(self, *, is_awaited: bool = True) -> None:
@@ -127,7 +141,8 @@ class GroupSession:
         """
         if self._running is None:
             return
-        running, self._running = self._running, None
+        running = self._running
+        self._running = None
         running.cancel()
         try:
             await asyncio.gather(running, return_exceptions=True)
@@ -178,7 +193,8 @@ class GroupSession:
             return reply
 
     async def _beat(self, session: str) -> Assignment:
-        config, cluster = self.config, self._background.cluster
+        config = self.config
+        cluster = self._background.cluster
         beat_s = config.session_timeout_ms * BEAT_SHARE / 1000
         beat = Beat(
             config.group,

@@ -32,8 +32,11 @@ HIDDEN: Final = "The group reads topics that this user may not describe."
 
 
 class PartitionLag(NamedTuple):
-    """A group's lag in one partition. offset: `NO_POSITION` without a commit. reason: a key of
-    `REASONS`, if the lag is None."""
+    """A group's lag in one partition.
+
+    offset: `NO_POSITION` without a commit.
+    reason: a key of `REASONS`, if the lag is None.
+    """
 
     offset: int
     lag: int | None
@@ -41,7 +44,10 @@ class PartitionLag(NamedTuple):
 
 
 class GroupLag(NamedTuple):
-    """A group's lag. missing: a sentence that says why there may be further partitions."""
+    """A group's lag.
+
+    missing: a sentence that says why there may be further partitions.
+    """
 
     partitions: Mapping[TopicPartition, PartitionLag]
     missing: str = ""
@@ -80,7 +86,10 @@ class GroupLag(NamedTuple):
 
 
 def group_lag(group: GroupDescription, queues: QueueProgress, bounds: BoundsByTopic) -> GroupLag:
-    """The lag in all partitions of a group's topics. queues: see `share_progress`."""
+    """The lag in all partitions of a group's topics.
+
+    queues: see `share_progress`.
+    """
     ends = dict.fromkeys(group.partitions | queues.keys())
     for topic in group.topics:
         numbered = enumerate(bounds.get(topic, ()))

@@ -75,8 +75,9 @@ class MemberCommits:
         message for the program, such as the markers of other transactions.
 
         asked: whether the program has called `commit`; if not, positions beyond the end of their
-        partition are skipped. Raises `MemberFenced`, `OffsetOutOfRange`, `RequestTimeout`,
-        `OutcomeUnknown`.
+            partition are skipped.
+
+        Raises `MemberFenced`, `OffsetOutOfRange`, `RequestTimeout`, `OutcomeUnknown`.
         """
         async with self.alone(deadline):
             moved = self._positions.uncommitted()
@@ -176,7 +177,9 @@ class MemberCommits:
         producer: Sequence[int] = (),
         held: Mapping[TopicPartition, Handled | None] | None = None,
     ) -> None:
-        """Commit positions. held: the progress objects from which they are; None: the present ones.
+        """Commit positions.
+
+        held: the progress objects from which they are; None: the present ones.
 
         While a commit waits, this member may lose a partition and get it back. Another member may
         have handled its messages meanwhile, so the old position would move the group back.

@@ -91,7 +91,10 @@ class MemberPositions:
         return self._messages if self.commits_itself and not self.acknowledges else 0
 
     def handed_out(self, partition: TopicPartition, offset: int, *, wanted: bool = True) -> None:
-        """Note that a message was delivered. wanted: False if a filter has excluded it."""
+        """Note that a message was delivered.
+
+        wanted: False if a filter has excluded it.
+        """
         handled = self._partitions.get(partition)
         if not wanted:
             self.passed(partition, offset)

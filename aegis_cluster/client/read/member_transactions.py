@@ -44,8 +44,13 @@ class MemberTransactions:
     def moved_since_commit(
         self, positions: Mapping[TopicPartition, int], *, unmoved: bool = False
     ) -> dict[TopicPartition, int]:
-        """The positions that are not committed yet. unmoved: include the others. Revoked partitions
-        are included if their messages are still being handled. Raises `MemberFenced`, `Misuse`."""
+        """The positions that are not committed yet.
+
+        unmoved: include the others. Revoked partitions are included if their messages are still
+            being handled.
+
+        Raises `MemberFenced`, `Misuse`.
+        """
         if self._lost_in_hand:
             partition = min(self._lost_in_hand)
             raise MemberFenced(
@@ -75,8 +80,12 @@ class MemberTransactions:
     async def commit_within(
         self, producer: Sequence[int], positions: Mapping[TopicPartition, int], deadline: float
     ) -> None:
-        """Add positions to a transaction. producer: its producer id and epoch. Raises the errors of
-        `commit`, and `ProducerFenced`."""
+        """Add positions to a transaction.
+
+        producer: its producer id and epoch.
+
+        Raises the errors of `commit`, and `ProducerFenced`.
+        """
         async with self._commits.alone(deadline):
             beyond = await self._commits.beyond_the_end(positions, deadline)
             if beyond:

@@ -29,6 +29,8 @@ class MessageBatch(Generic[ModelT]):
     """Consecutive messages of one partition, as lists of equal length.
 
     All lists except `values` are created on first use.
+
+    columns: the source of the lists that are None.
     """
 
     __slots__ = ("_columns", "_keys", "_offsets", "_timestamps", "partition", "topic", "values")
@@ -43,7 +45,6 @@ class MessageBatch(Generic[ModelT]):
         values: list[ModelT],
         columns: RecordColumns | None = None,
     ) -> None:
-        """columns: the source of the lists that are None."""
         self.topic = topic
         self.partition = partition
         self.values = values
@@ -113,7 +114,8 @@ class Block:
 
     @at.setter
     def at(self, at: int) -> None:
-        self._left, self.messages = repeat(True, len(self.columns) - at), None
+        self._left = repeat(True, len(self.columns) - at)
+        self.messages = None
 
     @classmethod
     def of(cls, partition: TopicPartition, message: ReceivedMessage) -> Block:
@@ -160,8 +162,13 @@ class Block:
     def take_rest(
         self, below: int | None = None, fields: frozenset[str] | None = None
     ) -> MessageBatch:
-        """Return the rest as columns, up to a damaged record. below: only messages below this
-        offset. fields: see `decode_payloads`. Raises `CorruptRecord` if the first is damaged."""
+        """Return the rest as columns, up to a damaged record.
+
+        below: only messages below this offset.
+        fields: see `decode_payloads`.
+
+        Raises `CorruptRecord` if the first is damaged.
+        """
         columns = self.columns
         if self.at or below is not None:
             end = len(columns) if below is None else bisect_left(columns.offsets, below)

@@ -46,8 +46,12 @@ SETTLE_S: Final = 2.0
 async def list_offsets(
     cluster: ClusterClient, topic: str, deadline: float, *, time_ms: int | None = None
 ) -> dict[int, FoundOffsets]:
-    """The offsets of each partition. time_ms: also find the first batch with a message from this
-    time on. Raises `TopicNotFound`, `RequestTimeout`."""
+    """The offsets of each partition.
+
+    time_ms: also find the first batch with a message from this time on.
+
+    Raises `TopicNotFound`, `RequestTimeout`.
+    """
     await cluster.topic(topic, deadline)
     by_topic = await _of_known_topics(cluster, [topic], deadline, time_ms)
     if topic not in by_topic:
@@ -135,7 +139,8 @@ def _by_leader(
 ) -> dict[ShardAddress, dict[TopicPartition, LogId]]:
     by_leader: defaultdict[ShardAddress, dict[TopicPartition, LogId]] = defaultdict(dict)
     for partition in partitions:
-        info, number = metadata.topics[partition.topic], partition.partition
+        info = metadata.topics[partition.topic]
+        number = partition.partition
         is_there = number < len(info.partitions)  # the topic may have been created again
         if is_there and (leader := metadata.address_of(info, number)) is not None:
             by_leader[leader][partition] = info.partitions[number].log_id
@@ -178,7 +183,8 @@ async def _ask(
         failures[partition] = better(failures.get(partition), error)
 
     metadata = cluster.metadata
-    left, answered = list(logs.items()), {}
+    left = list(logs.items())
+    answered = {}
     while left:
         asked = left[:LOGS_AT_ONCE]
         request = ListOffsets([log for _, log in asked], UNSET if time_ms is None else time_ms)

@@ -47,7 +47,8 @@ class Handled:
     def has_gap(self) -> bool:
         """Whether a message was given back and a later one was not, which no position can
         express."""
-        end, back = self.end, self._back
+        end = self.end
+        back = self._back
         return bool(back) and any(offset > end and offset not in back for offset in self._open)
 
     @property

@@ -48,8 +48,10 @@ async def scan(
 ) -> AsyncGenerator[Piece[T]]:
     """The pieces of these ranges, in order within each partition.
 
-    deadline: that of the next piece. take: `Fetcher.next_batches` or `Fetcher.next_stored`. Raises
-    `RequestTimeout`, `TopicNotFound`, `CorruptRecord`.
+    deadline: that of the next piece.
+    take: `Fetcher.next_batches` or `Fetcher.next_stored`.
+
+    Raises `RequestTimeout`, `TopicNotFound`, `CorruptRecord`.
     """
     left = {TopicPartition(info.name, number): rest for number, rest in ranges.items() if rest}
     fetcher = Fetcher(cluster, required=[info.name], isolation=isolation)
@@ -108,7 +110,8 @@ async def _skip_removed(
 ) -> bool:
     """Go on at the start of the log, if retention has overtaken the reader."""
     offsets = await list_offsets(cluster, partition.topic, deadline)
-    position, start = fetcher.position(partition), offsets[partition.partition].log_start
+    position = fetcher.position(partition)
+    start = offsets[partition.partition].log_start
     if start <= position:
         return False
     log.warning(

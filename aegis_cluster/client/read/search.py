@@ -61,7 +61,10 @@ class Decoder(Protocol):
 
 class FoundMessage(ReceivedMessage):
     """A message of `find`, whose key and payload the schema registry has decoded if they name a
-    schema. stored: the message as it is in the topic, to publish it again."""
+    schema.
+
+    stored: the message as it is in the topic, to publish it again.
+    """
 
     __slots__ = ("stored",)
 
@@ -90,7 +93,11 @@ def in_order(messages: Iterable[FoundMessage]) -> list[FoundMessage]:
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """One search. until_ms: only earlier timestamps. offset: only this one."""
+    """One search.
+
+    until_ms: only earlier timestamps.
+    offset: only this one.
+    """
 
     topic: str
     conditions: Conditions = field(default_factory=Conditions)
@@ -145,7 +152,10 @@ def moment(given: object, what: str) -> datetime:
 
 
 class Searcher:
-    """Runs a search once. deadline: that of the next answer of a node."""
+    """Runs a search once.
+
+    deadline: that of the next answer of a node.
+    """
 
     def __init__(
         self,
@@ -196,7 +206,8 @@ class Searcher:
             end = bounds.last_stable_offset
             first = max(bounds.log_start, offset_in(bounds, search.start, end))
             if search.offset is not None:
-                first, end = max(first, search.offset), min(end, search.offset + 1)
+                first = max(first, search.offset)
+                end = min(end, search.offset + 1)
             ranges[number] = range(first, end)
         return ranges
 
@@ -207,7 +218,8 @@ class Searcher:
         it would have to read the whole topic.
         """
         kept: dict[int, list[FoundMessage]] = {number: [] for number in self.ranges}
-        unread, width = dict(self.ranges), max(count, _WINDOW_MIN)
+        unread = dict(self.ranges)
+        width = max(count, _WINDOW_MIN)
         while unread := {n: rest for n, rest in unread.items() if rest and len(kept[n]) < count}:
             earlier: dict[int, list[FoundMessage]] = {number: [] for number in unread}
             async for message in self._matches({n: rest[-width:] for n, rest in unread.items()}):
@@ -216,11 +228,13 @@ class Searcher:
                 if len(matches) > 2 * count:
                     del matches[:count]
             kept |= {n: (matches + kept[n])[-count:] for n, matches in earlier.items()}
-            unread, width = {n: rest[:-width] for n, rest in unread.items()}, 4 * width
+            unread = {n: rest[:-width] for n, rest in unread.items()}
+            width = 4 * width
         return in_order(heapq.nlargest(count, (it for some in kept.values() for it in some), _AGE))
 
     async def _matches(self, ranges: Ranges) -> AsyncGenerator[FoundMessage]:
-        search, total = self._search, sum(map(len, self.ranges.values()))
+        search = self._search
+        total = sum(map(len, self.ranges.values()))
         info = await self._cluster.topic(search.topic, self._deadline())
         pieces = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_batches)
         async with aclosing(pieces):
@@ -240,7 +254,8 @@ class Searcher:
     def _candidates(
         self, partition: int, offsets: range, records: Iterable[Record]
     ) -> Iterator[tuple[Record, ReceivedMessage]]:
-        topic, may_match = self._search.topic, self._search.conditions.may_match
+        topic = self._search.topic
+        may_match = self._search.conditions.may_match
         with exact_json.keeping_digits():
             exactly = copy_context().run  # the caller of a generator would share its block
         for record in records:
@@ -282,7 +297,8 @@ class Searcher:
                 )
 
     def _is_in_time(self, record: Record) -> bool:
-        first, until = self._search.start.time_ms, self._search.until_ms
+        first = self._search.start.time_ms
+        until = self._search.until_ms
         time_ms = record.timestamp_ms
         return (first is None or time_ms >= first) and (until is None or time_ms < until)
 

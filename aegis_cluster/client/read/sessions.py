@@ -42,8 +42,10 @@ class Reader(Protocol[T_contra]):
     def answered(
         self, cursor: T_contra, outcome: FetchResult | AegisError, frames: Part | None
     ) -> None:
-        """Take a shard's answer. frames: None if this only tells the partition's offsets, and it is
-        still wanted."""
+        """Take a shard's answer.
+
+        frames: None if this only tells the partition's offsets, and it is still wanted.
+        """
 
     def unanswered(self, cursors: Sequence[T_contra], error: AegisError) -> None:
         """A request has failed, so these partitions are no longer wanted."""
@@ -53,7 +55,10 @@ class Reader(Protocol[T_contra]):
 
 
 class FetchSessions(Generic[T]):
-    """All sessions of one reader; a shard may have several, because each is limited."""
+    """All sessions of one reader; a shard may have several, because each is limited.
+
+    answer_s: a request has failed if no byte arrives for this time after its wait.
+    """
 
     def __init__(
         self,
@@ -63,7 +68,6 @@ class FetchSessions(Generic[T]):
         isolation: Isolation,
         answer_s: float,
     ) -> None:
-        """answer_s: a request has failed if no byte arrives for this time after its wait."""
         self.reader = reader
         self.link_to = link_to
         self.tasks = tasks
@@ -114,7 +118,10 @@ class FetchSessions(Generic[T]):
 
 
 class FetchSession(Generic[T]):
-    """One session with one shard. size: its partitions, also those that are not wanted now."""
+    """One session with one shard.
+
+    size: its partitions, also those that are not wanted now.
+    """
 
     def __init__(self, owner: FetchSessions[T], endpoint: str) -> None:
         self.endpoint = endpoint
@@ -173,7 +180,8 @@ class FetchSession(Generic[T]):
         self._sent.update(dict.fromkeys(self.named, self._epoch))
         step = InSession(0, self._epoch, list(self._forgotten), bytes_max)
         items = list(self.named.values())
-        self.named, self._forgotten = {}, {}
+        self.named = {}
+        self._forgotten = {}
         request = Fetch(max(0, round(wait_s * 1_000)), items, self._owner.isolation, step)
         self.ends_at = asyncio.get_running_loop().time() + wait_s
         self._polls[step.epoch] = self._owner.tasks.start(self._poll(request, step)), bytes_max
@@ -183,8 +191,12 @@ class FetchSession(Generic[T]):
         """Give up the requests in flight. The next one begins a new session."""
         for task, _ in self._polls.values():
             task.cancel()
-        self._polls, self._sent, self._forgotten = {}, {}, {}
-        self._epoch, self._hello, self._is_kept = 0, None, False
+        self._polls = {}
+        self._sent = {}
+        self._forgotten = {}
+        self._epoch = 0
+        self._hello = None
+        self._is_kept = False
         self.named = {log_id: item for log_id, (item, _) in self._wanted.items()}
 
     async def _poll(self, request: Fetch, step: InSession) -> None:
@@ -212,7 +224,8 @@ class FetchSession(Generic[T]):
         if not link.is_ready:
             await link.ready(asyncio.get_running_loop().time() + CONNECT_S)
         if self._hello is None:
-            self._hello, self._number = link.hello, link.new_number()
+            self._hello = link.hello
+            self._number = link.new_number()
         if self._hello is not link.hello:  # the node may be of an older release now
             raise NotReady("The session has ended with its connection.", session=self._number)
         step.number = self._number

@@ -19,7 +19,10 @@ Item_co = TypeVar("Item_co", covariant=True)
 
 
 class Waiting(Protocol[Item_co]):
-    """The held records, in memory or in a task's state. next_due: their lowest stamp."""
+    """The held records, in memory or in a task's state.
+
+    next_due: their lowest stamp.
+    """
 
     @property
     def next_due(self) -> int: ...
@@ -28,8 +31,10 @@ class Waiting(Protocol[Item_co]):
 
 
 class Merge(Generic[Input, Item]):
-    """Merges inputs by stamp. stamps: for each input, the lowest stamp that it may still
-    deliver."""
+    """Merges inputs by stamp.
+
+    stamps: for each input, the lowest stamp that it may still deliver.
+    """
 
     def __init__(self, waiting: Waiting[Item], stamps: dict[Input, int]) -> None:
         self._waiting = waiting
@@ -45,8 +50,10 @@ class Merge(Generic[Input, Item]):
         return min(self.stamps.values(), default=0)
 
     def take(self, below: int | None = None) -> Iterator[Iterable[Item]]:
-        """Remove and yield the records of one stamp after the other. below: by default, the stamp
-        of the slowest input."""
+        """Remove and yield the records of one stamp after the other.
+
+        below: by default, the stamp of the slowest input.
+        """
         below = self.slowest if below is None else below
         while self._waiting.next_due < below:
             yield self._waiting.take_until(self._waiting.next_due)

@@ -77,17 +77,21 @@ class AckMode(StrEnum):
 class SubscribeConfig(Options):
     """The options of a subscription.
 
-    group_id: share the partitions with all members of this group, and store positions in it. start:
-    `Offset.EARLIEST`, `Offset.LATEST`, `Offset.at(n)` or `Offset.at_time(t)`, in every partition; a
-    group uses it only in partitions where it has no position yet. delivery_mode: see
-    `DeliveryMode`. ack_mode: see `AckMode`; None: MANUAL, or AUTO if the settings have
-    `auto_commit = true`. isolation: `"read_committed"` returns the messages of a transaction once
-    it is committed; an open transaction delays all later messages of its partitions.
-    `"read_uncommitted"` returns all messages at once, including aborted ones. max_poll_records: the
-    largest number of messages in one `poll`; None: as configured (500). session_timeout: the group
-    excludes a member after this time without a heartbeat, `"30s"`; None: as configured. member_id:
-    a fixed name for this member, which keeps its partitions if it restarts within
-    `session_timeout`; None: a new name each time. Raises `ConfigError`.
+    group_id: share the partitions with all members of this group, and store positions in it.
+    start: `Offset.EARLIEST`, `Offset.LATEST`, `Offset.at(n)` or `Offset.at_time(t)`, in every
+        partition; a group uses it only in partitions where it has no position yet.
+    delivery_mode: see `DeliveryMode`.
+    ack_mode: see `AckMode`; None: MANUAL, or AUTO if the settings have `auto_commit = true`.
+    isolation: `"read_committed"` returns the messages of a transaction once it is committed; an
+        open transaction delays all later messages of its partitions. `"read_uncommitted"` returns
+        all messages at once, including aborted ones.
+    max_poll_records: the largest number of messages in one `poll`; None: as configured (500).
+    session_timeout: the group excludes a member after this time without a heartbeat, `"30s"`; None:
+        as configured.
+    member_id: a fixed name for this member, which keeps its partitions if it restarts within
+        `session_timeout`; None: a new name each time.
+
+    Raises `ConfigError`.
     """
 
     group_id: str | None = option(text(GROUP_NAME_CHARS_MAX))

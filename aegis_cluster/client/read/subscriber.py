@@ -234,9 +234,11 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     ) -> None:
         """Continue reading one partition at another offset, for example past a damaged message.
 
-        partition: the number is enough for a subscription to one topic. offset: a number,
-        `"earliest"`, `"latest"` or an `Offset`. Raises `Misuse` if the partition is not read.
-        Reading raises `OffsetOutOfRange` if the partition does not have that offset.
+        partition: the number is enough for a subscription to one topic.
+        offset: a number, `"earliest"`, `"latest"` or an `Offset`.
+
+        Raises `Misuse` if the partition is not read. Reading raises `OffsetOutOfRange` if the
+        partition does not have that offset.
         """
         await self.consumer.seek(partition, offset, timeout)
 

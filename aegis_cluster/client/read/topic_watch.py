@@ -64,7 +64,8 @@ class TopicWatch:
 
     async def open(self, named: dict[str, TopicInfo], deadline: float) -> Fetcher:
         """A fetcher at the start of these topics, and of those that match a pattern."""
-        cluster, start = self._session.cluster, self._config.start
+        cluster = self._session.cluster
+        start = self._config.start
         if self._patterns:
             await cluster.refresh(None, deadline)
         infos = (named | self._matching()).values()
@@ -75,8 +76,10 @@ class TopicWatch:
         return fetcher
 
     def watch(self, fetcher: Fetcher | None) -> None:
-        """Look for new topics. fetcher: None for a member of a group, which is only warned of
-        denied topics."""
+        """Look for new topics.
+
+        fetcher: None for a member of a group, which is only warned of denied topics.
+        """
         if fetcher is not None or (self._patterns and self._session.cluster.metadata.user):
             self._matching()
             looking = self._tasks.start(self._discover(fetcher))
@@ -98,7 +101,8 @@ class TopicWatch:
         if not self._patterns:
             return {}
         metadata = self._session.cluster.metadata
-        topics, changed = metadata.topics, self._follower.take(metadata.changes)
+        topics = metadata.topics
+        changed = self._follower.take(metadata.changes)
         hidden = (self._matched | self._denied) & metadata.hidden.keys()
         for name in [*self._matched, *topics] if changed is None else changed:
             is_wanted = name in topics and not is_internal_topic(name)

@@ -54,14 +54,19 @@ class TransactionalPositions:
         self._committer = owner
 
     def in_hand(self, *, unmoved: bool = False) -> dict[TopicPartition, int]:
-        """The position of each partition after all delivered messages. unmoved: include positions
-        that are committed already. Raises `MemberFenced`, `Misuse`."""
+        """The position of each partition after all delivered messages.
+
+        unmoved: include positions that are committed already.
+
+        Raises `MemberFenced`, `Misuse`.
+        """
         if self.must_go_back:
             raise Misuse(
                 "The last transaction was not committed, so its messages are delivered again. Read"
                 " them first. If another task reads them, use producer.transaction(subscriber)."
             )
-        buffer, membership = self._buffer, self._buffer.membership
+        buffer = self._buffer
+        membership = self._buffer.membership
         if membership is None:
             return {}
         if unmoved:
@@ -77,8 +82,12 @@ class TransactionalPositions:
     async def commit_within(
         self, producer: Sequence[int], positions: Mapping[TopicPartition, int], deadline: float
     ) -> None:
-        """Add positions to a transaction. producer: its producer id and epoch. Raises
-        `MemberFenced`, `ProducerFenced`, `RequestTimeout`, `OutcomeUnknown`."""
+        """Add positions to a transaction.
+
+        producer: its producer id and epoch.
+
+        Raises `MemberFenced`, `ProducerFenced`, `RequestTimeout`, `OutcomeUnknown`.
+        """
         if self._buffer.membership is not None:
             await self._buffer.membership.transactions.commit_within(producer, positions, deadline)
 

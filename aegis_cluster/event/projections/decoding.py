@@ -27,9 +27,13 @@ _PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 class Decoding(msgspec.Struct, frozen=True):
-    """upcasters: the fingerprint of each, by type. needed: those that the tables began with.
-    python: the release that has computed the fingerprints. met: the types of all applied events,
-    before and after each upcaster."""
+    """How a store decodes its events.
+
+    upcasters: the fingerprint of each, by type.
+    needed: those that the tables began with.
+    python: the release that has computed the fingerprints.
+    met: the types of all applied events, before and after each upcaster.
+    """
 
     topic: str
     upcasters: dict[str, str]
@@ -76,7 +80,8 @@ class Decoding(msgspec.Struct, frozen=True):
 
     def joined(self, own: Decoding, coming: frozenset[str]) -> Decoding:
         """Return the record after a store without a `lack` has added events."""
-        upcasters, needed = self.upcasters | own.upcasters, self.needed | (own.needed & {_KEYS})
+        upcasters = self.upcasters | own.upcasters
+        needed = self.needed | (own.needed & {_KEYS})
         return Decoding(own.topic, upcasters, needed, own.python, self.met | coming)
 
 

@@ -78,7 +78,11 @@ def as_text(layout: Layout) -> str:
 
 class Rebuild:
     """The work of one transaction, whose search path is the projection's own. All methods raise
-    `Lost`, and the driver's errors."""
+    `Lost`, and the driver's errors.
+
+    schemas: the live and the staging one.
+    stored: the old layout, if there is one.
+    """
 
     def __init__(
         self,
@@ -89,10 +93,11 @@ class Rebuild:
         *,
         is_same_revision: bool,
     ) -> None:
-        """schemas: the live and the staging one. stored: the old layout, if there is one."""
-        self._execute, self._catalog = execute, Catalog(execute, *schemas)
+        self._execute = execute
+        self._catalog = Catalog(execute, *schemas)
         self._live_schema, self._staged_schema = schemas
-        self._drop, self._is_same_revision = drop, is_same_revision
+        self._drop = drop
+        self._is_same_revision = is_same_revision
         self._has_layout = stored is not None
         self._old: Layout = {(name, what): it for name, what, it in json.loads(stored or "[]")}
         self._there = self._catalog.named(self._catalog.objects())

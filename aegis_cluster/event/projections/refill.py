@@ -85,7 +85,11 @@ _BETWEEN_ROWS: Final = ("23505", "23P01")
 
 
 class _Table(NamedTuple):
-    """columns: each with its value from the staged row `s`. counted: those GENERATED ALWAYS."""
+    """A live table, and the staged one whose rows it is to get.
+
+    columns: each with its value from the staged row `s`.
+    counted: those GENERATED ALWAYS.
+    """
 
     live: str
     staged: str
@@ -96,7 +100,8 @@ class _Table(NamedTuple):
 
     def changes(self, *, by_key: bool) -> list[str]:
         """Return the statements that delete, update and insert rows."""
-        live, staged = f"{self.only}{self.live} l", f"{self.only}{self.staged} s"
+        live = f"{self.only}{self.live} l"
+        staged = f"{self.only}{self.staged} s"
         old = f'ROW({", ".join(f"l.{name}" for name in self.columns)})::text COLLATE "C"'
         new = f'ROW({", ".join(self.columns.values())})::text COLLATE "C"'
         insert = (
@@ -130,7 +135,12 @@ def _surplus(alias: str, table: str, row: str, other_table: str, other_row: str)
 
 
 def refill(execute: Execute, staged: str, live: str, *, is_rehearsal: bool) -> None:
-    """is_rehearsal: only plan the statements, which checks types and privileges. Raises `Lost`."""
+    """Give the live tables the rows of the staged ones.
+
+    is_rehearsal: only plan the statements, which checks types and privileges.
+
+    Raises `Lost`.
+    """
     schemas = {"staged": staged, "live": live}
     tables = [_Table(*row) for row in execute(_TABLES, schemas).fetchall() if row[3]]
     execute("SET LOCAL row_security = off; SET CONSTRAINTS ALL DEFERRED")

@@ -94,7 +94,8 @@ class Call(NamedTuple):
     async def topic(self, name: str | None = None) -> TopicInfo:
         """This topic, or that of the path, as it is now. Raises `TopicNotFound`, `Unavailable`."""
         name = self.topic_name if name is None else _served(name)
-        cluster, deadline = self.engine.cluster, self.engine.deadline(None)
+        cluster = self.engine.cluster
+        deadline = self.engine.deadline(None)
         await cluster.catch_up([name], deadline)
         if name not in cluster.metadata.topics:  # clients take 404 as final, and this node may lag
             newest = await cluster.ask_controller(AskMetadata(0, []), deadline)
@@ -135,7 +136,8 @@ class Call(NamedTuple):
         Release 0.3 took the bytes as they came. Its topics, whose tokens have no role, keep that
         rule, so that a request is still known when it is repeated after an upgrade.
         """
-        body, is_new = await self.request.body(), True
+        body = await self.request.body()
+        is_new = True
         with suppress(errors.TopicNotFound):
             is_new = ":" in (await self.topic()).token
         if is_new and versions.may_write(
@@ -146,8 +148,13 @@ class Call(NamedTuple):
         return body
 
     async def written(self, shape: Any, *, or_any: bool = False) -> list[Any]:
-        """The items in the body of a write. or_any: JSON values if they lack this shape, also one
-        after the other, as commands print them. Raises `Refusal`."""
+        """The items in the body of a write.
+
+        or_any: JSON values if they lack this shape, also one after the other, as commands print
+            them.
+
+        Raises `Refusal`.
+        """
         body = await self.request.body()
         lift_time_limit(self.request.scope)  # it would end the write without an outcome
         await self.turns.wait()
@@ -170,7 +177,12 @@ def _values(body: bytes, shape: Any, or_any: bool) -> Any:
 
 
 def converted(items: list[Any], convert: Callable[[Any], T]) -> list[T]:
-    """The items, converted. convert: raises `ValueError` with a predicate. Raises `Refusal`."""
+    """The items, converted.
+
+    convert: raises `ValueError` with a predicate.
+
+    Raises `Refusal`.
+    """
     if not 1 <= len(items) <= ITEMS_MAX:
         raise Refusal(400, f"The body has {len(items):,} items; allowed: 1 to {ITEMS_MAX:,}.")
     results: list[T] = []

@@ -32,7 +32,10 @@ class _Kept:
 
 
 class Engines:
-    """The engines by user. connect: returns a client of the cluster that acts for a user."""
+    """The engines by user.
+
+    connect: returns a client of the cluster that acts for a user.
+    """
 
     def __init__(self, connect: Callable[[Caller], ClusterClient]) -> None:
         self._connect = connect
@@ -43,8 +46,12 @@ class Engines:
 
     @contextmanager
     def of(self, caller: Caller, reserve: int) -> Iterator[StreamingEngine]:
-        """The engine of a user, which stays open during the block. reserve: how far it may
-        exceed the limit. Raises `Throttled`."""
+        """The engine of a user, which stays open during the block.
+
+        reserve: how far it may exceed the limit.
+
+        Raises `Throttled`.
+        """
         kept = self._kept.get(caller) or self._open(caller, reserve)
         self._using[caller] += 1
         try:

@@ -107,7 +107,12 @@ class Readers:
 
     @contextmanager
     def of(self, user: str, reserve: int) -> Iterator[None]:
-        """Count a reader. reserve: how far it may exceed the limits. Raises `Throttled`."""
+        """Count a reader.
+
+        reserve: how far it may exceed the limits.
+
+        Raises `Throttled`.
+        """
         counts = self._counts
         if max(counts.total() - READERS_MAX, counts[user] - READERS_OF_A_USER_MAX) >= reserve:
             raise Throttled("This listener has too many readers; try again, or at another node.")
@@ -119,7 +124,10 @@ class Readers:
 
 
 class Following(Response):
-    """The answer that goes on. opened: is closed at its end."""
+    """The answer that goes on.
+
+    opened: is closed at its end.
+    """
 
     media_type: str = MEDIA_TYPE
     meaning = (
@@ -129,7 +137,9 @@ class Following(Response):
     def __init__(self, call: Call, items: Items, opened: Any) -> None:
         self.status_code = 200
         self.init_headers({"x-accel-buffering": "no"})  # nginx would hold events back
-        self._call, self._items, self._opened = call, items, opened
+        self._call = call
+        self._items = items
+        self._opened = opened
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         lift_time_limit(scope)
@@ -163,7 +173,9 @@ class Following(Response):
 
     async def _pieces(self) -> AsyncGenerator[bytes]:
         now = asyncio.get_running_loop().time
-        piece, beat_at, look_at = bytearray(_RETRY), 0.0, now() + LOOK_S
+        piece = bytearray(_RETRY)
+        beat_at = 0.0
+        look_at = now() + LOOK_S
         sent = ""
         async for event_id, item in self._items:
             if item is not None:
@@ -178,7 +190,8 @@ class Following(Response):
                 look_at = now() + LOOK_S
             if piece:
                 yield bytes(piece)
-                piece, beat_at = bytearray(), now() + BEAT_S
+                piece = bytearray()
+                beat_at = now() + BEAT_S
             await self._call.turns.wait()
 
 

@@ -52,9 +52,13 @@ _ERRORS: Final = {
 
 
 class Described(NamedTuple):
-    """A route. line: its method and path. gives, takes: the shapes of its answer and its body.
-    is_followed: the answer is Server-Sent Events, whose data has that shape. file_types: other
-    forms of the answer, of a route that only reads."""
+    """A route.
+
+    line: its method and path.
+    gives, takes: the shapes of its answer and its body.
+    is_followed: the answer is Server-Sent Events, whose data has that shape.
+    file_types: other forms of the answer, of a route that only reads.
+    """
 
     name: str
     line: str

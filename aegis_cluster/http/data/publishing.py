@@ -129,11 +129,9 @@ class Publishing:
             return [receipt for receipt in receipts if receipt is not None]
         problem = max(failures, key=lambda failure: failure.error_code == UNKNOWN)
         if len(failures) < len(batches):
-            problem.error_code, problem.error, problem.receipts = (
-                UNKNOWN,
-                "PartlyPublished",
-                receipts,
-            )
+            problem.error_code = UNKNOWN
+            problem.error = "PartlyPublished"
+            problem.receipts = receipts
         return problem
 
     @contextmanager
@@ -155,7 +153,8 @@ async def messages_of(call: Call, items: list[Any]) -> list[NewMessage]:
 
 async def _prepare(call: Call, messages: list[NewMessage]) -> None:
     """Give messages that were read somewhere their edits and partitions. Raises `Refusal`."""
-    codec, partitions = UsersPayloads(call), Partitions(await call.topic(), call.topic)
+    codec = UsersPayloads(call)
+    partitions = Partitions(await call.topic(), call.topic)
     for index, new in enumerate(messages):
         key = new.key
         try:
@@ -185,7 +184,8 @@ def _batches(
     info: TopicInfo, messages: list[NewMessage], rows: list[Row], stamp: Stamp
 ) -> tuple[dict[int, list[int]], dict[int, bytes]]:
     """By partition, the positions of its messages in the request, and their batch."""
-    count, producer_id = len(info.partitions), stamp.producer_id
+    count = len(info.partitions)
+    producer_id = stamp.producer_id
     slots: defaultdict[int, list[int]] = defaultdict(list)
     for slot, (message, (_, key, _, _)) in enumerate(zip(messages, rows, strict=True)):
         partition = message.partition

@@ -88,7 +88,10 @@ def _table(publishing: Publishing, queries: Queries) -> list[Described]:
 
 
 class DataRoutes:
-    """The routes of one gateway. more: those of the dashboard."""
+    """The routes of one gateway.
+
+    more: those of the dashboard.
+    """
 
     def __init__(
         self, engines: Engines, more: Sequence[Described] = (), memory_share: float = 1.0

@@ -58,8 +58,10 @@ async def _store(call: Call) -> tuple[EventStore, TopicInfo]:
 
 
 async def append(call: Call) -> Response:
-    items, visit = await call.written(Any, or_any=True), visit_of(call.request)
-    stream, expected = in_path(call.request, "stream"), _expected(call)
+    items = await call.written(Any, or_any=True)
+    visit = visit_of(call.request)
+    stream = in_path(call.request, "stream")
+    expected = _expected(call)
     check_stream(stream)
     seed = await _seed(call, stream)
     ids = (uuid.uuid5(seed, str(number)) for number in itertools.count())
@@ -121,13 +123,12 @@ def _tag(version: int) -> dict[str, str]:
 
 
 async def load(call: Call) -> Response:
-    start, backwards = (
-        call.number("from_version"),
-        call.choice("backwards", "false", "true") == "true",
-    )
+    start = call.number("from_version")
+    backwards = call.choice("backwards", "false", "true") == "true"
     limit = call.number("limit")
     limit = shapes.ITEMS_MAX if limit is None else min(limit, shapes.ITEMS_MAX)
-    (store, _), stream = await _store(call), in_path(call.request, "stream")
+    (store, _) = await _store(call)
+    stream = in_path(call.request, "stream")
     head = await store.describe(stream)
     if head.tombstone:
         raise StreamDeleted(f"The stream {stream!r} is deleted permanently.")
@@ -139,7 +140,8 @@ async def load(call: Call) -> Response:
     if backwards:  # the tag is to stand for exactly the events that its client has seen
         start = head.version if start is None else min(start, head.version)
     events: list[shapes.StoredEvent] = []
-    size, rest = 0, None
+    size = 0
+    rest = None
     async for event in store.read(stream, from_version=start, backwards=backwards, limit=limit + 1):
         shaped = _stored(event)
         if shaped.version > head.version:
@@ -212,8 +214,10 @@ async def follow(call: Call) -> following.Items:
 
 async def names(call: Call) -> Response:
     """A position has the last listed name in hexadecimal digits, which need no quoting."""
-    (store, info), query = await _store(call), call.request.query_params
-    text, own = query.get("position", ""), following.id_of(info, "")
+    (store, info) = await _store(call)
+    query = call.request.query_params
+    text = query.get("position", "")
+    own = following.id_of(info, "")
     try:
         after = bytes.fromhex(text.removeprefix(own) if text.startswith(own) else text and "?")
         last = after.decode()

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 
 async def names(call: Call) -> Response:
-    cluster, visit = call.engine.cluster, visit_of(call.request)
+    cluster = call.engine.cluster
+    visit = visit_of(call.request)
     await cluster.catch_up(None, call.engine.deadline(None))
     listed = (name for name in sorted(cluster.metadata.topics) if not is_internal_topic(name))
     return answer([name for name in listed if visit.permits(Operation.DESCRIBE, Kind.TOPIC, name)])
@@ -42,12 +43,14 @@ async def describe(call: Call) -> Response:
 async def follow(call: Call) -> following.Items:
     from_now = call.choice("from", "latest", "earliest") == "latest"
     as_text = call.choice("bytes", "base64", "text") == "text"
-    info, listed = await call.topic(), call.request.query_params.get("partitions")
+    info = await call.topic()
+    listed = call.request.query_params.get("partitions")
     chosen = None if listed is None else {whole(part, "partitions") for part in listed.split(",")}
     if chosen and max(chosen) >= len(info.partitions):
         raise Misuse(f"{info.name} has the partitions 0 to {len(info.partitions) - 1}.")
     following.check_width(len(chosen or info.partitions))
-    numbers, start = chosen or range(len(info.partitions)), Checkpoint()
+    numbers = chosen or range(len(info.partitions))
+    start = Checkpoint()
     if text := following.last_id(call):
         start = await following.resumed(call, info, text)
     elif from_now:
@@ -64,7 +67,9 @@ async def _messages(
     call: Call, info: TopicInfo, chosen: set[int] | None, start: Checkpoint, *, as_text: bool
 ) -> following.Items:
     """A partition without an offset, such as a new one, is read from its beginning."""
-    cluster, name, points = call.engine.cluster, info.name, dict(start.points)
+    cluster = call.engine.cluster
+    name = info.name
+    points = dict(start.points)
     fetcher = Fetcher(cluster, required=[name])
     fetcher.buffer_bytes_max = following.BUFFER_BYTES
     try:

@@ -26,7 +26,10 @@ UNKNOWN_LAG: Final = -1
 
 @dataclass(frozen=True, slots=True)
 class ClusterFigures:
-    """A cluster at one moment. seconds: the time that it took to collect the figures."""
+    """A cluster at one moment.
+
+    seconds: the time that it took to collect the figures.
+    """
 
     survey: Survey
     groups: Groups

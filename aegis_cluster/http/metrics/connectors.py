@@ -35,7 +35,10 @@ class _Snapshot(msgspec.Struct):
 
 
 class Status(msgspec.Struct):
-    """The fields of a status that become metrics. sent_ms: the time of its record."""
+    """The fields of a status that become metrics.
+
+    sent_ms: the time of its record.
+    """
 
     role: str = "silent"
     is_current: bool = False
@@ -73,7 +76,10 @@ class Connectors(ControlTopics):
 def connector_metrics(
     statuses: Mapping[str, Status], skipped: Mapping[str, int], now_s: float
 ) -> Iterator[Metric]:
-    """Return the metrics of feeds. skipped: the number of skipped rows and events of each."""
+    """Return the metrics of feeds.
+
+    skipped: the number of skipped rows and events of each.
+    """
     prefix = "aegis_cdc_"
     state = Metric(f"{prefix}connector_state", "1 for the state that the feed's connector is in.")
     age = Metric(f"{prefix}status_age_seconds", "Time since the connector has reported.")

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 def node_metrics(
     shards: Sequence[Status | None], load: dict[str, Any], stuck_ms: Sequence[int] = ()
 ) -> Iterator[Metric]:
-    """All metrics of a node. load: its machine and disk, as the cluster view has them."""
+    """All metrics of a node.
+
+    load: its machine and disk, as the cluster view has them.
+    """
     stuck = Metric("aegis_shard_stuck_seconds", "Time since its loop turned; 0 unless it is stuck.")
     for number, ms in enumerate(stuck_ms):
         stuck.add(ms / 1_000, shard=number)
@@ -36,7 +39,8 @@ def node_metrics(
         up.add(int(shard is not None), shard=number)
         if shard is None:
             continue
-        identity, reports = shard.identity, shard.replicas
+        identity = shard.identity
+        reports = shard.replicas
         syncs.add(identity.get("syncs", 0), shard=number)
         violations.add(identity.get("violations", 0), shard=number)
         for reason, count in identity.get("leader_changes", {}).items():

@@ -11,7 +11,10 @@ MEDIA_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 @dataclass(slots=True)
 class Metric:
-    """A metric with its samples. kind: "gauge" or "counter"."""
+    """A metric with its samples.
+
+    kind: "gauge" or "counter".
+    """
 
     name: str
     help: str

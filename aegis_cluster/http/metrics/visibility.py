@@ -49,7 +49,8 @@ class Figures:
         ]
 
     def text_for(self, visit: Visit) -> str:
-        acls, told = visit.authorizer.acls(), set()
+        acls = visit.authorizer.acls()
+        told = set()
 
         @cache
         def is_shown(need: Need) -> bool:

@@ -79,7 +79,8 @@ class SchemaRoutes:
 
     def routes(self) -> list[Declared]:
         """Return each route with its methods."""
-        version, check = "/subjects/{subject}/versions/{version}", (_WRITE, self._compatibility)
+        version = "/subjects/{subject}/versions/{version}"
+        check = (_WRITE, self._compatibility)
         table: dict[str, Methods] = {
             "/": {"GET": (_USER, self._nothing)},
             "/contexts": {"GET": (_USER, self._contexts)},
@@ -175,8 +176,10 @@ class SchemaRoutes:
         return sorted({context_of(subject).strip(":") or "." for subject in ("", *seen)})
 
     async def _schemas(self, request: Request) -> list[dict[str, Any]]:
-        registry, deleted = await self._current(), flag(request, "deleted")
-        first, visibility = -1 if flag(request, "latestOnly") else 0, _visibility(request)
+        registry = await self._current()
+        deleted = flag(request, "deleted")
+        first = -1 if flag(request, "latestOnly") else 0
+        visibility = _visibility(request)
         versions = [
             version
             for subject in _with_prefix(registry.subjects(deleted=deleted), request)
@@ -191,7 +194,8 @@ class SchemaRoutes:
         return list(KINDS)
 
     async def _schema(self, request: Request) -> dict[str, Any]:
-        schema_id, registry = _schema_id(request), self._store.known
+        schema_id = _schema_id(request)
+        registry = self._store.known
         if registry.users_of(schema_id, _hint(request)):
             with suppress(AegisError):  # readers of messages need no other node
                 registry = await self._store.current(self._session.cluster.deadline_in(KNOWN_S))
@@ -212,8 +216,10 @@ class SchemaRoutes:
         ]
 
     async def _users(self, request: Request) -> list[Version]:
-        registry, schema_id = await self._current(), _schema_id(request)
-        visibility, deleted = _visibility(request), flag(request, "deleted")
+        registry = await self._current()
+        schema_id = _schema_id(request)
+        visibility = _visibility(request)
+        deleted = flag(request, "deleted")
         visibility.schema(registry, schema_id, _hint(request))
         users = (
             user
@@ -225,7 +231,8 @@ class SchemaRoutes:
     # ---- subjects
 
     async def _subjects(self, request: Request) -> list[str]:
-        registry, only = await self._current(), _wants_only_deleted(request)
+        registry = await self._current()
+        only = _wants_only_deleted(request)
         subjects = registry.subjects(deleted=only or flag(request, "deleted"))
         return [
             name
@@ -234,14 +241,16 @@ class SchemaRoutes:
         ]
 
     async def _versions(self, request: Request) -> list[int]:
-        registry, only = await self._current(), _wants_only_deleted(request)
+        registry = await self._current()
+        only = _wants_only_deleted(request)
         versions = decisions.known(
             registry, _subject(request), deleted=only or flag(request, "deleted")
         )
         return [number for number, version in versions.items() if version.is_deleted or not only]
 
     async def _latest_with_metadata(self, request: Request) -> dict[str, Any]:
-        query, registry = request.query_params, await self._current()
+        query = request.query_params
+        registry = await self._current()
         if len(query.getlist("key")) != len(query.getlist("value")):
             raise Refusal(400, "Give one `value` for each `key`.")
         wanted = dict(zip(query.getlist("key"), query.getlist("value"), strict=True))
@@ -251,7 +260,8 @@ class SchemaRoutes:
 
     async def _version(self, request: Request) -> dict[str, Any]:
         registry = await self._current()
-        wanted, deleted = in_path(request, "version"), flag(request, "deleted")
+        wanted = in_path(request, "version")
+        deleted = flag(request, "deleted")
         version = decisions.version_of(registry, _subject(request), wanted, deleted=deleted)
         return await self._described_version(version, registry, request)
 
@@ -261,21 +271,22 @@ class SchemaRoutes:
     async def _referenced_by(self, request: Request) -> list[int]:
         registry = await self._current()
         version = decisions.version_of(registry, _subject(request), in_path(request, "version"))
-        users, visibility = (
-            registry.references_to(version.subject, version.number),
-            _visibility(request),
-        )
+        users = registry.references_to(version.subject, version.number)
+        visibility = _visibility(request)
         return sorted({user.id for user in users if visibility.sees(user.subject)})
 
     async def _find(self, request: Request) -> dict[str, Any]:
-        subject, posted = _subject(request), await _posted(request)
-        registry, deleted = await self._current(), flag(request, "deleted")
+        subject = _subject(request)
+        posted = await _posted(request)
+        registry = await self._current()
+        deleted = flag(request, "deleted")
         find = _visibility(request).guarding(partial(decisions.find, deleted=deleted))
         version = await self._examined(lambda ask: find(registry, ask, subject, posted))
         return await self._described_version(version, registry, request)
 
     async def _register(self, request: Request) -> dict[str, Any]:
-        subject, posted = _subject(request), await _posted(request)
+        subject = _subject(request)
+        posted = await _posted(request)
         if posted.id is not None:
             visit_of(request).require(IMPORT)
             posted = replace(posted, may_share_id=await self._may_share(posted.id, subject))
@@ -288,7 +299,8 @@ class SchemaRoutes:
 
     async def _may_share(self, schema_id: int, subject: str) -> bool:
         """A single node is finalized for it, but only if another context has the id."""
-        registry, cluster = await self._current(), self._session.cluster
+        registry = await self._current()
+        cluster = self._session.cluster
         if any(user.context != context_of(subject) for user in registry.users_of(schema_id)):
             return await cluster.may_write(SCHEMA_CONTEXTS, self._deadline())
         return may_write(SCHEMA_CONTEXTS, cluster.metadata.release)
@@ -300,7 +312,8 @@ class SchemaRoutes:
         )
 
     async def _delete_version(self, request: Request) -> Any:
-        wanted, permanent = in_path(request, "version"), flag(request, "permanent")
+        wanted = in_path(request, "version")
+        permanent = flag(request, "permanent")
         return await self._change(
             request, decisions.delete_version, _subject(request), wanted, permanent=permanent
         )
@@ -308,7 +321,8 @@ class SchemaRoutes:
     # ---- compatibility and settings
 
     async def _compatibility(self, request: Request) -> dict[str, Any]:
-        subject, posted = _subject(request), await _posted(request)
+        subject = _subject(request)
+        posted = await _posted(request)
         registry = await self._current()
         versions = list(registry.versions(subject).values())
         if "version" in request.path_params:
@@ -324,7 +338,9 @@ class SchemaRoutes:
         return answer | {"messages": problems} if flag(request, "verbose") else answer
 
     async def _setting(self, request: Request) -> dict[str, Any]:
-        registry, name, subject = await self._current(), _setting_name(request), _scope(request)
+        registry = await self._current()
+        name = _setting_name(request)
+        subject = _scope(request)
         if subject != GLOBAL and not flag(request, "defaultToGlobal"):
             return decisions.setting(registry, name, subject)
         if name == "CONFIG":
@@ -332,10 +348,12 @@ class SchemaRoutes:
         return {"mode": decisions.mode_of(registry, subject)}
 
     async def _set(self, request: Request) -> Any:
-        value, subject = await posted_json(request, _unreadable), _scope(request)
+        value = await posted_json(request, _unreadable)
+        subject = _scope(request)
         if _setting_name(request) == "CONFIG":
             return await self._change(request, decisions.set_level, subject, value)
-        mode, force = str(value.get("mode")), flag(request, "force")
+        mode = str(value.get("mode"))
+        force = flag(request, "force")
         return await self._change(request, decisions.set_mode, subject, mode, force=force)
 
     async def _remove_setting(self, request: Request) -> Any:

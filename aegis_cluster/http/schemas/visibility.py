@@ -109,7 +109,8 @@ def _reading(subject: str) -> Need:
 
 def _used_by(registry: Registry, schemas: list[Schema]) -> Iterator[str]:
     """The subjects that these schemas refer to, also through others."""
-    ahead, seen = list(schemas), set()
+    ahead = list(schemas)
+    seen = set()
     while ahead:
         for reference in ahead.pop().references:
             if (key := (reference.subject, reference.version)) not in seen:

@@ -35,8 +35,11 @@ class Type(IntEnum):
 
 
 class Config(NamedTuple):
-    """A topic config. least, most: of a number. form: a pattern for a text or a list, and the same
-    in words."""
+    """A topic config.
+
+    least, most: of a number.
+    form: a pattern for a text or a list, and the same in words.
+    """
 
     type: Type
     default: str
@@ -142,7 +145,8 @@ def checked(name: str, text: str, configs: dict[str, Config] = CONFIGS) -> str:
     config = configs.get(name)
     if config is None:
         raise ConfigError(f"Topics have no config {name[:300]!r}.")
-    text, most = text.strip(), LIST_CHARS_MAX if config.type is Type.LIST else TEXT_CHARS_MAX
+    text = text.strip()
+    most = LIST_CHARS_MAX if config.type is Type.LIST else TEXT_CHARS_MAX
     if len(text) > most:
         raise ConfigError(f"{name} has more than {most} characters.")
     if config.type is Type.BOOLEAN:

@@ -140,7 +140,8 @@ async def _configs(
     if kind != BROKER or not name:
         return []
     await gateway.state(Leaders).topics([])  # tells the number of nodes
-    configs, defaults = _broker_configs(gateway, name), _chosen_configs(Settings())
+    configs = _broker_configs(gateway, name)
+    defaults = _chosen_configs(Settings())
     own = {*_OWN, *(config for config, value in defaults.items() if configs[config] != value)}
     return [
         DescribeConfigsResourceResult(
@@ -163,7 +164,8 @@ def _broker_configs(gateway: Gateway, broker: str) -> dict[str, object]:
     """Return what tools look at to decide what they may do."""
     replicas = max(1, min(DEFAULT_REPLICAS, len(gateway.cluster.metadata.nodes)))
     topic = configs_of(DEFAULTS, replicas)
-    listeners, first = gateway.brokers.of(gateway.node).listeners, gateway.settings.security
+    listeners = gateway.brokers.of(gateway.node).listeners
+    first = gateway.settings.security
     return {
         **_chosen_configs(gateway.settings),
         "advertised.listeners": ",".join(
@@ -297,7 +299,8 @@ def _after(info: TopicInfo, step: IncrementalAlterableConfig) -> str | None:
     now = configs_of(info.settings, info.replication_factor).get(step.name, "")
     if type_of(step.name, now) is not Type.LIST or step.config_operation not in (APPEND, SUBTRACT):
         raise ConfigError(f"{step.name[:300]} can only be set or deleted.")
-    have, given = items_of(now), dict.fromkeys(items_of(step.value or ""))
+    have = items_of(now)
+    given = dict.fromkeys(items_of(step.value or ""))
     if step.config_operation == APPEND:
         return ",".join([*have, *given])
     return ",".join(item for item in have if item not in given)

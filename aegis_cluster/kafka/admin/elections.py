@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
     Outcome = tuple[ErrorCode, str | None]
 
-PREFERRED, UNCLEAN = 0, 1
+PREFERRED = 0
+UNCLEAN = 1
 ELECTION_S: Final = 5.0
 LOOKS: Final = Backoff(0.02, 0.5)
 
@@ -54,7 +55,8 @@ _NO_MAJORITY: Final = (
 async def elect_leaders(
     gateway: Gateway, caller: Caller, request: ElectLeadersRequest
 ) -> ElectLeadersResponse:
-    asked, access = request.topic_partitions, access_of(gateway, caller, request)
+    asked = request.topic_partitions
+    access = access_of(gateway, caller, request)
     if not access.may(Kind.CLUSTER):
         code, why = refusal_of(access.refusal(Kind.CLUSTER))
         refusals = [
@@ -116,7 +118,8 @@ async def _elect(
 
 async def _hand_over(gateway: Gateway, leads: Mapping[LogId, Lead], deadline: float) -> list[LogId]:
     """Ask each leader once. Returns the logs whose preferred replica cannot lead."""
-    cluster, metadata = gateway.cluster, gateway.cluster.metadata
+    cluster = gateway.cluster
+    metadata = gateway.cluster.metadata
     shards = defaultdict(list)
     for log_id, lead in leads.items():
         if (node := metadata.nodes.get(lead.node)) is not None:

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 async def describe_log_dirs(
     gateway: Gateway, caller: Caller, request: DescribeLogDirsRequest
 ) -> DescribeLogDirsResponse:
-    cluster, access = gateway.cluster, access_of(gateway, caller, request)
+    cluster = gateway.cluster
+    access = access_of(gateway, caller, request)
     if not access.may(Kind.CLUSTER):
         return DescribeLogDirsResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
     wanted = {(row.topic, number) for row in request.topics or () for number in row.partitions}

@@ -57,7 +57,8 @@ def deadline_of(gateway: Gateway, timeout_ms: int) -> float:
 async def alter(
     gateway: Gateway, caller: Caller, request: AlterPartitionReassignmentsRequest
 ) -> AlterPartitionReassignmentsResponse:
-    cluster, deadline = gateway.cluster, deadline_of(gateway, request.timeout_ms)
+    cluster = gateway.cluster
+    deadline = deadline_of(gateway, request.timeout_ms)
     may_resize = request.allow_replication_factor_change
     response = AlterPartitionReassignmentsResponse(allow_replication_factor_change=may_resize)
     access = access_of(gateway, caller, request)
@@ -74,7 +75,8 @@ async def alter(
     if not access.may(Kind.CLUSTER):
         code, why = refusal_of(access.refusal(Kind.CLUSTER))
         for row in (row for topic in topics for row in topic.partitions):
-            row.error_code, row.error_message = code, why
+            row.error_code = code
+            row.error_message = why
         return AlterPartitionReassignmentsResponse(0, True, code, why, topics)
     try:
         for start in range(0, len(asked), AT_ONCE):
@@ -96,7 +98,8 @@ async def alter(
 
 
 def _assignment(topic: str, wanted: ReassignablePartition) -> wire.Assignment:
-    names, replicas = own_names([topic]), wanted.replicas
+    names = own_names([topic])
+    replicas = wanted.replicas
     if not names or wanted.partition_index < 0:
         raise Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "There is no such partition.")
     # One more than allowed is enough for the controller's refusal.

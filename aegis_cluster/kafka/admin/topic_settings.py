@@ -91,7 +91,8 @@ _PROMISES: Final = (
 class WriteRules(NamedTuple):
     """What a topic asks of a batch.
 
-    record_bytes_max: in a compressed batch. stamps: the time of the append replaces the timestamps.
+    record_bytes_max: in a compressed batch.
+    stamps: the time of the append replaces the timestamps.
     before_ms_max, after_ms_max: how far they may otherwise be from the broker's clock.
     """
 
@@ -104,7 +105,8 @@ class WriteRules(NamedTuple):
 
 
 def write_rules(settings: TopicSettings) -> WriteRules:
-    configs, stored = configs_of(settings, 1), _stored(settings)
+    configs = configs_of(settings, 1)
+    stored = _stored(settings)
 
     def span(name: str) -> int:
         """Kafka 3 had one config for both directions."""
@@ -143,7 +145,9 @@ def changes_for(
 ) -> dict[str, Any]:
     """Return the fields of the settings that these configs set; None sets the default.
 
-    stores: the cluster can store the configs themselves. Raises `ConfigError`.
+    stores: the cluster can store the configs themselves.
+
+    Raises `ConfigError`.
     """
     # MirrorMaker deletes all that its source has at the default, also configs of a later Kafka.
     texts = {
@@ -174,13 +178,15 @@ def changes_for(
 
 def _stored(settings: TopicSettings) -> dict[str, str]:
     """Return the stored texts that are valid, and that our own client has not outdated."""
-    pieces, texts = dict(settings.kafka_configs), {}
+    pieces = dict(settings.kafka_configs)
+    texts = {}
     for name in pieces.keys() & CONFIGS.keys():
         text = ""
         for start, piece in _piece_names(name).items():
             text += pieces.get(piece, "") if len(text) == start else ""
         with suppress(ConfigError):  # any client can store any text
-            text, setting = checked(name, text), SETTINGS.get(name)
+            text = checked(name, text)
+            setting = SETTINGS.get(name)
             if setting is None or setting.read(text) == getattr(settings, setting.field):
                 texts[name] = text
     return texts

@@ -116,7 +116,9 @@ async def create_topics(
         if not result.error_code and not access.has(
             Operation.DESCRIBE_CONFIGS, Kind.TOPIC, result.name
         ):
-            result.num_partitions, result.replication_factor, result.configs = -1, -1, ()
+            result.num_partitions = -1
+            result.replication_factor = -1
+            result.configs = ()
             result.topic_config_error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
     return CreateTopicsResponse(topics=results)
 
@@ -124,7 +126,8 @@ async def create_topics(
 async def _create(
     gateway: Gateway, topics: NamedTopics, asked: CreatableTopic, *, dry: bool = False
 ) -> CreatableTopicResult:
-    cluster, name = gateway.cluster, asked.name
+    cluster = gateway.cluster
+    name = asked.name
     check_topic_name(name)
     if topics.find(name) is not None:
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
@@ -174,11 +177,13 @@ def _check_assignments(lists: Sequence[Sequence[int]], partitions: int, replicas
 def _counts(asked: CreatableTopic, default_partitions: int) -> tuple[int, int | None]:
     """Return the numbers of partitions and replicas. The cluster places replicas itself, so an
     assignment only gives these numbers."""
-    partitions, replicas = asked.num_partitions, asked.replication_factor
+    partitions = asked.num_partitions
+    replicas = asked.replication_factor
     if asked.assignments:
         if (partitions, replicas) != (_DEFAULT, _DEFAULT):
             raise Refusal(ErrorCode.INVALID_REQUEST, "Give numbers or an assignment, not both.")
-        partitions, replicas = len(asked.assignments), len(asked.assignments[0].broker_ids)
+        partitions = len(asked.assignments)
+        replicas = len(asked.assignments[0].broker_ids)
         numbered = {row.partition_index: row.broker_ids for row in asked.assignments}
         lists = [numbered.get(number, ()) for number in range(partitions)]
         _check_assignments(lists, partitions, replicas)
@@ -232,10 +237,8 @@ async def delete_topics(
     gateway: Gateway, caller: Caller, request: DeleteTopicsRequest
 ) -> DeleteTopicsResponse:
     access = access_of(gateway, caller, request)
-    rows, ids = (
-        [*request.topics, *map(DeleteTopicState, request.topic_names)],
-        gateway.state(TopicNames),
-    )
+    rows = [*request.topics, *map(DeleteTopicState, request.topic_names)]
+    ids = gateway.state(TopicNames)
     try:
         if any(row.name is None for row in rows):
             await ids.renew()
@@ -249,7 +252,8 @@ async def delete_topics(
     await topics.look()
 
     async def delete(number: int) -> DeletableTopicResult:
-        asked, name = rows[number], names[number]
+        asked = rows[number]
+        name = names[number]
         if name is not None and not access.may(Kind.TOPIC, name):
             is_seen = access.sees(Kind.TOPIC, name)
             if is_seen and asked.name is not None and topics.is_missing(name):

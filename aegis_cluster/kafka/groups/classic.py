@@ -47,8 +47,11 @@ COMPLETING: Final = "CompletingRebalance"
 
 
 class ClassicMember(Member, frozen=True):
-    """A member of a classic group. protocols: its data for each protocol that it speaks, the
-    preferred one first. generation: the last one that it belongs to; 0: none yet."""
+    """A member of a classic group.
+
+    protocols: its data for each protocol that it speaks, the preferred one first.
+    generation: the last one that it belongs to; 0: none yet.
+    """
 
     protocol_type: str
     protocols: dict[str, bytes]
@@ -66,7 +69,8 @@ class ClassicGroup(Group[ClassicMember]):
         # One that has never been in a generation may not know its name, and would not come back.
         super().__init__(heading, [row for row in rows if row.epoch], now_ms)
         before = Summary.read(heading.state)
-        self._protocol_type, self._protocol = before.protocol_type, before.protocol
+        self._protocol_type = before.protocol_type
+        self._protocol = before.protocol
         self._leader = before.leader
         self._phase = before.phase if self.members else EMPTY
         self._waiting: dict[str, object] = {}
@@ -91,8 +95,9 @@ class ClassicGroup(Group[ClassicMember]):
     ) -> JoinGroupResponse | None:
         """Answer JoinGroup, or return None if it has to wait. Raises `Refusal`.
 
-        is_new: the member's name was just made. gather_ms: how long an empty group waits for the
-        next member. can_skip: as a leader, it can be told not to assign (KIP-814).
+        is_new: the member's name was just made.
+        gather_ms: how long an empty group waits for the next member.
+        can_skip: as a leader, it can be told not to assign (KIP-814).
         """
         known = (
             self._static(member.instance) if is_new else self._member(member.name, member.instance)
@@ -198,7 +203,8 @@ class ClassicGroup(Group[ClassicMember]):
         return Summary(CLASSIC, self._phase, self._protocol_type, self._protocol, self._leader)
 
     def row_of(self, member: ClassicMember) -> HostedMember:
-        is_static, state = member.instance is not None, msgspec.msgpack.encode(member)
+        is_static = member.instance is not None
+        state = msgspec.msgpack.encode(member)
         about = member.name, member.generation, member.session_timeout_ms, str(member.client)
         row = HostedMember(*about, is_static, state=state)
         if member.protocol_type == CONSUMER:
@@ -247,7 +253,9 @@ class ClassicGroup(Group[ClassicMember]):
             self._forget(name, ErrorCode.UNKNOWN_MEMBER_ID)
         if not self.members:
             self.epoch += 1
-            self._phase, self._protocol, self._leader = EMPTY, "", ""
+            self._phase = EMPTY
+            self._protocol = ""
+            self._leader = ""
             self._gathers_until_ms = None
         elif self._phase != PREPARING:
             self._prepare(now_ms)
@@ -267,7 +275,8 @@ class ClassicGroup(Group[ClassicMember]):
 
     def _begin(self, phase: str, now_ms: int) -> None:
         members = list(self.members.values())
-        self._phase, self._protocol_type = phase, members[0].protocol_type
+        self._protocol_type = members[0].protocol_type
+        self._phase = phase
         self._phase_ends_ms = now_ms + max(member.rebalance_timeout_ms for member in members)
 
     def _complete_join(self, now_ms: int) -> None:

@@ -67,10 +67,12 @@ EAGER_HEARTBEAT_MS: Final = 200
 
 
 class ConsumerMember(Member, frozen=True):
-    """A member of a consumer group. last_epoch: the one before, which it still sends if an answer
-    was lost. assigned, revoking,
-    target: by `topic_key`. kept: the partitions that it has held since an earlier epoch, by that
-    epoch."""
+    """A member of a consumer group.
+
+    last_epoch: the one before, which it still sends if an answer was lost.
+    assigned, revoking, target: by `topic_key`.
+    kept: the partitions that it has held since an earlier epoch, by that epoch.
+    """
 
     rack: str | None = None
     topics: tuple[str, ...] = ()
@@ -89,7 +91,10 @@ class ConsumerMember(Member, frozen=True):
 
 
 class _Subscription(NamedTuple):
-    """A member's subscription. view: limits the topics that the regular expression finds."""
+    """A member's subscription.
+
+    view: limits the topics that the regular expression finds.
+    """
 
     topics: tuple[str, ...]
     regex: str
@@ -111,7 +116,8 @@ def id_in(key: str) -> bytes:
 
 def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
     """Raise `Refusal` for a request that no group accepts."""
-    epoch, topics = request.member_epoch, request.subscribed_topic_names
+    epoch = request.member_epoch
+    topics = request.subscribed_topic_names
     names = request.member_id, request.instance_id, request.rack_id
     why = ""
     if "" in (request.group_id, request.member_id, request.instance_id):
@@ -170,9 +176,12 @@ class ConsumerGroup(Group[ConsumerMember]):
     ) -> ConsumerGroupHeartbeatResponse:
         """Answer a request that has passed `check_heartbeat`. Raises `Refusal`.
 
-        topics: the same object for as long as no topic changes. view: None for all topics.
+        topics: the same object for as long as no topic changes.
+        view: None for all topics.
         """
-        name, epoch, owned = request.member_id, request.member_epoch, _owned_in(request)
+        name = request.member_id
+        epoch = request.member_epoch
+        owned = _owned_in(request)
         if epoch in (LEAVES, AWAY):
             self._leave(self._member(name, request.instance_id), epoch, now_ms)
             return ConsumerGroupHeartbeatResponse(member_id=name, member_epoch=epoch)
@@ -264,8 +273,10 @@ class ConsumerGroup(Group[ConsumerMember]):
 
     def _admit(self, request: ConsumerGroupHeartbeatRequest, client: Client) -> ConsumerMember:
         """Add a member, which may have been one before, or may continue a static one."""
-        name, instance = request.member_id, request.instance_id
-        known, static = self.members.get(name), self._static(instance)
+        name = request.member_id
+        instance = request.instance_id
+        known = self.members.get(name)
+        static = self._static(instance)
         if static is not None and static is not known and static.epoch != AWAY:
             why = f"Another running member has the instance id {instance!s:.300}. Stop it first."
             raise Refusal(ErrorCode.UNRELEASED_INSTANCE_ID, why)
@@ -283,7 +294,8 @@ class ConsumerGroup(Group[ConsumerMember]):
 
     def _update(self, member: ConsumerMember, request: ConsumerGroupHeartbeatRequest) -> None:
         """Take over the fields that a request has; the others are unchanged."""
-        names, timeout_ms = request.subscribed_topic_names, request.rebalance_timeout_ms
+        names = request.subscribed_topic_names
+        timeout_ms = request.rebalance_timeout_ms
         fields: dict[str, Any] = {
             "topics": None if names is None else _names(names),
             "regex": request.subscribed_topic_regex,
@@ -318,7 +330,10 @@ class ConsumerGroup(Group[ConsumerMember]):
     def _advance(
         self, member: ConsumerMember, epoch: int, owned: Owned | None, now_ms: int
     ) -> ConsumerMember:
-        """Move a member as far towards its target as is safe. epoch, owned: what it has sent."""
+        """Move a member as far towards its target as is safe.
+
+        epoch, owned: what it has sent.
+        """
         if self._has_arrived(member) or _may_own(member.revoking, owned):
             return member
         assigned, revoking, target = map(
@@ -398,7 +413,11 @@ class ConsumerGroup(Group[ConsumerMember]):
     def _targets(
         self, wanted: Mapping[str, frozenset[str]], counts: Mapping[str, int]
     ) -> Mapping[str, frozenset[TopicPartition]]:
-        """wanted: the topics of each member. counts: their numbers of partitions."""
+        """Return the partitions that each member should get.
+
+        wanted: the topics of each member.
+        counts: their numbers of partitions.
+        """
         if self._assignor() == RANGE:
             return _ranges(wanted, counts)
         before = {name: partitions_from(member.target) for name, member in self.members.items()}
@@ -431,7 +450,8 @@ def _kept(before: ConsumerMember, after: ConsumerMember) -> dict[int, NumbersByT
     """Return the partitions that a member takes into its next epoch, by their first one."""
     if before.epoch == JOINS:  # it has given up everything, or is another process
         return {}
-    left, kept = partitions_from(before.assigned) & partitions_from(after.assigned), {}
+    left = partitions_from(before.assigned) & partitions_from(after.assigned)
+    kept = {}
     for since, partitions in (*before.kept.items(), (before.epoch, before.assigned)):
         if staying := left & partitions_from(partitions):
             kept[since] = numbers_by_topic(staying)
@@ -472,7 +492,10 @@ def _as_owned(partitions: NumbersByTopic) -> Owned:
 
 
 def _may_own(partitions: NumbersByTopic, owned: Owned | None) -> bool:
-    """Whether a member may still read one of these partitions. owned: None: it has not said."""
+    """Whether a member may still read one of these partitions.
+
+    owned: None: it has not said.
+    """
     return bool(partitions) and (owned is None or not owned.isdisjoint(_as_owned(partitions)))
 
 

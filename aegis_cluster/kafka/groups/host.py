@@ -87,7 +87,7 @@ class Hosts:
 
         step: gets the host and a ticket, and returns the answer; None: it follows under the ticket.
         is_fenced_later: the coordinator checks what is done with the answer, so that it need not
-        confirm it.
+            confirm it.
         """
         await self.check_release(name)
         host = self._hosts.get(name)
@@ -106,7 +106,8 @@ class Hosts:
 
     async def check_release(self, name: str) -> None:
         """Raise `Refusal` while a node may run a release that cannot read what a group stores."""
-        cluster, is_long = self._gateway.cluster, len(name) > GROUP_NAME_CHARS_MAX
+        cluster = self._gateway.cluster
+        is_long = len(name) > GROUP_NAME_CHARS_MAX
         needed = versions.LONG_NAMES if is_long else versions.KAFKA_GROUPS
         try:
             if await can_store(cluster, needed, cluster.now() + COORDINATOR_S):
@@ -133,7 +134,8 @@ class Hosts:
 class Host:
     """One group at this gateway, from its stored members on until it is empty or goes elsewhere.
 
-    token: the name of this host at the coordinator. numbers: for its commits.
+    token: the name of this host at the coordinator.
+    numbers: for its commits.
     """
 
     group: Group[Any]
@@ -179,11 +181,13 @@ class Host:
         await self._load()
         while True:
             self._woken.clear()  # first, so that a request which arrives during `_keep` wakes us
-            arrived, self._arrived = self._arrived, []
+            arrived = self._arrived
+            self._arrived = []
             for request in arrived:
                 self._decide(request)
             self.group.tick(self.now_ms)
-            answers, self.group.answers = self.group.answers, []
+            answers = self.group.answers
+            self.group.answers = []
             change = self._change()
             # Also without a change: another gateway may have become the host in the meantime.
             is_due = bool(answers) or self.now_ms >= self._renew_at_ms
@@ -232,8 +236,10 @@ class Host:
         kind = _KINDS.get(Summary.read(stored.heading.state).kind, ClassicGroup)
         self._exists = stored.exists
         self.group = kind(stored.heading, stored.members, self.now_ms)
-        self._natives, self._heading = stored.natives, stored.heading
-        self._last_host, self._revision = stored.host, stored.revision
+        self._natives = stored.natives
+        self._heading = stored.heading
+        self._last_host = stored.host
+        self._revision = stored.revision
         self._stored = {
             row.name: (self.group.members.get(row.name), len(msgspec.msgpack.encode(row)))
             for row in stored.members
@@ -241,7 +247,8 @@ class Host:
 
     def _change(self) -> Change | None:
         """Return what the coordinator lacks, which counts as stored from now on."""
-        group, stored = self.group, self._stored
+        group = self.group
+        stored = self._stored
         put = tuple(
             group.row_of(member)
             for name, member in group.members.items()
@@ -258,12 +265,14 @@ class Host:
             del stored[name]
         for row in put:
             stored[row.name] = group.members[row.name], len(msgspec.msgpack.encode(row))
-        self._heading, self._exists = heading, True
+        self._heading = heading
+        self._exists = True
         return Change(heading, put, dropped)
 
     async def _pack(self, change: Change) -> list[bytes]:
         """Return the raw parts for a change: none unless it is large. Raises `Refusal`."""
-        cluster, stored = self._gateway.cluster, self._stored
+        cluster = self._gateway.cluster
+        stored = self._stored
         dropped = sum(len(name.encode()) for name in change.dropped)
         size = dropped + sum(size for _, size in stored.values())
         can_pack = versions.may_write(versions.LARGE_GROUPS, cluster.metadata.release)
@@ -287,15 +296,18 @@ class Host:
             for cause in causes:
                 self._answer(cause.answer, refusal)
             raise
-        cluster, members = self._gateway.cluster, self.group.members.values()
+        cluster = self._gateway.cluster
+        members = self.group.members.values()
         timeout_ms = max((member.session_timeout_ms for member in members), default=0)
         self._renew_at_ms = self.now_ms + timeout_ms // RENEW_SHARE
         request = KeepMembers(self.name, self.token, self._last_host, self._revision, change)
         if parts:
-            request.change, request.is_packed = None, True
+            request.change = None
+            request.is_packed = True
         kept = await ask_coordinator(cluster, request, cluster.now() + COORDINATOR_S, parts=parts)
         if change is not None:
-            self._last_host, self._revision = self.token, self._revision + 1
+            self._last_host = self.token
+            self._revision = self._revision + 1
         await self._check_is_ours(kept.coordinator)
 
     async def _check_is_ours(self, coordinator: int) -> None:

@@ -69,7 +69,8 @@ class NewNames:
 async def join_group(
     gateway: Gateway, caller: Caller, request: JoinGroupRequest
 ) -> JoinGroupResponse:
-    group, names = request.group_id, gateway.state(NewNames)
+    group = request.group_id
+    names = gateway.state(NewNames)
 
     def refused(code: ErrorCode, name: str) -> JoinGroupResponse:
         protocol = None if caller.version >= 7 else ""
@@ -137,7 +138,8 @@ async def leave_group(
     leaving = request.members if has_list else [MemberIdentity(request.member_id)]
 
     def leave(host: Host, _: object) -> list[MemberResponse]:
-        group, names = _classic(host), [(row.member_id, row.group_instance_id) for row in leaving]
+        group = _classic(host)
+        names = [(row.member_id, row.group_instance_id) for row in leaving]
         return [MemberResponse(*name, group.leave(*name, host.now_ms)) for name in names]
 
     try:
@@ -174,7 +176,8 @@ def _check_size(data: Iterable[bytes]) -> None:
 
 
 def _member_of(caller: Caller, request: JoinGroupRequest) -> ClassicMember:
-    client, instance = client_of(caller), request.group_instance_id or None
+    client = client_of(caller)
+    instance = request.group_instance_id or None
     rebalance_ms = request.rebalance_timeout_ms if caller.version else request.session_timeout_ms
     return ClassicMember(
         request.member_id or f"{(instance or client.name)[:CLIENT_CHARS_MAX]}-{uuid.uuid4()}",
@@ -197,7 +200,8 @@ def client_of(caller: Caller) -> Client:
 async def consumer_group_heartbeat(
     gateway: Gateway, caller: Caller, request: ConsumerGroupHeartbeatRequest
 ) -> ConsumerGroupHeartbeatResponse:
-    topics, joins = gateway.state(Topics), request.member_epoch == JOINS
+    topics = gateway.state(Topics)
+    joins = request.member_epoch == JOINS
     access = access_of(gateway, caller, request)
     if joins and caller.version == 0 and not request.member_id:
         request.member_id = str(uuid.uuid4())

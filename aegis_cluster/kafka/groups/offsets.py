@@ -99,7 +99,8 @@ async def offset_commit(
 ) -> OffsetCommitResponse:
     epoch = request.generation_id_or_member_epoch
     sender = Sender(request.member_id, request.group_instance_id, epoch)
-    access, offsets = access_of(gateway, caller, request), _offsets_in(request.topics)
+    access = access_of(gateway, caller, request)
+    offsets = _offsets_in(request.topics)
     if access.may(Kind.GROUP, request.group_id):
         codes = _take_refused(access, offsets)
         if offsets or not codes:
@@ -118,9 +119,11 @@ async def txn_offset_commit(
     gateway: Gateway, caller: Caller, request: TxnOffsetCommitRequest
 ) -> TxnOffsetCommitResponse:
     """Commit offsets that count once the producer's transaction is committed."""
-    group, offsets = request.group_id, _offsets_in(request.topics)
+    group = request.group_id
+    offsets = _offsets_in(request.topics)
     sender = Sender(request.member_id, request.group_instance_id, request.generation_id)
-    producer, epoch = request.producer_id, request.producer_epoch
+    producer = request.producer_id
+    epoch = request.producer_epoch
     access = access_of(gateway, caller, request)
     codes: Codes = {}
     try:
@@ -219,7 +222,8 @@ async def _admit(
     Also returns the topics that were created again since it got them. Its offsets in the old ones
     would skip records of the new.
     """
-    known, hosts = gateway.state(Topics).known, gateway.state(Hosts)
+    known = gateway.state(Topics).known
+    hosts = gateway.state(Hosts)
     keys = (
         TopicPartition(topic_key(name, known[name][0]), number)
         for name, number in partitions
@@ -246,7 +250,8 @@ async def _commit(
     gateway: Gateway, commit: CommitHosted, offsets: Mapping[TopicPartition, Offset]
 ) -> Codes:
     """Store offsets in the topics as they were last renewed, and return the code of each."""
-    cluster, topics = gateway.cluster, gateway.state(Topics)
+    cluster = gateway.cluster
+    topics = gateway.state(Topics)
     deadline = cluster.now() + COORDINATOR_S
     codes = {key: _check_offset(topics, key, offset) for key, offset in offsets.items()}
     rows = [
@@ -285,7 +290,8 @@ def _parts(rows: list[NotedPosition]) -> Iterator[tuple[NotedPosition, ...]]:
         size += ROW_BYTES + len(row.topic) + len(row.note.encode())
         if size >= REQUEST_CONTROL_BYTES_MAX // 2:
             yield tuple(part)
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield tuple(part)
 
@@ -352,7 +358,8 @@ async def _delete(gateway: Gateway, group: str, partitions: list[TopicPartition]
 async def offset_fetch(
     gateway: Gateway, caller: Caller, request: OffsetFetchRequest
 ) -> OffsetFetchResponse:
-    stable, deadline = request.require_stable, gateway.cluster.now() + COORDINATOR_S
+    stable = request.require_stable
+    deadline = gateway.cluster.now() + COORDINATOR_S
     access = access_of(gateway, caller, request)
     if caller.version >= 8:
         each = {group.group_id: group for group in request.groups}.values()
@@ -382,7 +389,9 @@ async def _fetch(
     *,
     stable: bool,
 ) -> OffsetFetchResponseGroup:
-    group, member, epoch = request.group_id, request.member_id, request.member_epoch
+    group = request.group_id
+    member = request.member_id
+    epoch = request.member_epoch
 
     def check(host: Host, _: object) -> bool:
         if isinstance(host.group, ConsumerGroup):

@@ -43,7 +43,10 @@ _MATCHED: Final = 0
 
 
 class _Step(NamedTuple):
-    """Takes a character; or, if it is free, nothing where `anchor` holds. then: the next steps."""
+    """Takes a character; or, if it is free, nothing where `anchor` holds.
+
+    then: the next steps.
+    """
 
     then: list[int]
     is_free: bool = True
@@ -77,15 +80,18 @@ class Pattern:
 
     def matches(self, name: str) -> bool:
         """Whether the whole name matches."""
-        taken, before = 1 << len(self._steps) - 1, ""
+        taken = 1 << len(self._steps) - 1
+        before = ""
         for char in name:
             kind = "w" if char in _WORD else "-"
-            taken, before = self._next(taken, before, kind) & self._takers.get(char, 0), kind
+            taken = self._next(taken, before, kind) & self._takers.get(char, 0)
+            before = kind
         return bool(self._next(taken, before, "") >> _MATCHED & 1)
 
     def among(self, names: Iterable[str]) -> list[str]:
         """Return the names that match, sorted. Those of the last call are not tried again."""
-        tried, self._tried = self._tried, set(names)
+        tried = self._tried
+        self._tried = set(names)
         self._matching &= self._tried
         self._matching.update(filter(self.matches, self._tried - tried))
         return sorted(self._matching)

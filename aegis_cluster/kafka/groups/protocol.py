@@ -48,7 +48,10 @@ class Sender(NamedTuple):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """The state in a stored row. instance: the name of a static member (KIP-345)."""
+    """The state in a stored row.
+
+    instance: the name of a static member (KIP-345).
+    """
 
     name: str
     instance: str | None
@@ -103,7 +106,8 @@ class Group(Generic[M]):
     ) -> int:
         """Return the member's present epoch, if it may commit. Raises `Refusal`.
 
-        partitions: by `consumer.topic_key`. within: the commit is a part of a transaction.
+        partitions: by `consumer.topic_key`.
+        within: the commit is a part of a transaction.
         """
         raise NotImplementedError
 

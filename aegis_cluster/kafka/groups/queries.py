@@ -67,7 +67,8 @@ async def list_groups(
     gateway: Gateway, caller: Caller, request: ListGroupsRequest
 ) -> ListGroupsResponse:
     """Clients ask every broker and join the lists, so each names only the groups that it serves."""
-    cluster, brokers = gateway.cluster, gateway.brokers
+    cluster = gateway.cluster
+    brokers = gateway.brokers
     try:
         parts, _ready = await asyncio.gather(
             coordinators.ask_all(cluster, native.ListGroups, cluster.now() + COORDINATOR_S),
@@ -104,7 +105,8 @@ def _listed(group: native.ListedGroup) -> ListedGroup:
 async def describe_groups(
     gateway: Gateway, caller: Caller, request: DescribeGroupsRequest
 ) -> DescribeGroupsResponse:
-    access, deadline = access_of(gateway, caller, request), gateway.cluster.now() + COORDINATOR_S
+    access = access_of(gateway, caller, request)
+    deadline = gateway.cluster.now() + COORDINATOR_S
 
     async def describe(name: str) -> DescribedGroup:
         try:
@@ -139,7 +141,8 @@ async def _describe(gateway: Gateway, name: str, deadline: float) -> DescribedGr
     summary = Summary.read(stored.heading.state)
     if stored.natives:
         state = await coordinators.describe_group(gateway.cluster, name, deadline)
-        phase, members = STABLE if state.settled else PREPARING, list(map(_native, state.members))
+        phase = STABLE if state.settled else PREPARING
+        members = list(map(_native, state.members))
         return DescribedGroup(0, name, phase, CONSUMER, UNIFORM, members)
     if summary.kind == SHARE:
         return DescribedGroup(0, name, DEAD)
@@ -155,7 +158,10 @@ async def _describe(gateway: Gateway, name: str, deadline: float) -> DescribedGr
 
 
 def _classic(member: ClassicMember, protocol: str | None) -> DescribedGroupMember:
-    """protocol: None during a rebalance, when Kafka shows no subscriptions."""
+    """Describe a member of a classic group.
+
+    protocol: None during a rebalance, when Kafka shows no subscriptions.
+    """
     data = b"" if protocol is None else member.protocols[protocol], member.assignment
     return DescribedGroupMember(member.name, member.instance, *member.client.described, *data)
 
@@ -182,7 +188,8 @@ def _as_consumer(topics: tuple[str, ...], assigned: native.NumbersByTopic) -> tu
 async def consumer_group_describe(
     gateway: Gateway, caller: Caller, request: ConsumerGroupDescribeRequest
 ) -> ConsumerGroupDescribeResponse:
-    access, deadline = access_of(gateway, caller, request), gateway.cluster.now() + COORDINATOR_S
+    access = access_of(gateway, caller, request)
+    deadline = gateway.cluster.now() + COORDINATOR_S
 
     async def describe(name: str) -> DescribedConsumerGroup:
         try:
@@ -252,7 +259,8 @@ def described(partitions: native.NumbersByTopic) -> DescribedAssignment:
 async def delete_groups(
     gateway: Gateway, caller: Caller, request: DeleteGroupsRequest
 ) -> DeleteGroupsResponse:
-    access, is_down = access_of(gateway, caller, request), False
+    access = access_of(gateway, caller, request)
+    is_down = False
 
     async def delete(name: str) -> DeletableGroupResult:
         nonlocal is_down

@@ -28,7 +28,10 @@ ASSIGNOR: Final = "simple"
 
 
 class ShareGroup(ConsumerGroup):
-    """A share group. topics: see `ShareSummary`."""
+    """A share group.
+
+    topics: see `ShareSummary`.
+    """
 
     kind = SHARE
 
@@ -40,7 +43,9 @@ class ShareGroup(ConsumerGroup):
         self, request: ShareGroupHeartbeatRequest, client: Client, topics: Topics, now_ms: int
     ) -> ShareGroupHeartbeatResponse:
         """Answer a heartbeat. Raises `Refusal`."""
-        name, epoch, names = request.member_id, request.member_epoch, request.subscribed_topic_names
+        name = request.member_id
+        epoch = request.member_epoch
+        names = request.subscribed_topic_names
         before = self.members.get(name)
         as_consumer = ConsumerGroupHeartbeatRequest(
             request.group_id, name, epoch, None, request.rack_id, 0, names, topic_partitions=()

@@ -24,8 +24,10 @@ FRESH_S: Final = 0.5
 
 
 class Topics:
-    """The topics of groups. known: the id and the number of partitions of each topic. It is
-    replaced when they change."""
+    """The topics of groups.
+
+    known: the id and the number of partitions of each topic. It is replaced when they change.
+    """
 
     def __init__(self, gateway: Gateway) -> None:
         self.known: Mapping[str, tuple[bytes, int]] = {}
@@ -73,6 +75,7 @@ class Topics:
                 self._infos.pop(name, None)
                 known.pop(name, None)
             else:
-                self._infos[name], known[name] = info, (topic_id(info), len(info.partitions))
+                self._infos[name] = info
+                known[name] = (topic_id(info), len(info.partitions))
         if not is_same:
             self.known = known

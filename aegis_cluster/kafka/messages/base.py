@@ -59,8 +59,9 @@ def versions(text: str) -> range:
 class Api:
     """One kind of request.
 
-    key: its number in Kafka. versions: those that are answered. flexible: the versions with the
-    compact encoding (KIP-482).
+    key: its number in Kafka.
+    versions: those that are answered.
+    flexible: the versions with the compact encoding (KIP-482).
     """
 
     __slots__ = ("_flexible", "key", "versions")

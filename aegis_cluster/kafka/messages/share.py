@@ -80,7 +80,10 @@ class ShareGroupDescribeRequest(Request[ShareGroupDescribeResponse]):
 
 
 class AcknowledgementBatch(Part):
-    """Acknowledges a range of offsets. acknowledge_types: one for all offsets, or one for each."""
+    """Acknowledges a range of offsets.
+
+    acknowledge_types: one for all offsets, or one for each.
+    """
 
     first_offset: Int64 = 0
     last_offset: Int64 = 0

@@ -51,7 +51,10 @@ _OUR_HEADERS: Final = PAYLOAD_HEADER.encode()
 
 
 class Checked(NamedTuple):
-    """A batch as it is to be stored. unpacked: its bytes without compression."""
+    """A batch as it is to be stored.
+
+    unpacked: its bytes without compression.
+    """
 
     batch: Part
     header: BatchHeader
@@ -59,7 +62,10 @@ class Checked(NamedTuple):
 
 
 class BadRecords(Refusal):
-    """A batch is refused for some of its records. reasons: by their positions in it."""
+    """A batch is refused for some of its records.
+
+    reasons: by their positions in it.
+    """
 
     def __init__(self, code: ErrorCode, reasons: dict[int, str]) -> None:
         super().__init__(code, next(iter(reasons.values())))
@@ -69,7 +75,8 @@ class BadRecords(Refusal):
 def check(batch: Part, rules: WriteRules, version: int, release: int) -> Checked:
     """Return the batch to store. Raises `InvalidBatch`, `MessageTooLarge`, `Refusal`.
 
-    version: of the request. release: at which the cluster is finalized.
+    version: of the request.
+    release: at which the cluster is finalized.
     """
     if len(batch) > rules.batch_bytes_max:
         raise MessageTooLarge(
@@ -160,7 +167,8 @@ def _check_rules(header: BatchHeader, padded: Bytes, records: Survey, rules: Wri
             f"A record has {size} bytes; max.decompressed.message.bytes of its topic allows {most}."
         )
     now_ms = time.time_ns() // 1_000_000
-    first_ms, last_ms = now_ms - rules.before_ms_max, now_ms + rules.after_ms_max
+    first_ms = now_ms - rules.before_ms_max
+    last_ms = now_ms + rules.after_ms_max
     is_in_time = rules.stamps or (first_ms <= records.earliest_ms and records.latest_ms <= last_ms)
     if is_in_time and not (rules.needs_keys and records.lacks_keys):
         return
@@ -173,7 +181,8 @@ def _check_rules(header: BatchHeader, padded: Bytes, records: Survey, rules: Wri
         elif is_in_time or time_ms == NO_TIMESTAMP or first_ms <= time_ms <= last_ms:
             continue
         else:
-            code, side = ErrorCode.INVALID_TIMESTAMP, "after" if time_ms > last_ms else "before"
+            code = ErrorCode.INVALID_TIMESTAMP
+            side = "after" if time_ms > last_ms else "before"
             why = (
                 f"A record has the timestamp {time_ms}, and the broker's clock shows {now_ms} ms."
                 f" message.timestamp.{side}.max.ms of its topic allows less difference."

@@ -57,7 +57,8 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
     except Refusal as refusal:
         return FetchResponse(error_code=refusal.code)
     request.max_bytes = gateway.state(Pacing).fetch_bytes(caller, request.max_bytes)
-    reading, now = session.reading, gateway.cluster.now
+    reading = session.reading
+    now = gateway.cluster.now
     try:
         answers = await _read(gateway, access_of(gateway, caller, request), reading, request)
     except BaseException:
@@ -89,7 +90,8 @@ def _session_for(
 ) -> tuple[Session, FetchRequest]:
     """Return the session with the request's partitions in it, and the request, which is decoded
     here if it has come as `caller.body`. Raises `Refusal`, `HangUp`."""
-    own, body = sessions.of_connection(caller), caller.body
+    own = sessions.of_connection(caller)
+    body = caller.body
     if body is not None:
         if own and own.repeated and (changes := own.repeated.changes(caller.version, body)):
             for topic, asked in changes[1]:
@@ -144,7 +146,8 @@ async def _read(
 ) -> dict[Cursor, PartitionData]:
     """Return the answers for the partitions that may have changed, as far as the gateway's memory
     has room for their records."""
-    room, now = gateway.state(MemoryPool), gateway.cluster.now
+    room = gateway.state(MemoryPool)
+    now = gateway.cluster.now
     deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
     if not room.for_records():
         await room.wait_for_records(deadline - now())
@@ -152,7 +155,8 @@ async def _read(
     await reading.read(request, deadline, access)
     if _only_repeats_errors(reading.changed):
         await asyncio.sleep(min(REPEATED_ERROR_S, deadline - now()))
-    cursors, most = sorted(reading.changed, key=attrgetter("rank")), room.for_records()
+    cursors = sorted(reading.changed, key=attrgetter("rank"))
+    most = room.for_records()
     if sum(len(batch) for cursor in cursors for batch in cursor.batches) <= most:
         return _answers(request, cursors)
     answers = _answers(replace(request, max_bytes=min(request.max_bytes, most)), cursors)
@@ -170,7 +174,8 @@ def _only_repeats_errors(cursors: Collection[Cursor]) -> bool:
 
 def _answers(request: FetchRequest, cursors: Iterable[Cursor]) -> dict[Cursor, PartitionData]:
     """Keep within the client's limits, except for the first batch: else it could never go on."""
-    answers, sent = {}, 0
+    answers = {}
+    sent = 0
     for cursor in cursors:
         result = cursor.result
         if cursor.code or result is None:

@@ -38,8 +38,11 @@ _INT32_MAX: Final = 2**31 - 1
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """A fetch session. key: its id, or a negative number for that of a connection. epoch: of its
-    next request."""
+    """A fetch session.
+
+    key: its id, or a negative number for that of a connection.
+    epoch: of its next request.
+    """
 
     key: int
     user: str
@@ -77,14 +80,18 @@ class Sessions:
 
     def for_all(self, caller: Caller, request: FetchRequest, own: Session | None) -> Session:
         """Return the session for a request that names all its partitions, and end the one that it
-        replaces. own: from `of_connection`."""
+        replaces.
+
+        own: from `of_connection`.
+        """
         if request.session_id > NO_SESSION and self._find(caller, request.session_id) is not None:
             self._drop(request.session_id)
         key = -1 - caller.connection.number
         if request.session_epoch == FIRST_EPOCH:
             key = self._new_id()
         if own is not None:
-            own.key, own.repeated = key, None
+            own.key = key
+            own.repeated = None
             return own
         reading = Reading(self._gateway, caller.connection, request.isolation_level)
         return Session(key, caller.user, caller.version, reading)

@@ -86,7 +86,8 @@ class Search:
         sub = SubRequest(route.endpoint, {0: route})
         offset = _raised((await self._ask(sub, time_ms))[0]).at_time
         while offset is not None and offset < end:
-            first, offset = offset, None
+            first = offset
+            offset = None
             for batch in await self.read(route, first, _STEP_BYTES):
                 header = batch_header(batch)
                 offset = header.base_offset + header.last_offset_delta + 1
@@ -104,9 +105,12 @@ class Search:
         """
         last = await self.read(route, end - 1, 1) if start < end else []
         guess = max(0, batch_header(last[0]).max_timestamp) if last else 0
-        best, too_late, step = await self.at(route, guess, end), NUMBER_MAX + 1, 1
+        best = await self.at(route, guess, end)
+        too_late = NUMBER_MAX + 1
+        step = 1
         if best.offset < 0 and guess:
-            best, too_late = await self.at(route, 0, end), guess
+            best = await self.at(route, 0, end)
+            too_late = guess
         while best.offset >= 0 and best.time_ms + 1 < too_late:
             time_ms = min(best.time_ms + step, (best.time_ms + 1 + too_late) // 2)
             record = await self.at(route, time_ms, end)
@@ -170,13 +174,16 @@ async def _offset(
 async def list_offsets(
     gateway: Gateway, caller: Caller, request: ListOffsetsRequest
 ) -> ListOffsetsResponse:
-    search, stable = Search(gateway, caller.connection), request.isolation_level == READ_COMMITTED
+    search = Search(gateway, caller.connection)
+    stable = request.isolation_level == READ_COMMITTED
     rows = [(topic.name, row) for topic in request.topics for row in topic.partitions]
     refused = access_of(gateway, caller, request).refused(Kind.TOPIC, (name for name, _ in rows))
     ends = await search.ends([(name, row.partition_index) for name, row in rows])
 
     async def answer(number: int) -> ListOffsetsPartitionResponse:
-        (name, asked), code, record = rows[number], ErrorCode.NONE, Timed()
+        (name, asked) = rows[number]
+        code = ErrorCode.NONE
+        record = Timed()
         try:
             if name in refused:
                 code = ErrorCode.TOPIC_AUTHORIZATION_FAILED

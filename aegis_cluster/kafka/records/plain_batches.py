@@ -25,7 +25,10 @@ FAILURES_MAX: Final = 10_000
 
 
 class _Failure(NamedTuple):
-    """checksum: of the batch that has failed; None: several have."""
+    """A batch that was not stored, which later ones must not overtake.
+
+    checksum: of the batch that has failed; None: several have.
+    """
 
     checksum: int | None
     until: float
@@ -62,7 +65,8 @@ class PlainBatches:
 
     def failed(self, partition: tuple[str, int], batch: Part) -> None:
         """Note a batch that its client may repeat."""
-        checksum, now = batch_header(batch).crc, self._now()
+        checksum = batch_header(batch).crc
+        now = self._now()
         before = self._failures.pop(partition, None)
         is_alone = before is None or before.until <= now or before.checksum == checksum
         self._failures[partition] = _Failure(checksum if is_alone else None, now + HELD_S)

@@ -93,8 +93,10 @@ CHECKED_BYTES_MAX: Final = 16 * limits.MIB
 class Item(msgspec.Struct):
     """One batch of a request.
 
-    given: as the client has sent it. batch: as its check has left it. response: its row, which is
-    filled in when the outcome is known. ahead: its producer's batch before it that may be missing.
+    given: as the client has sent it.
+    batch: as its check has left it.
+    response: its row, which is filled in when the outcome is known.
+    ahead: its producer's batch before it that may be missing.
     """
 
     given: Part
@@ -108,8 +110,10 @@ class Item(msgspec.Struct):
 class Write(msgspec.Struct):
     """A request under way.
 
-    partitions: topic and number of each item. routes: of the items that are checked. unanswered:
-    the sub-requests without a reply. number: counts the writes of its connection.
+    partitions: topic and number of each item.
+    routes: of the items that are checked.
+    unanswered: the sub-requests without a reply.
+    number: counts the writes of its connection.
     """
 
     version: int
@@ -143,7 +147,10 @@ class Writer:
         """Writes that wait for a route, a link, rules or their check, and all after them."""
 
     def write(self, version: int, request: ProduceRequest, done: Done) -> None:
-        """Begin a write. done: gets the response, maybe at once; None: the client expects none."""
+        """Begin a write.
+
+        done: gets the response, maybe at once; None: the client expects none.
+        """
         write = _write_of(version, request, done)
         if refusal := _refusal(version, request):
             for item in write.items:
@@ -208,7 +215,8 @@ class Writer:
         while len(write.routes) < len(write.items):
             if self._checked_bytes >= CHECKED_BYTES_MAX:
                 return False
-            item, route = write.items[len(write.routes)], routes[len(write.routes)]
+            item = write.items[len(write.routes)]
+            route = routes[len(write.routes)]
             topic = write.partitions[len(write.routes)][0]
             if is_checked and not access.may(Kind.TOPIC, topic):
                 _forbid(write, access.refusal(Kind.TOPIC, topic))
@@ -247,7 +255,8 @@ class Writer:
             if len(item.given) < BATCH_HEADER_BYTES:
                 return
             item.header = batch_header(item.given)
-        partition, route = write.partitions[index], write.routes[index]
+        partition = write.partitions[index]
+        route = write.routes[index]
         if item.header.producer_id >= 0:
             item.ahead = self._firsts.sending(partition, item.header)
         elif not isinstance(route, AegisError) and not self._plain.admit(partition, item.given):
@@ -267,10 +276,13 @@ class Writer:
             self._firsts.settled(partition, header)  # no client repeats it
 
     def _forward(self, write: Write, sub: SubRequest) -> None:
-        named, batches, any_sequence = [], [], True
+        named = []
+        batches = []
+        any_sequence = True
         line: Line | None = None
         for slot, (index, route) in enumerate(sub.routes.items()):
-            item, partition = write.items[index], write.partitions[index]
+            item = write.items[index]
+            partition = write.partitions[index]
             assert item.header is not None
             named.append(Batch(route.log, *partition))
             batches.append(item.batch)
@@ -297,7 +309,9 @@ class Writer:
         try:
             results = iter(_results(sub, reply))
             for index, route in sub.routes.items():
-                item, partition, result = write.items[index], write.partitions[index], next(results)
+                item = write.items[index]
+                partition = write.partitions[index]
+                result = next(results)
                 assert item.header is not None
                 if item.header.producer_id < 0:
                     self._plain.answered(partition, write.number)
@@ -320,7 +334,9 @@ class Writer:
 
 
 def _write_of(version: int, request: ProduceRequest, done: Done) -> Write:
-    topics, partitions, items = [], [], []
+    topics = []
+    partitions = []
+    items = []
     for topic in request.topic_data:
         rows = []
         for partition in topic.partition_data:
@@ -410,7 +426,9 @@ def _fail(item: Item, error: AegisError | Refusal) -> None:
 
 def _refuse(item: Item, code: ErrorCode, why: str) -> None:
     row = item.response
-    row.error_code, row.base_offset, row.error_message = code, -1, why
+    row.error_code = code
+    row.base_offset = -1
+    row.error_message = why
     # Without a start of the log, Java's producer repeats a batch of an unknown producer for ever.
     row.log_start_offset = 0
 

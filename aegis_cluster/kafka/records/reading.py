@@ -176,21 +176,24 @@ class Reading:
 
     def put(self, topic: Topic, asked: FetchPartition) -> Cursor:
         """Add a partition, or change it."""
-        offset, bytes_max = asked.fetch_offset, asked.partition_max_bytes
+        offset = asked.fetch_offset
+        bytes_max = asked.partition_max_bytes
         cursor = self.cursors.get((topic, asked.partition))
         if cursor is None:
             cursor = Cursor(topic, asked.partition, offset, bytes_max, next(self.ranks))
             self.cursors[topic, asked.partition] = cursor
         elif cursor.offset == offset and cursor.bytes_max == bytes_max:
             return cursor
-        cursor.offset, cursor.bytes_max = offset, bytes_max
+        cursor.offset = offset
+        cursor.bytes_max = bytes_max
         self._due[cursor] = None
         return cursor
 
     def put_all(self, topics: Iterable[tuple[Topic, Sequence[FetchPartition]]]) -> None:
         """Read just these partitions, in this order. Raises `HangUp`."""
         cursors: dict[tuple[Topic, int], Cursor] = {}
-        ranks, count = self.ranks, 0
+        ranks = self.ranks
+        count = 0
         for topic, partitions in topics:
             count += len(partitions)
             for asked in partitions:
@@ -218,7 +221,9 @@ class Reading:
         now = self._gateway.cluster.now
         self._fetches += 1
         self._access = access
-        self._is_fetching, self._must_end, self._size = True, False, 0
+        self._is_fetching = True
+        self._must_end = False
+        self._size = 0
         self._bytes_max = max(1, min(request.max_bytes, limits.FETCH_BYTES_MAX))
         self._read_on_until = max(deadline, now()) + READ_ON_S
         asked = await self._ask_for_due()
@@ -247,13 +252,18 @@ class Reading:
         """Drop what was read for a fetch that is answered."""
         self._is_fetching = False
         for cursor in self._spent:
-            cursor.batches, cursor.has_marker = [], False
+            cursor.batches = []
+            cursor.has_marker = False
             if cursor.code:
-                cursor.code, cursor.result = ErrorCode.NONE, None
+                cursor.code = ErrorCode.NONE
+                cursor.result = None
             elif cursor.result is not None and cursor.result.aborted:
                 cursor.result = replace(cursor.result, aborted=())
         self._due |= self._spent
-        self.changed, self._spent, self._unfinished, self._unheard = {}, {}, {}, set()
+        self.changed = {}
+        self._spent = {}
+        self._unfinished = {}
+        self._unheard = set()
 
     def _has_enough(self, min_bytes: int) -> bool:
         size = self._size
@@ -294,7 +304,8 @@ class Reading:
             for cursor, route in zip(cursors, await self._routes_of(cursors), strict=True):
                 del self._due[cursor]
                 self._note_change(cursor)
-                cursor.routed_in, cursor.read_to = self._fetches, cursor.offset
+                cursor.read_to = cursor.offset
+                cursor.routed_in = self._fetches
                 if isinstance(route, ErrorCode):
                     self._leave_route(cursor)
                     self._settle(cursor, route)
@@ -313,7 +324,8 @@ class Reading:
         """If the user's permissions have changed, drop what was read, and ask for everything
         anew."""
         assert self._access is not None
-        before, self._view = self._view, self._access.view
+        before = self._view
+        self._view = self._access.view
         if self._view == before:
             return False
         for cursor in self.cursors.values():
@@ -360,7 +372,9 @@ class Reading:
 
     def _settle(self, cursor: Cursor, code: ErrorCode) -> None:
         """Give a partition the answer that it has without any records."""
-        cursor.code, cursor.result, cursor.batches = code, _EMPTY, []
+        cursor.code = code
+        cursor.result = _EMPTY
+        cursor.batches = []
         if code:
             self._spent[cursor] = None
             self._must_end = True
@@ -372,7 +386,9 @@ class Reading:
     def _ask_anew(self, cursor: Cursor) -> None:
         """Forget what was read of a partition."""
         self._size -= sum(map(len, cursor.batches))
-        cursor.result, cursor.batches, cursor.has_marker = None, [], False
+        cursor.result = None
+        cursor.batches = []
+        cursor.has_marker = False
         self._due[cursor] = None
 
     # ---- answers of the shards; see `client.read.sessions.Reader`
@@ -421,7 +437,8 @@ class Reading:
         if not read:
             self._unfinished[cursor] = None
             return
-        batches, aborted = with_records_from(cursor.read_to, read), result.aborted
+        batches = with_records_from(cursor.read_to, read)
+        aborted = result.aborted
         if len(batches) < len(read):
             aborted = aborted_among(batches, aborted)
         cursor.read_to = offset_after(read[-1])

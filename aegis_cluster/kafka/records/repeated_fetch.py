@@ -36,8 +36,12 @@ _SPANS_MIN: Final = 16
 
 
 class _Row(NamedTuple):
-    """A partition in a fetch. at: its position. run: counts the topics before it. left: rows of its
-    topic from it on."""
+    """A partition in a fetch.
+
+    at: its position.
+    run: counts the topics before it.
+    left: rows of its topic from it on.
+    """
 
     at: int
     topic: Topic
@@ -46,10 +50,14 @@ class _Row(NamedTuple):
 
 
 class RepeatedFetch:
-    """A request that was decoded, with the changes of the later ones written into its bytes."""
+    """A request that was decoded, with the changes of the later ones written into its bytes.
+
+    body: begins with the tags of the header.
+
+    Raises `PeerViolation` if it has any tags.
+    """
 
     def __init__(self, version: int, body: bytes, request: FetchRequest) -> None:
-        """body: begins with the tags of the header. Raises `PeerViolation` if it has any tags."""
         self.size = len(body)
         self._version = version
         self._request = replace(request, topics=(), topics_by_id=())
@@ -84,7 +92,9 @@ class RepeatedFetch:
         return None if changed is None else (replace(self._request), changed)
 
     def _changed_rows(self, body: bytes) -> list[tuple[Topic, FetchPartition]] | None:
-        view, rows, size = memoryview(body), self._rows, self._layout.size
+        view = memoryview(body)
+        rows = self._rows
+        size = self._layout.size
         changed: list[tuple[Topic, FetchPartition]] = []
         spans: list[tuple[int, int]] = []
         runs, at = self._count.read(view, len(self._head))
@@ -111,18 +121,22 @@ class RepeatedFetch:
             last = rows[end - 1]
             at += last.at + size - row.at
             runs -= last.run - row.run
-            topic, left = last.topic, left - (end - first) if last.run == row.run else last.left - 1
+            topic = last.topic
+            left = left - (end - first) if last.run == row.run else last.left - 1
             if not left:
                 at = self._after_tags(body, at)
         return changed if body[at:] == self._tail and _covers(spans, len(rows)) else None
 
     def _end_of_span(self, body: bytes, at: int, first: int, limit: int) -> int:
         """Return the row at which the body, whose row `first` is at `at`, begins to differ."""
-        rows, size = self._rows, self._layout.size
+        rows = self._rows
+        size = self._layout.size
         shift = at - rows[first].at
-        same, tried = first + 1, limit
+        same = first + 1
+        tried = limit
         while same < limit:
-            start, stop = rows[same - 1].at + size, rows[tried - 1].at + size
+            start = rows[same - 1].at + size
+            stop = rows[tried - 1].at + size
             if body.startswith(self._bytes[start:stop], start + shift):
                 same = tried
             else:

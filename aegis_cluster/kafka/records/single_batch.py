@@ -64,7 +64,8 @@ def _plain(data: memoryview, at: int) -> ProduceRequest | None:
 
 def _compact(data: memoryview, at: int) -> ProduceRequest | None:
     """Lengths are one too high here, and those from 128 on take several bytes."""
-    tags, id_bytes = data[at], data[at + 1]
+    tags = data[at]
+    id_bytes = data[at + 1]
     id_at = at + 2
     at = id_at + id_bytes - 1 if id_bytes else id_at
     transactional_id = str(data[id_at:at], "utf-8") if id_bytes else None
@@ -106,6 +107,7 @@ def _around_offset(version: int, topic: str, index: int) -> tuple[bytes, bytes]:
         tags = codec.NO_TAGS if version >= _FIRST_COMPACT else b""
         return tags + codec.encode(ProduceResponse([stored]), version)
 
-    zeros, ones = with_offset(0), with_offset(-1)
+    zeros = with_offset(0)
+    ones = with_offset(-1)
     at = next(at for at, byte in enumerate(zeros) if byte != ones[at])
     return zeros[:at], zeros[at + _OFFSET.size :]

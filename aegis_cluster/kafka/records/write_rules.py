@@ -59,7 +59,8 @@ class TopicRules:
         metadata = self._metadata
         if self._index == metadata.index:
             return
-        self._index, changed = metadata.index, self._follower.take(metadata.changes)
+        self._index = metadata.index
+        changed = self._follower.take(metadata.changes)
         if changed is None or metadata.current_at != metadata.index:
             self._rules = {}
         for name in changed or ():
@@ -69,11 +70,14 @@ class TopicRules:
         return self._rules.get(topic.name) or write_rules(topic.settings)
 
     async def _watch(self) -> None:
-        cluster, metadata, brokers = self._gateway.cluster, self._metadata, self._gateway.brokers
+        cluster = self._gateway.cluster
+        metadata = self._metadata
+        brokers = self._gateway.brokers
         brokers.watch()  # it learns of a new release, which a node notes without a new index
         pauses = Pauses(AGAIN)
         while True:
-            request, deadline = metadata.request([], leaders=False), cluster.now() + WATCH_S
+            request = metadata.request([], leaders=False)
+            deadline = cluster.now() + WATCH_S
             request.least_index += 1
             try:
                 metadata.merge(await cluster.ask(brokers.endpoint, request, deadline), [])

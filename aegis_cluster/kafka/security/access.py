@@ -69,7 +69,10 @@ class View:
 
 
 class Rules:
-    """The gateway's copy of the rules. waiting: events to set when they change."""
+    """The gateway's copy of the rules.
+
+    waiting: events to set when they change.
+    """
 
     def __init__(self, gateway: Gateway) -> None:
         self.copy = AclCache(gateway.cluster)
@@ -123,7 +126,8 @@ class Access:
 
     def __init__(self, rules: Rules, caller: model.Caller, request: type[Request[Any]]) -> None:
         self.rules = rules
-        self._copy, self._authorizer = rules.copy, rules.copy.authorizer
+        self._copy = rules.copy
+        self._authorizer = rules.copy.authorizer
         self._caller = caller
         self._request = request.__name__.removesuffix("Request")
         self._operations, on_cluster = NEEDS[request]
@@ -147,7 +151,8 @@ class Access:
         if acls.mode is Mode.OFF:
             return True
         if self._version != acls.version:
-            self._version, self._allowed = acls.version, set()
+            self._version = acls.version
+            self._allowed = set()
         if (kind, name) in self._allowed:
             return True
         if not self._authorizer.allows(
@@ -183,8 +188,10 @@ class Access:
         )
 
     def refusal(self, kind: Kind, name: str = "") -> Refusal:
-        """Return the error for a missing permission. name: "" if the client has not named the
-        resource."""
+        """Return the error for a missing permission.
+
+        name: "" if the client has not named the resource.
+        """
         is_named = bool(name) or kind is Kind.CLUSTER
         error = self._authorizer.forbidden(
             self._caller, self._need(kind, name[:300]), is_named=is_named

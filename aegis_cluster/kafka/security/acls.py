@@ -56,7 +56,10 @@ _NUMBERS: Final = {
 
 
 class Filter(NamedTuple):
-    """Chooses rules. None stands for any value. covers: for `MATCH`."""
+    """Chooses rules. None stands for any value.
+
+    covers: for `MATCH`.
+    """
 
     principal: str | None
     effect: Effect | None
@@ -132,7 +135,8 @@ def creation_of(rule: Rule) -> messages.AclCreation:
 async def _present_rules(gateway: Gateway, access: Access) -> list[Rule]:
     """Return those that Kafka clients can be told. Raises `Refusal`, `Unavailable`."""
     access.require(Kind.CLUSTER)
-    cluster, copy = gateway.cluster, access.rules.copy
+    cluster = gateway.cluster
+    copy = access.rules.copy
     if not await can_store(cluster, versions.ACLS, cluster.deadline_in(ANSWER_S)):
         why = str(versions.not_finalized("ACLs", cluster.metadata.release))
         raise Refusal(ErrorCode.SECURITY_DISABLED, why)

@@ -26,8 +26,11 @@ if TYPE_CHECKING:
 
 
 class Needs(NamedTuple):
-    """The permissions of a request. operations: one for each kind of resource that a request names.
-    on_cluster: the operation on the cluster that does for all of them."""
+    """The permissions of a request.
+
+    operations: one for each kind of resource that a request names.
+    on_cluster: the operation on the cluster that does for all of them.
+    """
 
     operations: Mapping[Kind, Operation]
     on_cluster: Operation | None = None
@@ -38,9 +41,14 @@ def _needs(on_cluster: Operation | None = None, **operations: Operation) -> Need
 
 
 NOTHING: Final = _needs()
-_READ, _WRITE, _DELETE = Operation.READ, Operation.WRITE, Operation.DELETE
-_CREATE, _ALTER, _DESCRIBE = Operation.CREATE, Operation.ALTER, Operation.DESCRIBE
-_SHOW, _SET = Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS
+_READ = Operation.READ
+_WRITE = Operation.WRITE
+_DELETE = Operation.DELETE
+_CREATE = Operation.CREATE
+_ALTER = Operation.ALTER
+_DESCRIBE = Operation.DESCRIBE
+_SHOW = Operation.DESCRIBE_CONFIGS
+_SET = Operation.ALTER_CONFIGS
 
 NEEDS: Final[Mapping[type[Request[Any]], Needs]] = {
     cluster.ApiVersionsRequest: NOTHING,

@@ -96,7 +96,8 @@ async def alter_quotas(
     gateway: Gateway, caller: Caller, request: messages.AlterClientQuotasRequest
 ) -> messages.AlterClientQuotasResponse:
     """A limit that is not kept here is refused, so that nobody believes in it."""
-    access, cluster = access_of(gateway, caller, request), gateway.cluster
+    access = access_of(gateway, caller, request)
+    cluster = gateway.cluster
     deadline = cluster.deadline_in(ANSWER_S)
 
     def key_of(entry: messages.AlterEntryData) -> frozenset[tuple[str, str | None]]:

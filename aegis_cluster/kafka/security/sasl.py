@@ -89,7 +89,8 @@ class Logins:
         return next(known, None) or passwords.decoy(mechanism, name, self._secret)
 
     def _admit(self, peer: Peer, name: str, credential: Credential) -> None:
-        peer.user, self._admitted[peer] = name, (name, credential)
+        peer.user = name
+        self._admitted[peer] = (name, credential)
         peer.sends_bare_tokens = False
 
     async def _keep_checking(self) -> None:

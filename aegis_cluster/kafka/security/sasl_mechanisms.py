@@ -37,7 +37,11 @@ def read_plain(message: bytes) -> tuple[str, bytes]:
 
 
 class Opening(NamedTuple):
-    """The client's first message of SCRAM. header: what comes before the name. bare: the rest."""
+    """The client's first message of SCRAM.
+
+    header: what comes before the name.
+    bare: the rest.
+    """
 
     name: str
     header: bytes
@@ -54,10 +58,12 @@ def read_opening(message: bytes) -> Opening:
 
 
 class Challenge:
-    """The rest of a dialogue of SCRAM: send `message`, and `check` the client's answer."""
+    """The rest of a dialogue of SCRAM: send `message`, and `check` the client's answer.
+
+    own_nonce: printable, without a comma, and never used before.
+    """
 
     def __init__(self, opening: Opening, credential: Credential, own_nonce: bytes) -> None:
-        """own_nonce: printable, without a comma, and never used before."""
         self.name = opening.name
         self.credential = credential
         self._opening = opening

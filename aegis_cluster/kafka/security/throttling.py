@@ -88,7 +88,8 @@ class Pacing:
                 if versions.may_write(versions.QUOTAS, cluster.metadata.release):
                     reply = await cluster.ask_any(AskQuotas(self._index), cluster.now() + FOLLOW_S)
                     if reply.quotas is not None and reply.index >= (self._index or 0):
-                        self._index, self.quotas = reply.index, {q.entity: q for q in reply.quotas}
+                        self._index = reply.index
+                        self.quotas = {q.entity: q for q in reply.quotas}
                         self.pacer.keep_only(partial(still_holds, self.quotas))
             self.pacer.tick(self.now_ms)
             await asyncio.sleep(FOLLOW_S)
@@ -103,7 +104,8 @@ class Pacing:
 
     def _book(self, budget: Budget, size: int, done: Callable[[int | None, int], None]) -> None:
         async def ask() -> None:
-            wait_ms, deadline = None, self._cluster.now() + BOOK_MS / 1_000
+            wait_ms = None
+            deadline = self._cluster.now() + BOOK_MS / 1_000
             with contextlib.suppress(AegisError):
                 booked = await self._cluster.ask_controller(BookBytes(budget, size), deadline)
                 wait_ms = booked.wait_ms
@@ -114,7 +116,11 @@ class Pacing:
 
 
 class PacedCalls:
-    """The calls of one connection. start: carries one out. end: sends its response."""
+    """The calls of one connection.
+
+    start: carries one out.
+    end: sends its response.
+    """
 
     def __init__(self, pacing: Pacing, start: Callable[[Call, End], None], end: End) -> None:
         self._pacing = pacing
@@ -123,14 +129,16 @@ class PacedCalls:
         self._paused_until_ms = 0
 
     def begin(self, call: Call) -> None:
-        pacing, direction = self._pacing, DIRECTIONS.get(type(call.request))
+        pacing = self._pacing
+        direction = DIRECTIONS.get(type(call.request))
         budget = None if direction is None else pacing.budget(call.caller, direction)
         if budget is None:
             self._start(call, self._end)
             return
         if isinstance(call.request, ShareFetchRequest):
             call.request.max_bytes = pacing.fetch_bytes(call.caller, call.request.max_bytes)
-        pause_ms, end = self._paused_until_ms - pacing.now_ms, partial(self._answer, budget)
+        pause_ms = self._paused_until_ms - pacing.now_ms
+        end = partial(self._answer, budget)
         # Writes that overlapped this one would all wait, and their client's time would run.
         call.is_alone = pause_ms > 0 or call.size > pacing.pacer.room(budget, pacing.now_ms)
         if pause_ms > 0:
@@ -139,11 +147,15 @@ class PacedCalls:
             self._start(call, end)
 
     def _answer(self, budget: Budget, call: Call, response: Any) -> None:
-        pacing, request, since_ms = self._pacing, call.request, self._pacing.now_ms
+        pacing = self._pacing
+        request = call.request
+        since_ms = self._pacing.now_ms
         kept = _records_bytes(response)
-        size, hold_ms = kept, HOLD_MS_MAX
+        size = kept
+        hold_ms = HOLD_MS_MAX
         if isinstance(request, ProduceRequest) and _has_stored(response):
-            size, hold_ms = call.size, min(hold_ms, max(request.timeout_ms, 1_000) // 2)
+            size = call.size
+            hold_ms = min(hold_ms, max(request.timeout_ms, 1_000) // 2)
         is_free = not size or not still_holds(pacing.quotas, budget)
         if is_free or pacing.pacer.take(budget, size, since_ms):
             self._end(call, response)
@@ -167,7 +179,8 @@ class PacedCalls:
 def _records_bytes(response: Any) -> int:
     if not isinstance(response, FetchResponse | ShareFetchResponse):
         return 0
-    size, topics = 0, response.responses or getattr(response, "responses_by_id", ())
+    size = 0
+    topics = response.responses or getattr(response, "responses_by_id", ())
     for row in [row for topic in topics for row in topic.partitions]:
         records = getattr(row, "records", None) or ()  # an encoded row has none
         size += sum(map(len, records)) if isinstance(records, list) else len(records)
@@ -175,7 +188,10 @@ def _records_bytes(response: Any) -> int:
 
 
 def _has_stored(response: Any) -> bool:
-    """response: None for a client that expects none."""
+    """Whether a request has stored any records.
+
+    response: None for a client that expects none.
+    """
     if response is None or isinstance(response, HangUp):
         return response is None
     return any(not row.error_code for t in response.responses for row in t.partition_responses)

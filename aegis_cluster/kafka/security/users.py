@@ -72,7 +72,8 @@ async def alter_users(
     gateway: Gateway, caller: Caller, request: messages.AlterUserScramCredentialsRequest
 ) -> messages.AlterUserScramCredentialsResponse:
     """Make all changes of a user, or none of them."""
-    access, result = access_of(gateway, caller, request), messages.AlterUserScramCredentialsResult
+    access = access_of(gateway, caller, request)
+    result = messages.AlterUserScramCredentialsResult
     steps: defaultdict[str, list[Step]] = defaultdict(list)
     listed: list[Step] = [*request.deletions, *request.upsertions]
     for step in listed:
@@ -121,12 +122,14 @@ def _credential(mechanism: str, step: messages.ScramCredentialUpsertion) -> Cred
             f"A credential has {ITERATIONS[0]} to {ITERATIONS[-1]} iterations, and a salt of"
             f" {SALT_BYTES[0]} to {SALT_BYTES[-1]} bytes.",
         )
-    salted, salt = bytes(step.salted_password), bytes(step.salt)
+    salted = bytes(step.salted_password)
+    salt = bytes(step.salt)
     return passwords.from_salted(mechanism, salted, salt, step.iterations)
 
 
 async def _store(gateway: Gateway, user: User) -> None:
-    cluster, deadline = gateway.cluster, gateway.cluster.deadline_in(ANSWER_S)
+    cluster = gateway.cluster
+    deadline = gateway.cluster.deadline_in(ANSWER_S)
     if not user.credentials:
         await cluster.remove_user(user.name, deadline)
         return

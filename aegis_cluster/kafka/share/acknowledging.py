@@ -40,7 +40,10 @@ def batches_of(topics: Sequence[ShareTopic]) -> dict[Partition, list[Acknowledge
 async def acknowledge(
     session: Session, batches: Mapping[Partition, Sequence[AcknowledgementBatch]], *, renews: bool
 ) -> dict[Partition, ErrorCode]:
-    """Return the code of each partition. renews: the request may renew locks."""
+    """Return the code of each partition.
+
+    renews: the request may renew locks.
+    """
     codes: dict[Partition, ErrorCode] = {}
     by_topic: dict[bytes, dict[int, tuple[Route, Outcomes]]] = {}
     if renews:
@@ -56,8 +59,10 @@ async def acknowledge(
             by_topic.setdefault(partition[0], {})[partition[1]] = route, outcomes
 
     async def of_topic(topic: bytes) -> None:
-        rows, holder = by_topic[topic], session.holders.get(topic)
-        failed, code = set(rows), ErrorCode.INVALID_RECORD_STATE
+        rows = by_topic[topic]
+        holder = session.holders.get(topic)
+        failed = set(rows)
+        code = ErrorCode.INVALID_RECORD_STATE
         try:
             if holder is not None:
                 failed = await _settle(session, holder, rows)
@@ -103,7 +108,8 @@ def _outcomes(batches: Sequence[AcknowledgementBatch], *, renews: bool) -> Outco
     outcomes: Outcomes = []
     end = 0
     for batch in batches:
-        first, types = batch.first_offset, batch.acknowledge_types
+        first = batch.first_offset
+        types = batch.acknowledge_types
         count = batch.last_offset + 1 - first
         if first < end or count < 1 or len(types) not in (1, count):
             return None

@@ -49,17 +49,22 @@ RECORD_LIMIT: Final = 1
 
 
 class Acquiring:
-    """Acquires the records of one share fetch. loads: what the member gets. codes, reasons: of the
-    partitions that cannot be read."""
+    """Acquires the records of one share fetch.
+
+    loads: what the member gets.
+    codes, reasons: of the partitions that cannot be read.
+    """
 
     def __init__(self, session: Session, request: ShareFetchRequest) -> None:
         self.loads: dict[Partition, Load] = {}
         self.codes: dict[Partition, ErrorCode] = {}
         self.reasons: dict[Partition, str] = {}
-        self._session, self._gateway = session, session.gateway
+        self._session = session
+        self._gateway = session.gateway
         self._number = session.requests
         self._search = Search(session.gateway, session.caller.connection)
-        self._want, self._bytes = request.max_records, request.max_bytes
+        self._want = request.max_records
+        self._bytes = request.max_bytes
         self._is_whole = request.share_acquire_mode != RECORD_LIMIT
         self._routes: dict[bytes, dict[int, Route]] = {}
         """The routes of the partitions without a code, by topic."""
@@ -67,7 +72,8 @@ class Acquiring:
 
     async def run(self, deadline: float) -> None:
         """Return once there are records or new errors, or at the deadline."""
-        session, now = self._session, self._gateway.cluster.now
+        session = self._session
+        now = self._gateway.cluster.now
         for (topic, number), route in (await session.routes(list(session.partitions))).items():
             if isinstance(route, Route):
                 self._routes.setdefault(topic, {})[number] = route
@@ -94,7 +100,8 @@ class Acquiring:
         return bool(self.loads) or has_news or not self._is_wanted
 
     async def _round_in_turn(self, deadline: float) -> bool:
-        session, now = self._session, self._gateway.cluster.now
+        session = self._session
+        now = self._gateway.cluster.now
         key = session.group, frozenset(session.partitions)
         line = self._gateway.state(Sessions).lines.setdefault(key, asyncio.Lock())
         try:
@@ -113,13 +120,15 @@ class Acquiring:
 
     async def _round(self, until: float) -> bool:
         """Returns whether another round may get further at once."""
-        holders, made_progress = await self._holders(), False
+        holders = await self._holders()
+        made_progress = False
         offers = await self._scan(holders, until)
         self._drop_withdrawn()
         topics = list(holders)
         first = self._number % max(1, len(topics))  # so that no topic keeps the others out
         for topic in topics[first:] + topics[:first]:
-            holder, routes = holders[topic], self._routes[topic]
+            holder = holders[topic]
+            routes = self._routes[topic]
             named = [offers.get((topic, at)) or Offer(route.log) for at, route in routes.items()]
             has_room = self._bytes > 0 and self._gateway.state(MemoryPool).for_records()
             want = max(0, self._want) if has_room and self._is_wanted else 0
@@ -169,7 +178,8 @@ class Acquiring:
 
     async def _scan(self, holders: Mapping[bytes, Holder], until: float) -> dict[Partition, Offer]:
         """Read where offers are needed. It waits for records if the coordinator has none."""
-        session, reading = self._session, self._session.reading
+        session = self._session
+        reading = self._session.reading
         starts: dict[Partition, int] = {}
         for topic, holder in holders.items():
             for number, route in self._routes[topic].items():
@@ -187,7 +197,9 @@ class Acquiring:
             key: reading.put(key[0], FetchPartition(key[1], -1, at, partition_max_bytes=SCAN_BYTES))
             for key, at in starts.items()
         }
-        offers, outside, self._read = {}, [], {}
+        offers = {}
+        outside = []
+        self._read = {}
         try:
             await reading.read(
                 FetchRequest(min_bytes=1, max_bytes=SCANS_BYTES), until, session.access
@@ -206,7 +218,8 @@ class Acquiring:
         finally:
             reading.end()
         if not await self._has_read_rightly(tokens, committed=committed):
-            offers, self._read = {}, {}
+            offers = {}
+            self._read = {}
         return offers | await self._losses({key: starts[key] for key in outside})
 
     async def _has_read_rightly(self, tokens: Sequence[str], *, committed: bool) -> bool:

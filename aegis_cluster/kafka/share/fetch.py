@@ -39,7 +39,8 @@ T = TypeVar("T")
 async def share_fetch(
     gateway: Gateway, caller: Caller, request: ShareFetchRequest
 ) -> ShareFetchResponse:
-    now, batches = gateway.cluster.now, batches_of(request.topics)
+    now = gateway.cluster.now
+    batches = batches_of(request.topics)
     deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
     said = {partition: some for partition, some in batches.items() if some}
     access = access_of(gateway, caller, request)
@@ -92,7 +93,8 @@ async def _names_in(
     gateway: Gateway, request: ShareFetchRequest | ShareAcknowledgeRequest
 ) -> tuple[str, str]:
     """Return the group and the member. Raises `Refusal`."""
-    group, member = request.group_id, request.member_id
+    group = request.group_id
+    member = request.member_id
     if not (group and member and fits(member)):
         raise Refusal(ErrorCode.INVALID_REQUEST, "The request needs a group and a member.")
     try:
@@ -105,7 +107,8 @@ async def _names_in(
 async def _session_of_fetch(
     gateway: Gateway, caller: Caller, request: ShareFetchRequest, *, acknowledges: bool
 ) -> Session:
-    names, sessions = await _names_in(gateway, request), gateway.state(Sessions)
+    names = await _names_in(gateway, request)
+    sessions = gateway.state(Sessions)
     sizes = request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records
     if request.is_renew_ack and any(sizes):
         raise Refusal(ErrorCode.INVALID_REQUEST, "A fetch that renews locks asks for nothing.")
@@ -137,7 +140,8 @@ def _fetched(
     for key, told in (
         dict.fromkeys((*acknowledged, *acquiring.loads)) | session.partitions
     ).items():
-        code, load = acquiring.codes.get(key, ErrorCode.NONE), acquiring.loads.get(key)
+        code = acquiring.codes.get(key, ErrorCode.NONE)
+        load = acquiring.loads.get(key)
         if key in session.partitions:
             session.partitions[key] = code
         if load is None and not code and told == code and key not in acknowledged:

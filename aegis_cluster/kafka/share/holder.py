@@ -67,7 +67,8 @@ class Holder:
         """Lock messages of the offers' logs. `hold` or `settle` must follow."""
         want = min(want, SUBSCRIPTION_IN_FLIGHT_MAX)
         poll = PollSubscription(*self._key, self._client, next(self._numbers), want, (), "")
-        poll.offers, poll.whole = tuple(offers), whole
+        poll.offers = tuple(offers)
+        poll.whole = whole
         reply = await queues.ask(self._gateway, poll)
         self.queue.opened.rules = reply.rules
         self.queue.scans.update(zip((offer.log for offer in offers), reply.scans, strict=False))
@@ -139,7 +140,10 @@ def marks_of(kind: str, runs: Iterable[Run], reason: str = "") -> list[Mark]:
 
 
 def _marks(kind: str, log: LogId, counts: Iterable[tuple[int, int]]) -> list[Mark]:
-    """counts: rising offsets, each with the number of its delivery."""
+    """Return the marks that settle these offsets.
+
+    counts: rising offsets, each with the number of its delivery.
+    """
     marks: list[Mark] = []
     for offset, count in counts:
         last = marks[-1] if marks else None

@@ -31,12 +31,13 @@ FRAME_BYTES: Final = 100
 class Load:
     """What has become of the messages.
 
-    batches: they have those in `read`. replaced, lost: compaction or retention has removed these.
+    batches: they have those in `read`.
+    replaced, lost: compaction or retention has removed these.
     left: there was no room for these, or `error` has kept them from being read.
+    known: the batches of a read at `known_from`.
     """
 
     def __init__(self, read: Read, known_from: int, known: Iterable[memoryview]) -> None:
-        """known: the batches of a read at `known_from`."""
         self.batches: list[memoryview] = []
         self.size = 0
         self.read: list[Run] = []
@@ -45,21 +46,27 @@ class Load:
         self.left: list[Run] = []
         self.error: AegisError | None = None
         self._fetch_at = read
-        self._known_from, self._known = known_from, deque(known)
+        self._known_from = known_from
+        self._known = deque(known)
         self._start = 0
         self._message_bytes = KIB // 4
         self._is_over = False
 
     async def add(self, runs: Sequence[Run], room: int, *, is_first: bool) -> None:
-        """Add records. runs: in order. room: in bytes. is_first: one batch is taken whatever its
-        size."""
+        """Add records.
+
+        runs: in order.
+        room: in bytes.
+        is_first: one batch is taken whatever its size.
+        """
         for run in runs:
             offset = run.first
             try:
                 while offset < run.end and not self._is_over:
                     offset = await self._step(run, offset, room, is_first)
             except AegisError as error:
-                self.error, self._is_over = error, True
+                self.error = error
+                self._is_over = True
             _extend(self.left, run, offset, run.end)
 
     async def _step(self, run: Run, offset: int, room: int, is_first: bool) -> int:
@@ -99,7 +106,8 @@ class Load:
             batches = []
         if not batches or offset_after(batches[-1]) <= offset:
             raise NotReady(f"The leader does not know offset {offset} yet.")
-        self._known_from, self._known = offset, deque(batches)
+        self._known_from = offset
+        self._known = deque(batches)
         last = batches[-1]
         self._message_bytes = (len(last) + FRAME_BYTES) // max(1, batch_header(last).count) + 1
 

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 async def heartbeat(
     gateway: Gateway, caller: Caller, request: ShareGroupHeartbeatRequest
 ) -> ShareGroupHeartbeatResponse:
-    topics, joins = gateway.state(Topics), request.member_epoch == JOINS
+    topics = gateway.state(Topics)
+    joins = request.member_epoch == JOINS
 
     def beat(host: Host, _: object) -> ShareGroupHeartbeatResponse:
         group = host.speaking(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND)
@@ -56,7 +57,8 @@ async def heartbeat(
 
 
 def _check(request: ShareGroupHeartbeatRequest) -> None:
-    epoch, topics = request.member_epoch, request.subscribed_topic_names or ()
+    epoch = request.member_epoch
+    topics = request.subscribed_topic_names or ()
     names = request.group_id, request.member_id, request.rack_id
     why = ""
     if "" in names or not all(map(fits, names)):
@@ -83,7 +85,8 @@ async def describe(
                 check_topics(access, member, member.assignment)
         except (Refusal, AegisError) as error:
             return DescribedShareGroup(coordinator_code_of(error), refusal_of(error)[1], name)
-        state, epoch = STABLE if members else EMPTY, stored.heading.epoch
+        state = STABLE if members else EMPTY
+        epoch = stored.heading.epoch
         group = DescribedShareGroup(0, None, name, state, epoch, epoch, ASSIGNOR, members)
         if request.include_authorized_operations:
             group.authorized_operations = access.operations(Kind.GROUP, name)

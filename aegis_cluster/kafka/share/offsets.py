@@ -126,8 +126,10 @@ async def _offsets(gateway: Gateway, topic: str, group: str) -> dict[int, ShareO
 async def alter(
     gateway: Gateway, caller: Caller, request: AlterShareGroupOffsetsRequest
 ) -> AlterShareGroupOffsetsResponse:
-    group, responses = request.group_id, []
-    access, names = access_of(gateway, caller, request), [row.topic_name for row in request.topics]
+    group = request.group_id
+    responses = []
+    access = access_of(gateway, caller, request)
+    names = [row.topic_name for row in request.topics]
     try:
         access.require(Kind.GROUP, group)
         refused = access.refused(Kind.TOPIC, names)
@@ -153,7 +155,9 @@ async def alter(
 async def _move(
     gateway: Gateway, group: str, info: TopicInfo | None, asked: ShareStartsOfTopic
 ) -> AlteredShareTopic:
-    partitions, rows, starts = () if info is None else info.partitions, [], {}
+    partitions = () if info is None else info.partitions
+    rows = []
+    starts = {}
     for number, offset in ((row.partition_index, row.start_offset) for row in asked.partitions):
         code = ErrorCode.NONE
         if not 0 <= number < len(partitions):
@@ -185,7 +189,8 @@ async def _move(
 async def delete(
     gateway: Gateway, caller: Caller, request: DeleteShareGroupOffsetsRequest
 ) -> DeleteShareGroupOffsetsResponse:
-    group, names = request.group_id, [row.topic_name for row in request.topics]
+    group = request.group_id
+    names = [row.topic_name for row in request.topics]
     access = access_of(gateway, caller, request)
     try:
         access.require(Kind.GROUP, group)

@@ -121,7 +121,8 @@ async def create(
     gateway: Gateway, info: TopicInfo, group: str, configs: Mapping[str, str]
 ) -> Opened:
     """Create a queue where the configs say, unless it exists."""
-    cluster, age_ms = gateway.cluster, start_age_ms(configs)
+    cluster = gateway.cluster
+    age_ms = start_age_ms(configs)
     time_ms = None if age_ms is None else max(0, round(time.time() * 1000) - age_ms)
     by_number = await offsets_at(cluster, info.name, cluster.now() + COORDINATOR_S, time_ms=time_ms)
     now = cluster.metadata.topic(info.name)

@@ -29,7 +29,8 @@ def add_span(spans: list[Span], first: int, end: int) -> None:
 
 def messages_in(batch: memoryview) -> list[Span]:
     """Return the offsets of a batch's records; none for a marker."""
-    header, spans = batch_header(batch), list[Span]()
+    header = batch_header(batch)
+    spans = list[Span]()
     whole = [(header.base_offset, header.base_offset + header.last_offset_delta + 1)]
     if header.is_control or not header.count:
         return []
@@ -53,13 +54,18 @@ def offer_of(
 
     aborted: see `FetchResult`; None: the records of all transactions count.
     """
-    runs, wholes, may_abort = list[Span](), list[Span](), False
-    end, room = first, SUBSCRIPTION_REPORT_OFFSETS_MAX
+    runs = list[Span]()
+    wholes = list[Span]()
+    may_abort = False
+    end = first
+    room = SUBSCRIPTION_REPORT_OFFSETS_MAX
     for batch in batches:
-        header, spans = batch_header(batch), messages_in(batch)
+        header = batch_header(batch)
+        spans = messages_in(batch)
         if header.is_transactional and spans:
             may_abort |= aborted is None
-            producer, at = header.producer_id, header.base_offset
+            producer = header.producer_id
+            at = header.base_offset
             if any(producer == row[0] and row[1] <= at <= row[2] for row in aborted or ()):
                 spans = []
         spans = [(max(low, first), high) for low, high in spans if high > first]

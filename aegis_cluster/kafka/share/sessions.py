@@ -44,9 +44,11 @@ ALIVE_S: Final = 3.0
 
 
 class Session:
-    """A share session. epoch: that of the next request. requests: counts them. busy: held by one at
-    a time.
+    """A share session.
 
+    epoch: that of the next request.
+    requests: counts them.
+    busy: held by one at a time.
     partitions: each with the code that the member was told last; None: it was told nothing yet.
     access: that of the request which holds `busy`.
     """
@@ -54,7 +56,10 @@ class Session:
     access: Access
 
     def __init__(self, gateway: Gateway, group: str, member: str, caller: Caller) -> None:
-        self.gateway, self.group, self.member, self.caller = gateway, group, member, caller
+        self.gateway = gateway
+        self.group = group
+        self.member = member
+        self.caller = caller
         self.epoch = OPENS
         self.requests = 0
         self.busy = asyncio.Lock()
@@ -127,7 +132,8 @@ class Session:
         holder = self.holders.get(topic_id(info))
         if holder is not None:
             return holder
-        gateway, group = self.gateway, self.group
+        gateway = self.gateway
+        group = self.group
         await queues.check_permission(gateway, self.access, Operation.READ, info.name, group)
         await self.current_configs()
         try:
@@ -183,7 +189,9 @@ class Sessions:
             session = self._sessions[group, member] = Session(self._gateway, group, member, caller)
         session.caller.connection.on_close.pop(session, None)
         caller.connection.on_close[session] = partial(self._lose, session)
-        session.caller, session.epoch, session.partitions = caller, OPENS, {}
+        session.caller = caller
+        session.epoch = OPENS
+        session.partitions = {}
         return self._advanced(session)
 
     def go_on(self, group: str, member: str, epoch: int) -> Session:

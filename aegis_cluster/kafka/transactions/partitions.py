@@ -103,14 +103,16 @@ async def delete_records(
     """Let each partition start at the offset that is asked for."""
     cluster = gateway.cluster
     deadline = cluster.now() + min(max(request.timeout_ms / 1000, TRANSACTION_STEP_S), DELETE_S_MAX)
-    access, names = access_of(gateway, caller, request), [topic.name for topic in request.topics]
+    access = access_of(gateway, caller, request)
+    names = [topic.name for topic in request.topics]
     refused = access.refused(Kind.TOPIC, names)
     await _look_up(cluster, names, deadline)
 
     async def delete(topic: str, asked: DeleteRecordsPartition) -> DeleteRecordsPartitionResult:
         partition = TopicPartition(topic, asked.partition_index)
         before = None if asked.offset == ALL else asked.offset
-        start, code = -1, ErrorCode.OFFSET_OUT_OF_RANGE
+        start = -1
+        code = ErrorCode.OFFSET_OUT_OF_RANGE
         if topic in refused:
             code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
         elif asked.offset >= ALL:
@@ -118,7 +120,8 @@ async def delete_records(
                 done = await _ask(
                     cluster, partition, lambda log: DeleteRecords(log, before), deadline
                 )
-                start, code = done.offset, ErrorCode.NONE
+                start = done.offset
+                code = ErrorCode.NONE
                 access.record(
                     Kind.TOPIC, topic, f"partition {asked.partition_index} before {start}"
                 )

@@ -42,7 +42,8 @@ async def init_producer_id(
     gateway: Gateway, caller: Caller, request: InitProducerIdRequest
 ) -> InitProducerIdResponse:
     """Give a producer its id and epoch."""
-    cluster, name = gateway.cluster, request.transactional_id
+    cluster = gateway.cluster
+    name = request.transactional_id
     deadline = cluster.now() + TRANSACTION_STEP_S
     access = access_of(gateway, caller, request)
     if name is not None and not access.may(Kind.TRANSACTIONAL_ID, name):
@@ -73,7 +74,8 @@ async def init_producer_id(
 
 
 def _begin(name: str, caller: Caller, request: InitProducerIdRequest) -> BeginProducer:
-    known, token = None, uuid.uuid4().hex
+    known = None
+    token = uuid.uuid4().hex
     if request.producer_id >= 0:
         known = Identity(ProducerId(request.producer_id), request.producer_epoch)
         token = f"after {known.producer}/{known.epoch}"  # a repeat may come to any gateway

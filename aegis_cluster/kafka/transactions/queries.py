@@ -45,7 +45,8 @@ async def describe_transactions(
     gateway: Gateway, caller: Caller, request: DescribeTransactionsRequest
 ) -> DescribeTransactionsResponse:
     """Describe each of the transactional ids."""
-    cluster, access = gateway.cluster, access_of(gateway, caller, request)
+    cluster = gateway.cluster
+    access = access_of(gateway, caller, request)
     deadline = cluster.now() + TRANSACTION_STEP_S
     states = await together(
         lambda name: _describe(cluster, access, name, deadline), request.transactional_ids
@@ -95,14 +96,16 @@ async def list_transactions(
 
     The share does not depend on who leads, so none is missed or listed twice when leaders change.
     """
-    cluster, access = gateway.cluster, access_of(gateway, caller, request)
+    cluster = gateway.cluster
+    access = access_of(gateway, caller, request)
     try:
         transactions = await transaction_calls.list_all(cluster, cluster.now() + TRANSACTION_STEP_S)
     except AegisError:
         return ListTransactionsResponse(error_code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
     await gateway.brokers.ready()
     brokers = gateway.brokers.all()
-    states, producers = set(request.state_filters), set(request.producer_id_filters)
+    states = set(request.state_filters)
+    producers = set(request.producer_id_filters)
     listed = []
     for transaction in transactions:
         state = _state(transaction.phase, transaction.committed)

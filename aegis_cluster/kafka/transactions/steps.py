@@ -78,8 +78,10 @@ async def add_partitions(
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
     partitions = {TopicPartition(t.name, number) for t in request.topics for number in t.partitions}
-    code, unknown = ErrorCode.OPERATION_NOT_ATTEMPTED, set[TopicPartition]()
-    access, refused = access_of(gateway, caller, request), set[str]()
+    code = ErrorCode.OPERATION_NOT_ATTEMPTED
+    unknown = set[TopicPartition]()
+    access = access_of(gateway, caller, request)
+    refused = set[str]()
     try:
         access.require(Kind.TRANSACTIONAL_ID, request.transactional_id)
         if refused := access.refused(Kind.TOPIC, (topic.name for topic in request.topics)):
@@ -147,7 +149,8 @@ async def end_transaction(
 
 async def _end_epoch(cluster: ClusterClient, request: EndTxnRequest, deadline: float) -> Identity:
     """End the transaction of this epoch, and return the identity for the next one."""
-    name, identity = request.transactional_id, _identity_of(request)
+    name = request.transactional_id
+    identity = _identity_of(request)
     _check(name, identity)
     end = EndTransaction(name, *identity, request.committed, 0, raises_epoch=True)
     outcome = await ask_coordinator(cluster, end, deadline)
@@ -161,7 +164,8 @@ async def _end_epoch(cluster: ClusterClient, request: EndTxnRequest, deadline: f
 
 async def _end_latest(cluster: ClusterClient, request: EndTxnRequest, deadline: float) -> None:
     """End the latest transaction of a producer that keeps its epoch."""
-    name, identity = request.transactional_id, _identity_of(request)
+    name = request.transactional_id
+    identity = _identity_of(request)
     state = await _state(cluster, name, identity, deadline)
     last = state.past[-1] if state.serial and state.phase is Phase.IDLE else None
     if last is not None and last.identity == identity and last.committed and request.committed:
@@ -226,7 +230,8 @@ def _exists(cluster: ClusterClient, partition: TopicPartition) -> bool:
 async def _join(
     cluster: ClusterClient, request: Step, partitions: Collection[TopicPartition], deadline: float
 ) -> None:
-    name, identity = request.transactional_id, _identity_of(request)
+    name = request.transactional_id
+    identity = _identity_of(request)
     _check(name, identity)
     try:
         await transaction_calls.join(cluster, name, identity, partitions, deadline)

@@ -57,7 +57,8 @@ def ids_in(nodes: Iterable[NodeConfig]) -> set[int]:
 
 def described(config: NodeConfig) -> NodeInfo:
     """Return the node as a new member that has not run yet. Its id is not known."""
-    incarnation, rack = uuid.uuid4().hex, config.rack or ""
+    incarnation = uuid.uuid4().hex
+    rack = config.rack or ""
     return NodeInfo(
         NodeId(1), incarnation, config.name, *config.address, config.shards, "", (), rack
     )
@@ -74,7 +75,8 @@ def check_id(config: NodeConfig, node: int) -> None:
 
 def prepare(config: NodeConfig, identity: Identity, nodes: Iterable[NodeInfo]) -> None:
     """Store where the other nodes are, and the identity unless the directory has it already."""
-    disk, directory = RealDisk(), str(config.data)
+    disk = RealDisk()
+    directory = str(config.data)
     book = of_new_node(identity.node, config.name, config.address, config.others, nodes)
     make_directory(disk, directory)
     lock = lock_directory(disk, directory)

@@ -23,7 +23,8 @@ _VERSION: Final = versions.ADDRESSES.since
 
 def read_book(data: Path) -> AddressBook | None:
     """Releases up to 0.2 write no such file, and a damaged one is written again."""
-    disk, path = ReadOnlyDisk(), f"{data}/{ADDRESSES_NAME}"
+    disk = ReadOnlyDisk()
+    path = f"{data}/{ADDRESSES_NAME}"
     try:
         return read_typed(disk, path, kind=ADDRESSES_NAME, version=_VERSION, shape=AddressBook)
     except (AegisError, OSError):
@@ -37,5 +38,6 @@ def has_other_nodes(data: Path) -> bool:
 
 
 def write_book(disk: Disk, data: Path, book: AddressBook) -> None:
-    path, body = f"{data}/{ADDRESSES_NAME}", msgspec.to_builtins(book)
+    path = f"{data}/{ADDRESSES_NAME}"
+    body = msgspec.to_builtins(book)
     write_checked(disk, path, kind=ADDRESSES_NAME, version=_VERSION, body=body)

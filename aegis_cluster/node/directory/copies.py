@@ -54,14 +54,17 @@ class Home(NamedTuple):
 def settle(config: NodeConfig, file: Path | None, tell: Callable[[str], None]) -> None:
     """Prepare a locked directory for a start: separate it if it is a copy, and note its home.
 
-    file: the node's; None for an embedded engine. Raises `ConfigError`, `OSError`.
+    file: the node's; None for an embedded engine.
+
+    Raises `ConfigError`, `OSError`.
     """
     original = original_of(config, file)
     if original is not None:
         _separate([config], cluster_id_in(config.data), original, tell)
     home = Home(_real(config.data), b"" if file is None else _real(file))
     if _read_home(config.data) != home:
-        disk, path = RealDisk(), f"{config.data}/{HOME_NAME}"
+        disk = RealDisk()
+        path = f"{config.data}/{HOME_NAME}"
         write = partial(write_checked, disk, path, kind=HOME_NAME, version=HOME_VERSION, body=home)
         with contextlib.suppress(OSError):  # a node must start on a full disk
             with_room(disk, str(config.data), write)
@@ -77,7 +80,8 @@ def separate_nodes(
     configs = [node.config for node in nodes]
     ids = set(filter(None, (cluster_id_in(config.data) for config in configs)))
     for file, config in nodes:
-        old, source = cluster_id_in(config.data), original_of(config, file) or original
+        old = cluster_id_in(config.data)
+        source = original_of(config, file) or original
         # With any other id, these are no nodes of one cluster, which the caller reports.
         if old and source is not None and ids <= {old, _copy_id(old, configs[0])}:
             _separate(configs, old, source, tell)
@@ -92,7 +96,8 @@ def original_of(config: NodeConfig, file: Path | None) -> str | None:
     home = _read_home(config.data)
     if home is None or (file is not None and _is_same(home.file, file)):
         return None
-    original, theirs = Path(os.fsdecode(home.data)), None
+    original = Path(os.fsdecode(home.data))
+    theirs = None
     with contextlib.suppress(AegisError, OSError):
         theirs = load_node_config(Path(os.fsdecode(home.file))) if home.file else None
     if theirs is not None and _is_same(theirs.data, config.data):
@@ -130,7 +135,8 @@ def _separate(
     configs: Sequence[NodeConfig], old: str, original: str, tell: Callable[[str], None]
 ) -> None:
     """Give the directories with the old id the new one. After a crash, the next start goes on."""
-    disk, new = RealDisk(), _copy_id(old, configs[0])
+    disk = RealDisk()
+    new = _copy_id(old, configs[0])
     for directory in (str(config.data) for config in configs):
         identity = read_identity(disk, directory)
         if identity is not None and identity.cluster_id == old:

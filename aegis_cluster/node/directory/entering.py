@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 def own_incarnation(disk: Disk, directory: str, draw: Callable[[], str]) -> str:
     """Return the incarnation of an empty directory. It is durable, so that a restart during the
     founding does not look like a lost disk."""
-    path, version = f"{directory}/{CANDIDATE_NAME}", versions.FOUNDING.since
+    path = f"{directory}/{CANDIDATE_NAME}"
+    version = versions.FOUNDING.since
     with suppress(FileNotFoundError, CorruptLog):
         incarnation = read_typed(disk, path, kind=CANDIDATE_NAME, version=version, shape=str)
         disk.sync_dir(directory)  # the last start may have ended before that
@@ -44,8 +45,10 @@ def enter_cluster(
     nodes: Sequence[NodeInfo],
     is_founder: bool,
 ) -> None:
-    """Store where the other nodes are, and then the identity. is_founder: `nodes` are the
-    founders."""
+    """Store where the other nodes are, and then the identity.
+
+    is_founder: `nodes` are the founders.
+    """
     address = NodeAddress(me.host, me.base_port)
     write_book(disk, data, of_new_node(me.node, me.name, address, listed, nodes))
     first = nodes if is_founder else ()

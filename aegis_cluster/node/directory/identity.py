@@ -283,10 +283,12 @@ def write_identity(disk: Disk, directory: str, identity: Identity) -> None:
     """Create the directory and its identity. Both are synced when this returns."""
     make_directory(disk, directory)
     body = _Body(identity.cluster_id, identity.node, identity.incarnation, list(identity.founders))
-    body.names, body.is_unnumbered = identity.names, identity.is_unnumbered
+    body.names = identity.names
+    body.is_unnumbered = identity.is_unnumbered
     body.has_gone_back = identity.has_gone_back
     if versions.may_write(versions.FINALIZED, identity.release):
-        body.founders, body.first = [_for_older_programs(identity.release)], identity.founders
+        body.founders = [_for_older_programs(identity.release)]
+        body.first = identity.founders
         body.release = identity.release
     path = f"{directory}/{IDENTITY_NAME}"
     write_checked(
@@ -376,14 +378,15 @@ def lock_directory(disk: Disk, directory: str) -> Lock:
 def format_nodes(disk: Disk, configs: Sequence[NodeConfig], plan_path: str) -> list[Identity]:
     """Write an identity into every empty data directory. Returns the identities of all nodes.
 
-    configs: all nodes of the cluster, in order of their ids. plan_path: the file for the plan,
-    which exists if an earlier formatting failed.
+    configs: all nodes of the cluster, in order of their ids.
+    plan_path: the file for the plan, which exists if an earlier formatting failed.
     """
     plan = _read_plan(disk, plan_path)
     stored = [read_identity(disk, str(config.data)) for config in configs]
     if plan is None and not any(stored):
         plan = _new_plan(configs)
-        version, body = versions.FORMAT_PLAN.newest, msgspec.to_builtins(plan)
+        version = versions.FORMAT_PLAN.newest
+        body = msgspec.to_builtins(plan)
         write_checked(disk, plan_path, kind=PLAN_NAME, version=version, body=body)
     if plan is None:
         identities = join_cluster(disk, configs)
@@ -453,8 +456,9 @@ def join_cluster(
     """Let nodes with empty directories join a cluster, as new members. Returns the identities of
     all these nodes.
 
-    cluster_id: None for the cluster of the other nodes. Raises `ConfigError` if a directory belongs
-    to another cluster; nothing was written then.
+    cluster_id: None for the cluster of the other nodes.
+
+    Raises `ConfigError` if a directory belongs to another cluster; nothing was written then.
     """
     identities = [read_identity(disk, str(config.data)) for config in configs]
     for config, identity in zip(configs, identities, strict=True):

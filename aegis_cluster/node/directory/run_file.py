@@ -92,8 +92,10 @@ def remove_run_file(directory: Path) -> None:
 
 
 def holder_of(directory: str, lock: str) -> str | None:
-    """Describe the process that uses this directory; None if none is found. lock: the name of the
-    file that it keeps open."""
+    """Describe the process that uses this directory; None if none is found.
+
+    lock: the name of the file that it keeps open.
+    """
     run = _running(Path(directory))
     if run is not None:
         return f"process {run.mark.pid} (`aegis node run`, since {run.started})"

@@ -78,12 +78,14 @@ class Succession:
     def _enter(self) -> None:
         self.withdraw()
         self._file = self._folder / f"standby-{self.rank}-{uuid.uuid4().hex}"
-        self._lock, self._beats = RealLock.open(str(self._file)), 0
+        self._lock = RealLock.open(str(self._file))
+        self._beats = 0
         if not self._lock.acquire():
             self.withdraw()
 
     def withdraw(self) -> None:
-        lock, self._lock = self._lock, None
+        lock = self._lock
+        self._lock = None
         if lock is not None:
             with suppress(OSError):
                 self._file.unlink()
@@ -105,7 +107,9 @@ class Succession:
         """Return the beats of the better engines that run."""
         if not self.rank:
             return []
-        now, before, self._seen = self._now(), self._seen, {}
+        now = self._now()
+        before = self._seen
+        self._seen = {}
         for name, rank in self._listed():
             if rank < self.rank and (beats := self._beats_of(name)) is not None:
                 is_same = name in before and before[name].beats == beats

@@ -25,13 +25,17 @@ if TYPE_CHECKING:
 
 
 def answer(candidate: Candidate, message: Sequence[Part], *, is_admin: bool) -> list[Part] | None:
-    """Return the reply to a message; None if it is no request. is_admin: it may found a cluster."""
+    """Return the reply to a message; None if it is no request.
+
+    is_admin: it may found a cluster.
+    """
     try:
         request = decode_request(message)
     except PeerViolation:
         return None
     try:
-        code, fields = 0, _fields(candidate, request, is_admin=is_admin)
+        fields = _fields(candidate, request, is_admin=is_admin)
+        code = 0
     except AegisError as error:
         code, fields = error_to_reply(error)
     return encode_reply(request.api, fields, correlation=request.correlation, code=code)

@@ -25,8 +25,11 @@ if TYPE_CHECKING:
 
 
 class Entry(NamedTuple):
-    """A node's place in a cluster. nodes: those that it knows. is_founder: these are the
-    founders."""
+    """A node's place in a cluster.
+
+    nodes: those that it knows.
+    is_founder: these are the founders.
+    """
 
     cluster_id: str
     release: int
@@ -36,7 +39,12 @@ class Entry(NamedTuple):
 
 
 class Candidate:
-    """me: with any id. draw: returns a new random id. store: makes an entry durable."""
+    """A node with an empty disk, which may found a cluster or join one.
+
+    me: with any id.
+    draw: returns a new random id.
+    store: makes an entry durable.
+    """
 
     def __init__(
         self,

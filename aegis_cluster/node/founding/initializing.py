@@ -41,8 +41,11 @@ _FOR_EVER = (ConfigError, Forbidden, Unauthorized, WrongPort)
 
 
 class Initialized(NamedTuple):
-    """is_new: no node had a cluster when the call began. nodes: the names of those that have
-    started."""
+    """The result of initializing a cluster.
+
+    is_new: no node had a cluster when the call began.
+    nodes: the names of those that have started.
+    """
 
     cluster_id: str
     is_new: bool
@@ -52,11 +55,16 @@ class Initialized(NamedTuple):
 async def initialize(
     client: ClusterClient, bootstrap: Sequence[str], deadline: float, tell: Callable[[str], None]
 ) -> Initialized:
-    """Found a cluster unless there is one, and wait until it serves. tell: gets reasons to wait.
+    """Found a cluster unless there is one, and wait until it serves.
+
+    tell: gets reasons to wait.
 
     Raises `ConfigError` for peers that disagree; `NotAccepted`; `RequestTimeout`.
     """
-    endpoints, founders, told, is_new = list(bootstrap), None, "", False
+    endpoints = list(bootstrap)
+    founders = None
+    told = ""
+    is_new = False
     while True:
         answers = await ask_all(client, endpoints, is_roll_call=True, deadline=deadline)
         if members := members_in(answers):
@@ -68,7 +76,8 @@ async def initialize(
             endpoints = wanted
             continue
         try:
-            before, founders = founders, None
+            before = founders
+            founders = None
             founders = founders_in(answers, peers)
             if founders != before:
                 continue

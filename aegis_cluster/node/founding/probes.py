@@ -44,7 +44,8 @@ async def serve_probes(candidate: Candidate, config: NodeConfig, at: HostPort) -
 def _response(request: bytes, why: str) -> bytes:
     path = request.partition(b" ")[2].partition(b" ")[0].partition(b"?")[0]
     if path.endswith(b"/health"):
-        status, body = "200 OK", json.dumps({"healthy": True, "node": 0, "reasons": []})
+        status = "200 OK"
+        body = json.dumps({"healthy": True, "node": 0, "reasons": []})
     else:
         status = "503 Service Unavailable"
         body = json.dumps({"ready": False, "node": 0, "reasons": [why]})

@@ -22,7 +22,11 @@ ADMIT_S: Final = 5.0
 
 
 class Seeker:
-    """endpoints: the control endpoints of the other nodes. tell: gets each new reason to wait."""
+    """Asks the other nodes until this one has a cluster.
+
+    endpoints: the control endpoints of the other nodes.
+    tell: gets each new reason to wait.
+    """
 
     def __init__(
         self,
@@ -46,7 +50,8 @@ class Seeker:
 
     async def seek(self) -> None:
         """Return once the candidate has a cluster."""
-        candidate, client = self._candidate, self._client(self._endpoints)
+        candidate = self._candidate
+        client = self._client(self._endpoints)
         try:
             while candidate.entry is None:
                 try:

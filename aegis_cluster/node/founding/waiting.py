@@ -42,7 +42,8 @@ def wait_for_cluster(config: NodeConfig, tell: Callable[[str], None]) -> bool:
 
 
 async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
-    disk, directory = RealDisk(), str(config.data)
+    disk = RealDisk()
+    directory = str(config.data)
 
     def store(entry: Entry) -> None:
         enter_cluster(disk, config.data, config.others, *entry)

@@ -17,7 +17,8 @@ class CatchingUp:
     """The partitions in which one node was seen in sync since its start."""
 
     def __init__(self, name: str, stopped: Collection[str] = ()) -> None:
-        self._name, self._stopped = name, stopped
+        self._name = name
+        self._stopped = stopped
         self._done: set[str] = set()
 
     def missing(self, view: Mapping[str, Any]) -> list[str]:

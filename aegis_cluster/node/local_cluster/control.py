@@ -116,9 +116,10 @@ def node_command(file: Path) -> list[str]:
 class LocalCluster:
     """The nodes of `directory/nodes`, and the commands for them.
 
-    tell: is called with a sentence about each step, for the waiting user. command: returns the
-    command line that runs a node from its file. taken_port: returns the first port of a node that
-    is taken, from its address and its number of shards.
+    tell: is called with a sentence about each step, for the waiting user.
+    command: returns the command line that runs a node from its file.
+    taken_port: returns the first port of a node that is taken, from its address and its number of
+        shards.
     """
 
     def __init__(
@@ -281,7 +282,8 @@ class LocalCluster:
 
         join: makes it a member of the cluster.
         """
-        deadline, node = time.monotonic() + seconds, change.node
+        deadline = time.monotonic() + seconds
+        node = change.node
         with alone_in(self._directory / NODES_DIRECTORY):
             others = [other for other in load_nodes(self._directory) if other.name != node.name]
             self._require_ports(node.config)
@@ -399,7 +401,8 @@ class LocalCluster:
             except (WrongCluster, ConfigError, UnsupportedVersion):
                 raise  # waiting cannot solve these
             except AegisError as error:
-                reason, missing = str(error), error.details.get("missing")
+                reason = str(error)
+                missing = error.details.get("missing")
             else:
                 return
         unready = next((node for node in nodes if node.name == missing), waiting[0])
@@ -535,7 +538,10 @@ def _named(nodes: list[LocalNode], name: str) -> LocalNode:
 def _wait_for_gateway(
     node: LocalNode, address: HostPort, answers: Callable[[float], bool], deadline: float
 ) -> None:
-    """Return when a gateway is ready. answers: asks it, with a timeout in seconds."""
+    """Return when a gateway is ready.
+
+    answers: asks it, with a timeout in seconds.
+    """
     for _ in tries_until(deadline):
         _check_alive(node, None)
         if answers(_PROBE_SECONDS):
@@ -556,7 +562,10 @@ def _check_alive(node: LocalNode, started: _Started | None) -> None:
 
 
 def _too_late(waiting: list[LocalNode], reason: str, unready: LocalNode) -> Unavailable:
-    """unready: the node whose log the error shows."""
+    """Return the error for nodes that have not started in time.
+
+    unready: the node whose log the error shows.
+    """
     names = ", ".join(node.name for node in waiting)
     lines = last_lines(unready.config.data, _LOG_LINES)
     return _with_log(f"{names} did not serve in time: {reason}", lines, nodes=names)

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from aegis_cluster.config import HostPort, NodeConfig
 
 _CLIENT: Final = b"aegis"
-_METADATA, _VERSION = 3, 1
+_METADATA = 3
+_VERSION = 1
 _REQUEST: Final = struct.pack(
     f">hhih{len(_CLIENT)}si", _METADATA, _VERSION, 0, len(_CLIENT), _CLIENT, 0
 )

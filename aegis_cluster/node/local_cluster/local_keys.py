@@ -42,7 +42,10 @@ servers = "nodes/keys/peers"
 
 
 def key_settings(node: NodeConfig, *, secure: bool, with_gateway: bool) -> dict[str, str]:
-    """Return the settings about keys that a node lacks. secure: it is to have keys."""
+    """Return the settings about keys that a node lacks.
+
+    secure: it is to have keys.
+    """
     settings = {}
     if secure and not node.has_keys:
         settings = {
@@ -56,7 +59,9 @@ def key_settings(node: NodeConfig, *, secure: bool, with_gateway: bool) -> dict[
 
 
 def write_keys(folder: Path, node: NodeConfig, settings: Mapping[str, object]) -> None:
-    """Create the keys that these new settings of a node need. folder: that of the node files.
+    """Create the keys that these new settings of a node need.
+
+    folder: that of the node files.
 
     Raises `ConfigError` if they would not be used or not be accepted.
     """
@@ -95,7 +100,10 @@ def can_name_client(user: str) -> bool:
 
 
 def act_as(folder: Path, user: str) -> None:
-    """Give the commands of a new cluster this user's key pair. folder: that of the node files."""
+    """Give the commands of a new cluster this user's key pair.
+
+    folder: that of the node files.
+    """
     _write_pair(folder / KEYS_DIRECTORY, user, folder / KEYS_DIRECTORY / "clients")
     settings = _CLIENT_KEYS.replace(f"/{CLIENT}.key", f"/{user}.key")
     (folder.parent / DEFAULT_FILE).write_text(settings, encoding="utf-8")

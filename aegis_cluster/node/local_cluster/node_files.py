@@ -420,10 +420,13 @@ def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
 def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, object]) -> Change:
     """Return the file of one more node, which is like the last of these; nothing is written.
 
-    options: settings of `[node]` that are to differ. Raises `ConfigError`.
+    options: settings of `[node]` that are to differ.
+
+    Raises `ConfigError`.
     """
     file, like = nodes[-1]
-    name, shift = f"node-{number}", number - like.node_id
+    name = f"node-{number}"
+    shift = number - like.node_id
     base_port = like.base_port + PORTS_PER_NODE * shift
     check_wanted(len(nodes) + 1, like.shards, base_port - PORTS_PER_NODE * (len(nodes) + 1))
     table = tomllib.loads(file.read_text("utf-8-sig"))["node"]

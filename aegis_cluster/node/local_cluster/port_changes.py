@@ -62,9 +62,11 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
         values: dict[str, object] = {key: str(address) for key, address in gateways.items()}
         values |= {"base_port": moved.base_port, "peers": [str(peer) for peer in peers]}
         if config.node_id != index + 1:
-            moved, values["id"] = replace(moved, id=config.node_id), config.node_id
+            moved = replace(moved, id=config.node_id)
+            values["id"] = config.node_id
         if config.join:
-            moved, values["join"] = replace(moved, join=peers), values["peers"]
+            moved = replace(moved, join=peers)
+            values["join"] = values["peers"]
         settings = {f"node.{key}": value for key, value in values.items()}
         try:
             text = with_settings(file.read_text("utf-8-sig"), settings)

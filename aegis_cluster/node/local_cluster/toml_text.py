@@ -35,7 +35,8 @@ def with_settings(text: str, settings: Mapping[str, object]) -> str:
 def _with_line(text: str, table: str, key: str, value: str) -> str:
     """Replace the value of a key, or put its line after the last setting of the table. A missing
     table is added at the end."""
-    lines, line = text.rstrip("\n").split("\n"), f"{key} = {value}"
+    lines = text.rstrip("\n").split("\n")
+    line = f"{key} = {value}"
     headers = {
         number: heading[1]
         for number, text_line in enumerate(lines)

@@ -23,7 +23,8 @@ VERSION: Final = versions.VIEW_FRAMES.newest
 FRAME_BYTES_MAX: Final = 512 * limits.KIB
 """An append of the library has up to 64 KiB and one more command."""
 _COMMAND_BYTES_MAX: Final = limits.VIEW_OP_BYTES_MAX + limits.KIB
-_REGULAR, _NO_OP = 0, 1
+_REGULAR = 0
+_NO_OP = 1
 _NUMBER_MAX: Final = 2**63 - 1
 _ENTRIES_MAX: Final = 16_384
 
@@ -67,9 +68,10 @@ def admits(
 ) -> bool:
     """Whether the library may get a message.
 
-    term: the term in its frame. from_voter: whether a voter sent it. Other nodes take no part in
-    elections, but a leader may be a voter of which we have not heard yet. blank: whether this node
-    may have forgotten a vote, so that it takes no part in elections yet.
+    term: the term in its frame.
+    from_voter: whether a voter sent it. Other nodes take no part in elections, but a leader may be
+        a voter of which we have not heard yet.
+    blank: whether this node may have forgotten a vote, so that it takes no part in elections yet.
     """
     kind = message.get("type")
     if not from_voter and kind in ("request_vote", "response_vote"):

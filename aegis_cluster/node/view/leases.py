@@ -42,7 +42,7 @@ class LeaseResult(NamedTuple):
     """The result of a request.
 
     holder, left_ms: the current holder, and the least time for which it keeps the lease. For `HELD`
-    the holder is another process.
+        the holder is another process.
     """
 
     kind: str

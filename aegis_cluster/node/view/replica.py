@@ -255,7 +255,8 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
 
     def count_with(self, voters: Collection[int]) -> None:
         """Use these voters from now on. The log stays."""
-        me, before = self._setup.me, self.otherNodes
+        me = self._setup.me
+        before = self.otherNodes
         others = {Node(str(node)) for node in voters if node != me}
         self.voters = tuple(sorted(voters))
         self._SyncObj__otherNodes = others

@@ -155,7 +155,9 @@ class ViewTable:
             raise ValueError(f"a view of version {version}")
         clock_ms, reign, ticks, last_token, nodes, leases, *voters = state
         self.voters = tuple(voters)
-        self.clock_ms, self.reign, self.ticks = clock_ms, reign, ticks
+        self.clock_ms = clock_ms
+        self.reign = reign
+        self.ticks = ticks
         self.nodes = {node: NodeRecord(dict(record), seen_ms) for node, record, seen_ms in nodes}
         self.leases = LeaseTable({name: Lease(*lease) for name, *lease in leases}, last_token)
         self.digest = digest

@@ -54,8 +54,8 @@ class Setup(NamedTuple):
     """A node's role in the view, and the addresses of the voters.
 
     voters: endpoint of every voter by its node id; they count until the view's table has others.
-    listen: the endpoint to bind; empty for our own among the voters. keys: encrypt the links;
-    None for links without encryption.
+    listen: the endpoint to bind; empty for our own among the voters.
+    keys: encrypt the links; None for links without encryption.
     """
 
     cluster_id: str
@@ -99,7 +99,7 @@ class _Link:
     """The link to one other node.
 
     dialer: our link to a voter, once its address is known. None for a node that only reads, which
-    gets replies through `routing_id`.
+        gets replies through `routing_id`.
     """
 
     node: Node
@@ -147,7 +147,8 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._ahead: ReadAhead | None = None
         if endpoint := setup.listen or setup.voters.get(setup.me):
             keys = setup.keys
-            size_max, beat_ms = _ViewSocket.part_bytes_max, _ViewSocket.heartbeat_ms
+            size_max = _ViewSocket.part_bytes_max
+            beat_ms = _ViewSocket.heartbeat_ms
             self._router = listen(
                 context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
             )
@@ -184,7 +185,8 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
 
     def follow(self, endpoints: Mapping[int, str], voters: Iterable[Node]) -> None:
         """Dial those of these voters again whose addresses have changed, or are known now."""
-        before, self._endpoints = self._endpoints, self._endpoints | dict(endpoints)
+        before = self._endpoints
+        self._endpoints = self._endpoints | dict(endpoints)
         for node in voters:
             if before.get(int(node.id)) != self._endpoints.get(int(node.id)):
                 self.dropNode(node)
@@ -340,7 +342,8 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         note(link.node)
 
     def _down(self, link: _Link) -> None:
-        was_up, link.is_up = link.is_up, False
+        was_up = link.is_up
+        link.is_up = False
         if not link.is_voter and self._readers.get(link.node.id) is link:
             del self._readers[link.node.id]
         if was_up:

@@ -60,16 +60,19 @@ class _Waiting:
     """The callback; None after the answer was delivered."""
 
     def settle(self, result: LeaseResult | AegisError) -> None:
-        answer, self.answer = self.answer, None
+        answer = self.answer
+        self.answer = None
         if answer is not None:
             answer(result)
 
 
 class View:
-    """One node's part of the view. Only one thread may create, use and close it."""
+    """One node's part of the view. Only one thread may create, use and close it.
+
+    log: writes a sentence to the node's log.
+    """
 
     def __init__(self, setup: Setup, *, log: Callable[[str], None]) -> None:
-        """log: writes a sentence to the node's log."""
         self._setup = setup
         self._log = log
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -130,11 +133,13 @@ class View:
 
     def announce_now(self, announcement: dict[str, Any]) -> None:
         """Replace the announcement by one that should not wait for its turn."""
-        self.announcement, self._announced_at = announcement, 0.0
+        self.announcement = announcement
+        self._announced_at = 0.0
 
     def follow(self, endpoints: Mapping[int, str], voters: Sequence[int]) -> None:
         """Note where the nodes are, and which of them should vote; none: the voters stay."""
-        self._endpoints, self._wanted = endpoints, tuple(sorted(voters))
+        self._wanted = tuple(sorted(voters))
+        self._endpoints = endpoints
         first = voters or self._setup.voters
         known = {**self._setup.voters, **endpoints}
         self._setup = self._setup._replace(voters={n: known[n] for n in first if n in known})
@@ -202,7 +207,8 @@ class View:
             self._pauses.reset()
 
     def _discard(self, why: str, now: float) -> None:
-        replica, self._replica = self._replica, None
+        replica = self._replica
+        self._replica = None
         if replica is not None:
             try:
                 replica.end()
@@ -314,7 +320,8 @@ class View:
 
     def described(self) -> dict[str, Any]:
         """Return the whole view as plain values, for `aegis cluster status`."""
-        replica, problem = self._replica, self.problem
+        replica = self._replica
+        problem = self.problem
         table = ViewTable() if replica is None else replica.table
         ahead = table.clocks_ahead()
         return {

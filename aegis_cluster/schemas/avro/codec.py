@@ -65,7 +65,8 @@ class AvroCodec:
         return exact_json.write(self.read(data, is_bare=is_bare))
 
     def write(self, text: bytes, like: bytes | None) -> bytes:
-        value, writer = exact_json.read(text), Writer()
+        value = exact_json.read(text)
+        writer = Writer()
         if self._is_bytes:
             return bytes(TYPES["bytes"].from_text(value))
         try:
@@ -117,11 +118,14 @@ class Cursor:
         self.values_left = FREE_VALUES + VALUES_PER_BYTE * len(data)
 
     def long(self) -> int:
-        data, at = self.data, self.at
+        data = self.data
+        at = self.at
         byte = data[at]
-        number, shift = byte & 0x7F, 0
+        number = byte & 0x7F
+        shift = 0
         while byte >= 0x80:
-            at, shift = at + 1, shift + 7
+            at = at + 1
+            shift = shift + 7
             byte = data[at]
             if shift == 63 and byte > 1:
                 raise ValueError("It has a number of over 64 bits.")
@@ -162,7 +166,10 @@ class Cursor:
 
 
 class _Readers:
-    """Makes a function for each type. is_bare: only records name their branch."""
+    """Makes a function for each type.
+
+    is_bare: only records name their branch.
+    """
 
     def __init__(self, *, is_bare: bool) -> None:
         self._is_bare = is_bare
@@ -173,7 +180,8 @@ class _Readers:
             case "record":
                 return self._records.get(kind) or self._record(kind)
             case "union":
-                is_plain, is_named = not has_choice(kind), _has_objects(kind)
+                is_plain = not has_choice(kind)
+                is_named = _has_objects(kind)
                 reads = [
                     self.of(part) if is_plain else self._branch(kind, part, is_named=is_named)
                     for part in kind.parts
@@ -185,7 +193,8 @@ class _Readers:
             case "map":
                 item = self.of(kind.parts[0])
                 return lambda cursor: {cursor.text(): item(cursor) for _ in cursor.items()}
-        read, logical = _stored(kind), logical_of(kind)
+        read = _stored(kind)
+        logical = logical_of(kind)
         return read if logical is None else lambda cursor: logical.shown(read(cursor))
 
     def _record(self, kind: Type) -> Read:
@@ -201,7 +210,8 @@ class _Readers:
         return read
 
     def _branch(self, union: Type, part: Type, *, is_named: bool) -> Read:
-        read, name = self.of(part), branch_name(part)
+        read = self.of(part)
+        name = branch_name(part)
         if part.kind == "record":
             return (lambda cursor: {BRANCH: name, **read(cursor)}) if is_named else read
 

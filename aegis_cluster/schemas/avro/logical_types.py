@@ -21,7 +21,11 @@ _DURATION: Final = struct.Struct("<3I")
 
 
 class Logical(NamedTuple):
-    """A logical type. shown: makes JSON of the stored number or bytes. stored: the way back."""
+    """A logical type.
+
+    shown: makes JSON of the stored number or bytes.
+    stored: the way back.
+    """
 
     declared: str
     shown: Callable[[Any], Any]

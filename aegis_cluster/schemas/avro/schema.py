@@ -54,8 +54,11 @@ class Field:
 
 @dataclass(slots=True, eq=False)
 class Type:
-    """A type. parts: the items of an array, the values of a map, or the branches of a union.
-    logical: its logical type, with the scale and precision of a decimal."""
+    """A type.
+
+    parts: the items of an array, the values of a map, or the branches of a union.
+    logical: its logical type, with the scale and precision of a decimal.
+    """
 
     kind: str
     name: str = ""
@@ -84,18 +87,22 @@ class Type:
 
 
 class AvroSchema:
-    """A parsed schema."""
+    """A parsed schema.
+
+    references: the texts of the schemas whose types this one uses, those that others need first.
+
+    Raises `InvalidSchema`.
+    """
 
     def __init__(self, text: str, references: Mapping[str, str]) -> None:
-        """references: the texts of the schemas whose types this one uses, those that others need
-        first. Raises `InvalidSchema`."""
         parser = _Parser()
         for each in references.values():
             parser.type_of(_json_or_name(each), "")
         parser.faults.clear()
         value = _json_or_name(text)
         self.type = parser.type_of(value, "")
-        self._faults, self._references = parser.faults, references
+        self._faults = parser.faults
+        self._references = references
         self._value = _ordered(value)
         self.text = write_json(self._value)
 
@@ -205,7 +212,8 @@ class _Parser:
         named = Type("record" if kind == "error" else kind, name, aliases)
         self._names[name] = named
         if kind == "fixed":
-            named.size, named.logical = _needed(schema, "size"), _logical(schema)
+            named.size = _needed(schema, "size")
+            named.logical = _logical(schema)
             if type(named.size) is not int or named.size < 0:
                 raise InvalidSchema(f"The size of {name!r} is {_short(named.size)}.")
         elif kind == "enum":
@@ -241,7 +249,8 @@ class _Parser:
                     f"The default {_short(each['default'])} of the field {name!r} in"
                     f" {named.name!r} is not of type {kind}."
                 )
-            aliases, default = self._aliases(each), each["default"] if has_default else None
+            aliases = self._aliases(each)
+            default = each["default"] if has_default else None
             named.fields.append(Field(name, kind, frozenset(aliases), has_default, default))
 
     def _name(self, schema: dict[str, Any], *, dots: bool = False) -> str:
@@ -357,7 +366,8 @@ def _compare_fields(
     written = {theirs.name: theirs for theirs in writer.fields}
     claimed = Counter(name for own in reader.fields for name in {own.name, *own.aliases})
     for own in reader.fields:
-        names, here = sorted({own.name, *own.aliases} & written.keys()), f"{path}/{own.name}"
+        names = sorted({own.name, *own.aliases} & written.keys())
+        here = f"{path}/{own.name}"
         for name in names:
             yield from compared.inner(own.type, written[name].type, here)
         if len(names) > 1:

@@ -64,7 +64,8 @@ def _chosen(union: Type, value: Any) -> tuple[Type, Any]:
         return next(fitting, None) or branch_for(union, value), value
     if not (isinstance(value, dict) and BRANCH in value):
         return branch_for(union, value), value
-    name, rest = value[BRANCH], {key: item for key, item in value.items() if key != BRANCH}
+    name = value[BRANCH]
+    rest = {key: item for key, item in value.items() if key != BRANCH}
     named = [part for part in union.parts if branch_name(part) == name]
     named = named or [part for part in union.parts if part.name and part.local_name == name]
     if len(named) != 1:
@@ -75,7 +76,10 @@ def _chosen(union: Type, value: Any) -> tuple[Type, Any]:
 
 
 class Writer:
-    """Writes one value. path: the fields in which it has failed."""
+    """Writes one value.
+
+    path: the fields in which it has failed.
+    """
 
     def __init__(self) -> None:
         self.data = bytearray()
@@ -83,8 +87,12 @@ class Writer:
         self._defaults = 0
 
     def write(self, kind: Type, value: Any, *, is_default: bool = False) -> None:
-        """Encode a value. is_default: the value is from the schema, which has its own form of bytes
-        and unions. Raises `ValueError`."""
+        """Encode a value.
+
+        is_default: the value is from the schema, which has its own form of bytes and unions.
+
+        Raises `ValueError`.
+        """
         match kind.kind, value:
             case "union", _:
                 part, value = (
@@ -163,7 +171,8 @@ def _sized(data: bytes) -> bytes:
 
 
 def _long(value: int) -> bytes:
-    rest, data = (value << 1) ^ (value >> 63), bytearray()
+    rest = (value << 1) ^ (value >> 63)
+    data = bytearray()
     while rest >= 0x80:
         data.append(rest & 0x7F | 0x80)
         rest >>= 7

@@ -65,8 +65,10 @@ class JsonCodec:
 
 
 class _Walk:
-    """A walk through a schema. others: the documents that a schema refers to, by their
-    addresses."""
+    """A walk through a schema.
+
+    others: the documents that a schema refers to, by their addresses.
+    """
 
     def __init__(self, others: dict[str, Any], budget: Iterator[int]) -> None:
         self._others = others

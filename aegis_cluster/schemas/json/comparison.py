@@ -140,7 +140,8 @@ class _Proof:
             yield f"{at(path)}'not' was added, or may reject more."
         if "if" not in reader:
             return
-        condition, negation = reader["if"], self._branches(reader)[2]
+        condition = reader["if"]
+        negation = self._branches(reader)[2]
         alike = [part for part in writer if "if" in part and self._same(condition, part["if"])]
         if "then" in reader and not self._excludes(writer, condition):
             known = [self._branches(part)[0] for part in alike]
@@ -166,7 +167,8 @@ class _Proof:
                 yield from self._inner(needed, having, path)
 
     def _properties(self, reader: Node, writer: Parts, path: str) -> Iterator[str]:
-        mine, patterns = reader.get("properties", {}), reader.get("patternProperties", {})
+        mine = reader.get("properties", {})
+        patterns = reader.get("patternProperties", {})
         rest = reader.get("additionalProperties", ANY)
         theirs = dict.fromkeys(name for named in _all(writer, "properties") for name in named)
         changed = {
@@ -182,7 +184,8 @@ class _Proof:
             ]
             if name in mine or not any(matches(pattern, name) for pattern in patterns):
                 expected.append(mine.get(name, rest))
-            written, here = _written(writer, name), f"{path}/{name}"
+            written = _written(writer, name)
+            here = f"{path}/{name}"
             problems = [why for schema in expected for why in self._inner(schema, written, here)]
             if problems and name not in theirs:
                 yield f"{at(here)}the property was added, but the writer allowed other values."
@@ -232,7 +235,8 @@ class _Proof:
             yield f"{at(path)}'uniqueItems' was added."
         if "contains" not in reader:
             return
-        wanted, counting = reader["contains"], [part for part in writer if "contains" in part]
+        wanted = reader["contains"]
+        counting = [part for part in writer if "contains" in part]
         least = [
             x.get("minContains", 1) for x in counting if not self._inner(wanted, [x["contains"]])
         ]
@@ -293,7 +297,9 @@ class _Proof:
                 known = self._sameness.get((left, right))
                 if known or (left, right) in above:
                     continue
-                above[left, right], pair, is_same = pair, (left, right), known is None
+                above[left, right] = pair
+                pair = (left, right)
+                is_same = known is None
             if is_same and isinstance(left, dict):
                 is_same = left.keys() == right.keys()
                 ahead += [(left[key], right[key], pair) for key in (left if is_same else ())]
@@ -323,7 +329,8 @@ def _scalars(reader: Node, writer: Parts, kinds: frozenset[str], path: str) -> I
         if not texts or not all(matches(reader["pattern"], text) for text in texts):
             yield f"{at(path)}'pattern' was added or changed."
     for kind in sorted(kinds & SIZES.keys()):
-        (least, most), size = _sizes(writer, kind), SIZES[kind]
+        (least, most) = _sizes(writer, kind)
+        size = SIZES[kind]
         if most > reader.get(f"max{size}", most):
             yield f"{at(path)}'max{size}' was added or made smaller."
         if least < reader.get(f"min{size}", least):

@@ -118,7 +118,10 @@ def registry_of(document: Any, others: Mapping[str, Any], draft: int) -> Registr
 
 
 class Linker:
-    """Links one document, as a reader of this draft sees it. others: by address."""
+    """Links one document, as a reader of this draft sees it.
+
+    others: by address.
+    """
 
     def __init__(self, document: Any, others: Mapping[str, Any], draft: int) -> None:
         self.faults: list[str] = []

@@ -16,7 +16,8 @@ def matches(pattern: str, text: str) -> bool | None:
     compiled = _compiled(pattern)
     if compiled is None or not (text.isascii() and text.isprintable()):
         return None
-    repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "|?"))
+    repeats = sum(map(pattern.count, "*+{"))
+    choices = sum(map(pattern.count, "|?"))
     starts = 1 if pattern.startswith("^") else len(text) + 1
     if starts * (len(text) + 1) ** min(repeats, 30) * 2 ** min(choices, 30) > STEPS_MAX:
         return None
@@ -25,7 +26,8 @@ def matches(pattern: str, text: str) -> bool | None:
 
 def are_apart(pattern: str, other: str) -> bool:
     """Whether no text can match both, because they begin with other letters."""
-    first, second = _LITERAL_START.fullmatch(pattern), _LITERAL_START.fullmatch(other)
+    first = _LITERAL_START.fullmatch(pattern)
+    second = _LITERAL_START.fullmatch(other)
     if first is None or second is None:
         return False
     return not first[1].startswith(second[1]) and not second[1].startswith(first[1])

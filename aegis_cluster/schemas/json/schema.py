@@ -26,11 +26,14 @@ CHECKED_CHARS_MAX: Final = 200_000
 
 
 class JsonSchema:
-    """A parsed schema."""
+    """A parsed schema.
+
+    references: the texts of the schemas that this one refers to, by the address that it uses.
+
+    Raises `InvalidSchema`.
+    """
 
     def __init__(self, text: str, references: Mapping[str, str]) -> None:
-        """references: the texts of the schemas that this one refers to, by the address that it
-        uses. Raises `InvalidSchema`."""
         self._value = _parsed(text)
         self._others = {name: _parsed(other) for name, other in references.items()}
         self._draft = draft_of(self._value)
@@ -62,7 +65,8 @@ class JsonSchema:
     def problems_reading(self, written: JsonSchema) -> list[str]:
         """The reasons why this schema may refuse documents of another one; none if it never
         does."""
-        mine, theirs = self._readings, written._readings
+        mine = self._readings
+        theirs = written._readings
         drafts = [(draft, draft) for draft in mine if draft in theirs]
         if self._draft or written._draft or not drafts:
             drafts = list(product(mine, theirs))

@@ -90,7 +90,8 @@ def _keep_unknown(old: Any, new: Any) -> None:
     """Copy the fields that the schema lacks, and that JSON therefore has not shown."""
     if _known(old) == old.SerializePartialToString(deterministic=True):
         return
-    unknown, present = deepcopy(old), dict(new.ListFields())
+    unknown = deepcopy(old)
+    present = dict(new.ListFields())
     for field, value in old.ListFields():
         unknown.ClearField(field.name)
         if field.message_type is not None and field in present:
@@ -109,7 +110,8 @@ def _pairs(field: Any, old: Any, new: Any) -> list[tuple[Any, Any]]:
     left: dict[bytes, list[Any]] = {}
     for item in old:
         left.setdefault(_known(item), []).append(item)
-    pairs, edited = [], []
+    pairs = []
+    edited = []
     for item in new:
         if equal := left.get(_known(item)):
             pairs.append((equal.pop(0), item))
@@ -131,7 +133,8 @@ def _declared(message: Any, depth: int, budget: Iterator[int]) -> Declared:
         return None
     fields = {}
     for field in message.fields:
-        inner, kind = field.message_type, _SCALARS.get(field.type, "integer")
+        inner = field.message_type
+        kind = _SCALARS.get(field.type, "integer")
         item = kind if inner is None else _declared(inner, depth + 1, budget)
         fields[field.name] = [item] if field.is_repeated and type(item) is not tuple else item
     if message.GetOptions().map_entry:

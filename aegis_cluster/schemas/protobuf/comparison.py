@@ -32,7 +32,11 @@ but cut numbers short, or fail on bytes that are no text."""
 
 
 class Message(NamedTuple):
-    """A message. scope: its full name. types: all types of its file and the imported ones."""
+    """A message.
+
+    scope: its full name.
+    types: all types of its file and the imported ones.
+    """
 
     scope: str
     types: Mapping[str, Declared]
@@ -74,7 +78,8 @@ def _compare(compared: Comparison[Message], reader: Message, writer: Message) ->
     kept = {_oneof(writer, field) for number, field in theirs.items() if number in mine}
     kept = (kept | _oneofs(reader).keys()) - {None}
     for number in sorted(mine.keys() | theirs.keys()):
-        expected, written = mine.get(number), theirs.get(number)
+        expected = mine.get(number)
+        written = theirs.get(number)
         if expected is not None and written is not None:
             here = f"{at(path)}the field {expected.name!r} (number {number})"
             yield from (f"{here} {why}." for why in _changes(reader, writer, expected, written))
@@ -95,7 +100,8 @@ def _compare(compared: Comparison[Message], reader: Message, writer: Message) ->
 
 def _changes(reader: Message, writer: Message, expected: Any, written: Any) -> Iterator[str]:
     """What keeps a field that stays from being read, apart from the messages in it."""
-    mine, theirs = _kind(expected), _kind(written)
+    mine = _kind(expected)
+    theirs = _kind(written)
     if mine != theirs and mine not in READ_AS.get(theirs, ()):
         yield f"was of type {theirs}, and {mine} does not read all its values"
     if _is_required(expected) and not _is_required(written):
@@ -105,7 +111,8 @@ def _changes(reader: Message, writer: Message, expected: Any, written: Any) -> I
         yield "was changed between a single value and a list"
     if _features(reader, expected) != _features(writer, written):
         yield "has another edition, or other features"
-    enum, was = reader.types.get(expected.type_name), writer.types.get(written.type_name)
+    enum = reader.types.get(expected.type_name)
+    was = writer.types.get(written.type_name)
     if mine == "enum" and enum is not None and enum.file.syntax != "proto3":
         # Such an enum drops the numbers that it does not know.
         is_closed = was is not None and theirs == "enum" and was.file.syntax != "proto3"
@@ -123,11 +130,13 @@ def _compare_types(
 ) -> Iterator[str]:
     if not {_kind(expected), _kind(written)} <= {"message", "group"}:
         return
-    mine, theirs = reader.types.get(expected.type_name), writer.types.get(written.type_name)
+    mine = reader.types.get(expected.type_name)
+    theirs = writer.types.get(written.type_name)
     if mine is None or theirs is None:
         is_same = expected.type_name == written.type_name
     else:
-        is_map, was_map = mine.proto.options.map_entry, theirs.proto.options.map_entry
+        is_map = mine.proto.options.map_entry
+        was_map = theirs.proto.options.map_entry
         is_same = is_map == was_map and (is_map or mine.proto.name == theirs.proto.name)
     if not is_same:
         yield f"{here} was a {written.type_name[1:]}, and is a {expected.type_name[1:]} now."

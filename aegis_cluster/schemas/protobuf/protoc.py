@@ -67,8 +67,12 @@ def _of_confluent(name: str) -> Any:
 
 
 def compiled(text: str, imported: Mapping[str, Any]) -> Any:
-    """The descriptor of a file. imported: those of all that it needs, by name. Raises
-    `InvalidSchema` with protoc's words."""
+    """The descriptor of a file.
+
+    imported: those of all that it needs, by name.
+
+    Raises `InvalidSchema` with protoc's words.
+    """
     files = descriptor_pb2.FileDescriptorSet()
     for name, dependency in imported.items():
         file = files.file.add()

@@ -28,11 +28,14 @@ _DESCRIPTOR: Final = "google/protobuf/descriptor.proto"
 
 
 class ProtobufSchema:
-    """A parsed schema."""
+    """A parsed schema.
+
+    references: the texts of imported files, by the names in `import`, those first that others need.
+
+    Raises `InvalidSchema`.
+    """
 
     def __init__(self, text: str, references: Mapping[str, str]) -> None:
-        """references: the texts of imported files, by the names in `import`, those first that
-        others need. Raises `InvalidSchema`."""
         self._known: dict[str, Any] = {}
         for name, each in references.items():
             self._known[name] = _without_uninterpreted(self._read(each)[0])
@@ -74,7 +77,8 @@ class ProtobufSchema:
 
     def message_class(self, path: Sequence[int]) -> Any:
         """The class of the message at these positions: in the file, in that message, and so on."""
-        names, inner = [self._file.package], self._file.message_type
+        names = [self._file.package]
+        inner = self._file.message_type
         for position in path:
             names.append(inner[position].name)
             inner = inner[position].nested_type
@@ -83,7 +87,8 @@ class ProtobufSchema:
 
     def problems_reading(self, written: ProtobufSchema) -> list[str]:
         """The reasons why this schema cannot read messages of another one; none if it can."""
-        mine, theirs = self._file.package, written._file.package
+        mine = self._file.package
+        theirs = written._file.package
         if mine != theirs:
             return [f"The package was {theirs!r:.200}, and is {mine!r:.200} now."]
         names = [name for name, proto in messages_of(written._file) if not proto.options.map_entry]

@@ -213,7 +213,10 @@ class _Reader:
                 message.oneof_decl.add(name=f"_{field.name}")
 
     def _field(self, field: Any, *, is_bare: bool = False) -> None:
-        """is_bare: it cannot have a label, as in a oneof."""
+        """Read the declaration of a field.
+
+        is_bare: it cannot have a label, as in a oneof.
+        """
         field.label = FieldProto.LABEL_OPTIONAL
         if not is_bare and self._peek() in LABELS:
             label = self._take()
@@ -272,7 +275,8 @@ class _Reader:
         entry.name = (
             "".join(part[:1].upper() + part[1:] for part in field.name.split("_")) + "Entry"
         )
-        field.type, field.type_name = FieldProto.TYPE_MESSAGE, entry.name
+        field.type = FieldProto.TYPE_MESSAGE
+        field.type_name = entry.name
         message.nested_type.append(entry)
 
     def _enum(self, enum: Any) -> None:
@@ -294,7 +298,10 @@ class _Reader:
                 self._take(";")
 
     def _reserved(self, owner: Any, beyond: int, most: int) -> None:
-        """beyond: 1 if the end of a range is stored exclusively."""
+        """Read a `reserved` statement.
+
+        beyond: 1 if the end of a range is stored exclusively.
+        """
         if self._tokens[self._next][0] == "text":
             owner.reserved_name.append(self._text())
             while self._skip(","):
@@ -358,7 +365,10 @@ class _Reader:
     # ---- options
 
     def _options(self, options: Any, field: Any = None) -> None:
-        """Read `[name = value, …]`, if it comes next. field: the field that they belong to."""
+        """Read `[name = value, …]`, if it comes next.
+
+        field: the field that they belong to.
+        """
         if not self._skip("["):
             return
         while True:

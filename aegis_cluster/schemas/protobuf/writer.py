@@ -69,10 +69,12 @@ def _written_message(message: Any, syntax: str) -> Iterator[str]:
 def _written_field(field: Any, maps: dict[str, Any], syntax: str, *, is_bare: bool = False) -> str:
     entry = maps.get(field.type_name.rpartition(".")[2])
     if entry is not None:
-        label, kind = "", f"map<{_type_text(entry.field[0])}, {_type_text(entry.field[1])}>"
+        label = ""
+        kind = f"map<{_type_text(entry.field[0])}, {_type_text(entry.field[1])}>"
     else:
         names = {number: name for name, number in LABELS.items()}
-        label, kind = f"{names[field.label]} ", _type_text(field)
+        label = f"{names[field.label]} "
+        kind = _type_text(field)
         is_implied = syntax == "proto3" and label == "optional " and not field.proto3_optional
         if is_bare or is_implied:
             label = ""
@@ -170,7 +172,8 @@ def _reserved_lines(ranges: list[str], names: Any) -> Iterator[str]:
 
 
 def _range(span: Any, beyond: int, most: int) -> str:
-    start, end = span.start, span.end - beyond
+    start = span.start
+    end = span.end - beyond
     if start == end:
         return str(start)
     return f"{start} to {'max' if end == most else end}"

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 GIVES: Final = "An administrator gives it with"
 _NAME: Final = r"([A-Za-z0-9_.+-]+)"
 _PUBLISHER: Final = rf"cdc-(?:outbox|debezium)/{_NAME}/.*"
-_READ, _WRITE, _CREATE = Operation.READ, Operation.WRITE, Operation.CREATE
+_READ = Operation.READ
+_WRITE = Operation.WRITE
+_CREATE = Operation.CREATE
 _OF_PRESETS: Final = (
     ("processor", Kind.TRANSACTIONAL_ID, [_WRITE], rf"{_NAME}-/.*"),
     ("processor", Kind.TOPIC, [_WRITE, _CREATE], rf"{_NAME}\.__topology\.changelog(?:-\d+)?"),
@@ -36,12 +38,16 @@ _RANDOM_ID: Final = re.compile(r"(.+[-/])[0-9a-f]{32}")
 
 
 def grant_for(user: str, need: Need, others: Collection[Need] = ()) -> Grant | None:
-    """Return the grant to advise; None if no command can name the resource. others: what else the
-    user lacks."""
+    """Return the grant to advise; None if no command can name the resource.
+
+    others: what else the user lacks.
+    """
     operation, kind, name = need
     writes_id = (operation, kind) == (_WRITE, Kind.TRANSACTIONAL_ID)
     if need == implied.WRITE_ANY or (writes_id and implied.EVENTS.fullmatch(name)):
-        operation, kind, name = Operation.IDEMPOTENT_WRITE, Kind.CLUSTER, CLUSTER_NAME
+        operation = Operation.IDEMPOTENT_WRITE
+        kind = Kind.CLUSTER
+        name = CLUSTER_NAME
     if user == ANY or not _is_plain(kind, name):
         return None
     for option, of_kind, operations, pattern in _OF_PRESETS:

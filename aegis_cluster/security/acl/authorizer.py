@@ -28,7 +28,9 @@ class AccessResult(StrEnum):
 class AuditEvent(NamedTuple):
     """A refusal or an administrative change.
 
-    request: its name in its protocol. rule: the one that denies. detail: what was changed.
+    request: its name in its protocol.
+    rule: the one that denies.
+    detail: what was changed.
     """
 
     caller: Caller
@@ -42,8 +44,11 @@ class AuditEvent(NamedTuple):
 
 
 class Authorizer:
-    """Decides about requests. acls: returns the present ones. listeners: each gets every
-    `AuditEvent`, at any rate."""
+    """Decides about requests.
+
+    acls: returns the present ones.
+    listeners: each gets every `AuditEvent`, at any rate.
+    """
 
     def __init__(self, acls: Callable[[], Acls]) -> None:
         self.acls = acls
@@ -68,7 +73,10 @@ class Authorizer:
         )
 
     def allows(self, caller: Caller, request: str, need: Need, *instead: Need) -> bool:
-        """Whether to serve a request. A refusal is reported. instead: each of them will do, too."""
+        """Whether to serve a request. A refusal is reported.
+
+        instead: each of them will do, too.
+        """
         acls = self.acls()
         if acls.mode is Mode.OFF:
             return True

@@ -36,8 +36,9 @@ _SIGNS: Final = {
 class Grant(NamedTuple):
     """One preset or ACL of a user, in the options of `aegis acl add`.
 
-    option: a key of `sets.PRESETS`, or an `Effect`. value: that of this option, such as an
-    application or an operation. resources: the further options with their values, sorted.
+    option: a key of `sets.PRESETS`, or an `Effect`.
+    value: that of this option, such as an application or an operation.
+    resources: the further options with their values, sorted.
     """
 
     user: str
@@ -49,7 +50,8 @@ class Grant(NamedTuple):
     @classmethod
     def of(cls, rule: Rule) -> Grant:
         """Return the grant of just this ACL."""
-        user, resource = user_of(rule.principal) or "", (str(rule.kind), rule.written_name)
+        user = user_of(rule.principal) or ""
+        resource = (str(rule.kind), rule.written_name)
         return cls(user, str(rule.effect), str(rule.operation), (resource,), rule.host)
 
     @property
@@ -114,7 +116,10 @@ def in_force(recorded: Iterable[Grant], rules: Collection[Rule]) -> set[Grant]:
 def to_record(
     added: Collection[Grant], recorded: Collection[Grant], rules: Collection[Rule]
 ) -> set[Grant]:
-    """Return the grants to record with these. recorded, rules: the user's, before the change."""
+    """Return the grants to record with these.
+
+    recorded, rules: the user's, before the change.
+    """
     needed = by_rule(recorded)
     new = {grant for grant in added if grant.is_preset or needed.keys() & grant.rules()}
     recognized = _recognized({*rules} - needed.keys(), ())
@@ -141,8 +146,12 @@ def _parts(grant: Grant) -> list[Grant]:
 
 
 class Removal(NamedTuple):
-    """The removal of a preset. gone: the ACLs to remove. needed: those of the other grants. left:
-    the grants to record."""
+    """The removal of a preset.
+
+    gone: the ACLs to remove.
+    needed: those of the other grants.
+    left: the grants to record.
+    """
 
     gone: list[Rule]
     needed: dict[Rule, Grant]
@@ -167,7 +176,8 @@ def removal(
 
 def _without(grant: Grant, removed: Grant) -> Grant | None:
     """Return what is left of a preset that is removed with more or with fewer resources."""
-    has, named = {*grant.resources}, {*removed.resources}
+    has = {*grant.resources}
+    named = {*removed.resources}
     if grant._replace(resources=removed.resources) != removed or (has - named and named - has):
         return grant
     shortened = {option for option, _ in has - named} & {option for option, _ in named}
@@ -176,8 +186,11 @@ def _without(grant: Grant, removed: Grant) -> Grant | None:
 
 
 def _recognized(rules: set[Rule], leaving: Iterable[Rule]) -> dict[Rule, Grant]:
-    """Find whole producer and consumer presets among ACLs without a record, as release 0.3 has
-    left them. leaving: these ACLs are no sign of a preset."""
+    """Find whole producer and consumer presets among ACLs without a record, as release 0.3 has left
+    them.
+
+    leaving: these ACLs are no sign of a preset.
+    """
     found = set()
     for sign in rules.difference(leaving):
         if job := _SIGNS.get((sign.operation, sign.kind)):

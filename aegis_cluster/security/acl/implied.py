@@ -55,7 +55,10 @@ def _implying(rules: RuleSet, caller: Caller, need: Need) -> Decision:
 
 
 def _may_read(rules: RuleSet, caller: Caller, kind: Kind, start: str) -> Decision:
-    """start: a name, or the beginning of a long one."""
+    """Decide whether a caller may read the resource with this name.
+
+    start: a name, or the beginning of a long one.
+    """
     names = [start]
     if len(start) == DEAD_LETTER_ID_NAME_CHARS:
         names += [r.name for r in rules.about(caller, kind, None) if r.name.startswith(start)]

@@ -74,8 +74,11 @@ class Effect(StrEnum):
 
 
 class Caller(NamedTuple):
-    """Who sends a request. host: the IP address that it comes from; "": only rules for all hosts
-    apply. is_trusted: no rule applies, as for a node's own keys."""
+    """Who sends a request.
+
+    host: the IP address that it comes from; "": only rules for all hosts apply.
+    is_trusted: no rule applies, as for a node's own keys.
+    """
 
     user: str
     host: str = ""
@@ -102,7 +105,10 @@ BACK_UP: Final = Need(Operation.CLUSTER_ACTION, Kind.CLUSTER)
 
 
 class Rule(NamedTuple):
-    """One ACL. principal: see `principal_of`."""
+    """One ACL.
+
+    principal: see `principal_of`.
+    """
 
     principal: str
     effect: Effect

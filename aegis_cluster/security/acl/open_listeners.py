@@ -10,8 +10,11 @@ from aegis_cluster.security.acl.model import ANONYMOUS
 
 
 class OpenListener(NamedTuple):
-    """A listener without authentication. do: how to close it. is_serious: no rule holds there, and
-    the network reaches it."""
+    """A listener without authentication.
+
+    do: how to close it.
+    is_serious: no rule holds there, and the network reaches it.
+    """
 
     what: str
     do: str
@@ -21,7 +24,8 @@ class OpenListener(NamedTuple):
 def open_listeners(facts: Mapping[str, Any]) -> Iterator[OpenListener]:
     """Yield the listeners without authentication, from the facts of `node.machine_facts`."""
     for listener in facts.get("doors", ()):
-        kind, at = listener["kind"], HostPort(listener["host"], listener["port"])
+        kind = listener["kind"]
+        at = HostPort(listener["host"], listener["port"])
         if listener["has_login"] or kind == "http_metrics":
             continue
         if kind == "native":

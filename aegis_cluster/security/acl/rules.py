@@ -35,8 +35,10 @@ IMPLIED_BY: Final = {
 
 
 class Decision(NamedTuple):
-    """An ACL decision. rule: the one that decides; None: no rule allows it, or the caller is
-    trusted."""
+    """An ACL decision.
+
+    rule: the one that decides; None: no rule allows it, or the caller is trusted.
+    """
 
     is_allowed: bool
     rule: Rule | None = None
@@ -92,7 +94,8 @@ class RuleSet:
 
     def _remove(self, rule: Rule) -> None:
         del self._all[rule]
-        named, key = self._index[rule.principal, rule.kind], (rule.pattern, rule.name)
+        named = self._index[rule.principal, rule.kind]
+        key = (rule.pattern, rule.name)
         host = named.rules[key].pop(rule)
         self._hosts[host] -= 1
         if not self._hosts[host]:
@@ -142,7 +145,8 @@ def decide(rules: RuleSet, caller: Caller, need: Need) -> Decision:
         return Decision(True)
     exact = (need.operation, Operation.ALL)
     enough = exact + IMPLIED_BY.get(need.operation, ())
-    denying, allowing = [], []
+    denying = []
+    allowing = []
     for rule in rules.about(caller, need.kind, need.name):
         if rule.effect is Effect.DENY and rule.operation in exact:
             denying.append(rule)

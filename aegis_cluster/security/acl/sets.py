@@ -13,7 +13,9 @@ from aegis_cluster.ids import AUDIT_TOPIC, SCHEMAS_TOPIC
 from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.security.acl.model import ANY, BACK_UP, OPERATE, Kind, Need, Operation
 
-READ, WRITE, CREATE = Operation.READ, Operation.WRITE, Operation.CREATE
+READ = Operation.READ
+WRITE = Operation.WRITE
+CREATE = Operation.CREATE
 _CONFIGS: Final = (Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)
 _SEEN: Final = (Operation.ALL, Operation.DESCRIBE)
 _NAMED: Final = (Kind.TOPIC, Kind.GROUP, Kind.QUEUE, Kind.TRANSACTIONAL_ID, Kind.SUBJECT)
@@ -89,8 +91,10 @@ def processor(
 def connector(
     feed: str, outputs: Sequence[str] = (), dead_letters: Sequence[str] = ()
 ) -> list[Need]:
-    """Return a connector's permissions. outputs: the topics of an outbox, or those in Debezium's
-    format."""
+    """Return a connector's permissions.
+
+    outputs: the topics of an outbox, or those in Debezium's format.
+    """
     publishers = [f"cdc-{kind}/{feed}/{ANY}" for kind in ("outbox", "debezium")]
     return [
         *_own_topics([feed, *dead_letters]),
@@ -138,8 +142,11 @@ def admin() -> list[Need]:
 
 
 class Preset(NamedTuple):
-    """An option of `aegis acl add`. needs: gets the option's value, if it has a `metavar`, and then
-    the names for each of its `resources`."""
+    """An option of `aegis acl add`.
+
+    needs: gets the option's value, if it has a `metavar`, and then the names for each of its
+        `resources`.
+    """
 
     needs: Callable[..., list[Need]]
     help: str

@@ -14,8 +14,10 @@ if TYPE_CHECKING:
 
 
 class Acls:
-    """The ACLs and their mode. version: the index of the command in `__cluster` that has last
-    changed them."""
+    """The ACLs and their mode.
+
+    version: the index of the command in `__cluster` that has last changed them.
+    """
 
     def __init__(self, mode: Mode = Mode.OFF, rules: Iterable[Rule] = (), version: int = 0) -> None:
         self.mode = mode
@@ -29,7 +31,8 @@ class Acls:
     def change(
         self, version: int, mode: Mode, added: Collection[Rule] = (), removed: Collection[Rule] = ()
     ) -> None:
-        self.mode, self.changes.version = mode, version
+        self.mode = mode
+        self.changes.version = version
         self.rules.change(added, removed)
         self.changes.note([*removed, *added], len(self.rules))
 

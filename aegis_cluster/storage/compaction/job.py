@@ -101,7 +101,8 @@ class Rewritten:
     def aside(self, disk: Disk, job: CompactionJob) -> Segment:
         """Return the rewritten segment under its temporary name."""
         segment = Segment(disk, job.directory, self.header, HandleCache(1), suffix=job.suffix)
-        segment.end, segment.max_time = self.end, self.max_time
+        segment.end = self.end
+        segment.max_time = self.max_time
         return segment
 
 

@@ -21,14 +21,18 @@ class PilesFull(OSError):
 
 
 class Piles:
-    """Buffers that spill to a file. open: the end of each pile, which is in memory; add to it, and
-    call `grew`."""
+    """Buffers that spill to a file.
+
+    open: the end of each pile, which is in memory; add to it, and call `grew`.
+    """
 
     def __init__(self, disk: Disk, path: str, memory_bytes: int, room_bytes: int) -> None:
         self.open: defaultdict[int, bytearray] = defaultdict(bytearray)
         self.file_bytes = 0
-        self._disk, self._path = disk, path
-        self._memory_bytes, self._room_bytes = memory_bytes, room_bytes
+        self._disk = disk
+        self._path = path
+        self._memory_bytes = memory_bytes
+        self._room_bytes = room_bytes
         self._file: File | None = None
         self._stored: defaultdict[int, array[int]] = defaultdict(lambda: array("q"))
         """The position, size and checksum of each piece of a pile in the file."""

@@ -50,7 +50,8 @@ class Replaced:
 
     def __init__(self, disk: Disk, job: CompactionJob) -> None:
         self.keys = 0
-        self._disk, self._job = disk, job
+        self._disk = disk
+        self._job = job
         self._limits = job.memory_bytes // 2, job.room_bytes // 2
         self._keys_path, path = temporary_paths(job)
         self._offsets = Piles(disk, path, *self._limits)
@@ -59,9 +60,14 @@ class Replaced:
         self._loaded: tuple[int, frozenset[int]] = (-1, frozenset())
 
     def find(self, read: Callable[[], Batches]) -> None:
-        """Find the replaced records. read: gives the same batches each time. Raises `OSError`,
-        `CorruptRecord`."""
-        first, count = 0, _HASH_PILES
+        """Find the replaced records.
+
+        read: gives the same batches each time.
+
+        Raises `OSError`, `CorruptRecord`.
+        """
+        first = 0
+        count = _HASH_PILES
         while first < _HASH_PILES:
             with closing(Piles(self._disk, self._keys_path, *self._limits)) as hashes:
                 try:
@@ -77,8 +83,10 @@ class Replaced:
 
     def _deal(self, batches: Batches, hashes: Piles, first: int, end: int) -> None:
         """Fill the piles from `first` to before `end`, and cut the log into spans."""
-        piles, pack = hashes.open, _ENTRY.pack
-        self._spans, left = [], 0
+        piles = hashes.open
+        pack = _ENTRY.pack
+        self._spans = []
+        left = 0
         for keys, offsets in batches:
             if left <= 0:
                 self._spans.append(offsets[0])
@@ -94,7 +102,8 @@ class Replaced:
             hashes.grew(dealt * _ENTRY.size)
 
     def _compare(self, pile: Iterable[bytes]) -> None:
-        piles, spans = self._offsets.open, self._spans
+        piles = self._offsets.open
+        spans = self._spans
         last: dict[bytes, int] = {}
         for piece in pile:
             known = len(last)

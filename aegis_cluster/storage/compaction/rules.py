@@ -19,10 +19,12 @@ if TYPE_CHECKING:
 
 
 class Outcomes:
-    """The aborted transactions of a log."""
+    """The aborted transactions of a log.
+
+    aborted: the producer, the first offset and the marker's offset of each, in order.
+    """
 
     def __init__(self, aborted: Iterable[tuple[int, int, int]]) -> None:
-        """aborted: the producer, the first offset and the marker's offset of each, in order."""
         self._ranges: dict[int, list[tuple[int, int]]] = {}
         for producer, first, marker in aborted:
             self._ranges.setdefault(producer, []).append((marker, first))
@@ -88,7 +90,8 @@ class Scavenging(Rule):
             return set()
         if sum(events.count for events in placed) != batch.last_offset_delta + 1:
             return set()
-        below, before_ms = self.hidden.below, self.hidden.before_ms
+        below = self.hidden.below
+        before_ms = self.hidden.before_ms
         offsets: set[int] = set()
         offset = batch.base_offset
         for events in placed:

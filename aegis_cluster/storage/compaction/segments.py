@@ -131,7 +131,8 @@ def discard(disk: Disk, job: CompactionJob) -> None:
 
 def _keys(disk: Disk, job: CompactionJob, rule: _Compacting) -> Batches:
     """Yield the keys of the segments up to the limit on records, and move the rule's end there."""
-    new_records, rule.end = 0, job.clean_to
+    new_records = 0
+    rule.end = job.clean_to
     for spec in job.segments:
         for _, header, frame, _ in _frames(disk, job, spec):
             if header.kind is not FrameKind.DATA:
@@ -193,14 +194,17 @@ class _Rewriting:
         self.done: list[Rewritten] = []
         self.unsettled_bytes = 0
         """The size of the markers and gaps that will go once all replicas are as far."""
-        self._disk, self._job, self._rule = disk, job, rule
+        self._disk = disk
+        self._job = job
+        self._rule = rule
         self._writer: Writer | None = None
         self._with_records: set[int] = set()
         """The producers that keep records of the transaction that the pass is in."""
 
     def run(self, room_bytes: int) -> RecordOffset:
         """Write the files, and return the offset up to which the log is then compacted."""
-        job, end = self._job, self._rule.end
+        job = self._job
+        end = self._rule.end
         specs = [
             segment
             for segment in job.segments
@@ -224,7 +228,8 @@ class _Rewriting:
         return end
 
     def _finish(self) -> int:
-        writer, self._writer = self._writer, None
+        writer = self._writer
+        self._writer = None
         if writer is None:
             return 0
         self.done.append(writer.finish())
@@ -268,7 +273,8 @@ class _Rewriting:
 
         Retention takes a segment's age from its first frame, so that one must keep its time.
         """
-        shrinking, writer = self._job.shrinking, self._writer
+        shrinking = self._job.shrinking
+        writer = self._writer
         if shrinking is None or shrinking.segment_ms is None:
             return shrinking is not None
         return position > HEADER_BYTES or (writer is not None and writer.specs[0] is not spec)

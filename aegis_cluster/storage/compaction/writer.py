@@ -61,14 +61,18 @@ class Writer:
         self._put(frame)
 
     def leave_out(self, header: FrameHeader, end_offset: RecordOffset) -> None:
-        """Let a gap stand for the next frame. end_offset: the offset after it."""
+        """Let a gap stand for the next frame.
+
+        end_offset: the offset after it.
+        """
         if self._left_out is not None and not may_share_gap(self._job, self._left_out[0], header):
             self._end_gap()
         self._left_out = (header, end_offset)
 
     def _end_gap(self) -> None:
         if self._left_out is not None:
-            (last, end_offset), point = self._left_out, self._point
+            (last, end_offset) = self._left_out
+            point = self._point
             gap = Gap(LogIndex(point.index + 1), point.chain, point.offset, end_offset)
             self._left_out = None
             self._put(encode_gap(self._job.log_id, gap, last))

@@ -25,8 +25,10 @@ UNLIMITED: Final = 1 << 30
 
 
 class Descriptors:
-    """The descriptors of one shard. files, logs: return the number of the store's open files, and
-    that of its logs."""
+    """The descriptors of one shard.
+
+    files, logs: return the number of the store's open files, and that of its logs.
+    """
 
     def __init__(self, disk: Disk, files: Callable[[], int], logs: Callable[[], int]) -> None:
         self._disk = disk

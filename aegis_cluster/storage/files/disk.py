@@ -219,7 +219,8 @@ class RealFile:
         return os.fstat(self._descriptor).st_size
 
     def close(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         if descriptor >= 0:
             os.close(descriptor)
 
@@ -259,7 +260,8 @@ class RealLock:
             return True  # the disk does not respond, but nothing was removed
 
     def release(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         if descriptor >= 0:
             if self._process == os.getpid():  # a child that was forked in C shares the descriptor
                 with suppress(OSError):
@@ -388,7 +390,8 @@ SPARE: Final = 256
 
 def count_descriptors(more: int) -> tuple[int | None, int]:
     """See `Disk.descriptors`."""
-    used, limit = system.open_files(), system.open_files_limit()
+    used = system.open_files()
+    limit = system.open_files_limit()
     wanted = (used or limit) + more + SPARE
     if wanted > limit:
         limit = system.raise_open_files_limit(max(wanted, 2 * limit))

@@ -55,7 +55,8 @@ class Reserve:
             self._note(self._disk.open(self._path).size())
 
     def _note(self, left: int) -> None:
-        self.left, self.is_whole = left, left >= self._size
+        self.left = left
+        self.is_whole = left >= self._size
 
     @property
     def is_nearly_empty(self) -> bool:

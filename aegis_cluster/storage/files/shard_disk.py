@@ -132,8 +132,10 @@ class ShardFile:
 class ShardDisk:
     """A `Disk` for one store; see the module's docstring.
 
-    directory: the shard's own. logs: returns the number of its logs. on_failed_sync: gets the error
-    of a file that was synced to be closed, and returns the one to raise.
+    directory: the shard's own.
+    logs: returns the number of its logs.
+    on_failed_sync: gets the error of a file that was synced to be closed, and returns the one to
+        raise.
     """
 
     def __init__(

@@ -26,7 +26,10 @@ _LOOKS_AT: Final = 8
 
 
 class Good(NamedTuple):
-    """A frame whose checksums match. continues: whether its chain does too."""
+    """A frame whose checksums match.
+
+    continues: whether its chain does too.
+    """
 
     position: int
     header: FrameHeader
@@ -55,7 +58,8 @@ def walk(
         except CorruptRecord as error:
             end = _next_good(log_id, data, position)
             yield Gap(position, end, str(error))
-            position, chain = end, None
+            position = end
+            chain = None
             continue
         yield Good(position, header, continues)
         position += header.size

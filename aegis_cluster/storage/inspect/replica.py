@@ -30,7 +30,7 @@ class PartitionReport:
     """The files of one replica. Offsets: start inclusive, end exclusive.
 
     state: `"ok"`; `"torn tail"` if the next start will cut the end, which was never acknowledged
-    here; `"mendable"` if the journal has the frames that a segment lacks; or `"damaged"`.
+        here; `"mendable"` if the journal has the frames that a segment lacks; or `"damaged"`.
     """
 
     topic: str
@@ -88,7 +88,8 @@ def segment_paths(replica: LogFiles) -> list[str]:
 
 def inspect_replica(replica: LogFiles, *, frames: bool = False) -> PartitionReport:
     """Read all segments of one replica, frame by frame."""
-    entry, journal = replica.entry, _describe_replay(replica.journal)
+    entry = replica.entry
+    journal = _describe_replay(replica.journal)
     damage = replica.decide(proves_all=True).damage
     segments = [
         inspect_segment(path, entry.log_id, frames=frames) for path in segment_paths(replica)

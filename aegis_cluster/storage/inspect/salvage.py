@@ -166,5 +166,6 @@ def _content(log_id: LogId, source: _Source) -> tuple[int, range | None, bytes |
     if header.kind is not FrameKind.DATA:
         return header.index, None, None
     batch = bytes(frame_payload(data, header))
-    first, count = batch_header(batch).base_offset, batch_header(batch).last_offset_delta + 1
+    first = batch_header(batch).base_offset
+    count = batch_header(batch).last_offset_delta + 1
     return header.index, range(first, first + count), batch

@@ -52,7 +52,8 @@ class SeenFrame(NamedTuple):
 
     def describe(self) -> dict[str, Any]:
         """Return the frame's fields for a report."""
-        header, batch = self.header, self.batch
+        header = self.header
+        batch = self.batch
         fields: dict[str, Any] = {
             "position": self.position,
             "bytes": header.size,
@@ -118,7 +119,8 @@ class SegmentReport:
 
     def note(self, seen: SeenFrame) -> None:
         """Add one frame to the report."""
-        header, batch = seen.header, seen.batch
+        header = seen.header
+        batch = seen.batch
         self.frames += 1
         self.rewritten += header.is_rewritten
         self.first_index = seen.first_index if self.first_index is None else self.first_index
@@ -151,8 +153,9 @@ class Segment(NamedTuple):
 def read_segment(path: str, log_id: LogId | None) -> Segment:
     """Read a segment.
 
-    log_id: the id of its log; None takes the one in its header. Raises `CorruptLog` if neither is
-    known, and `OSError`.
+    log_id: the id of its log; None takes the one in its header.
+
+    Raises `CorruptLog` if neither is known, and `OSError`.
     """
     data = read_file(DISK, path)
     header: SegmentHeader | None
@@ -172,7 +175,8 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
     If a frame's chain does not continue the previous one, without damage between them, the frame
     remains from before a truncation. So does everything after it.
     """
-    header, data = segment.header, segment.data
+    header = segment.header
+    data = segment.data
     if header is None:
         size = min(HEADER_BYTES, len(data))
         base = parse_segment_name(os.path.basename(segment.path)) or 1
@@ -193,7 +197,9 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
                 if not newer or not (continues or after_gap):
                     yield len(data) - position
                     return
-                last_index, last_term, after_gap = frame.index, frame.term, False
+                last_index = frame.index
+                last_term = frame.term
+                after_gap = False
                 removed = decode_gap(data, frame, position) if frame.kind is FrameKind.GAP else None
                 yield SeenFrame(position, frame, _batch_of(frame, data, position), removed)
 
@@ -209,7 +215,9 @@ def inspect_segment(
 ) -> SegmentReport:
     """Return a report on one segment and its index.
 
-    frames: also list each frame. Raises `CorruptLog`, `OSError`.
+    frames: also list each frame.
+
+    Raises `CorruptLog`, `OSError`.
     """
     segment = read_segment(path, log_id)
     report = SegmentReport(

@@ -44,7 +44,8 @@ def describe_shard(files: ShardFiles) -> dict[str, Any]:
     """Return a shard's checkpoints, journals and problems for a report."""
     problems = files.slots.errors + [trouble.reason for trouble in files.troubles]
     if files.marker is not None:
-        reason, last = files.marker.reason, files.marker.synced_round
+        reason = files.marker.reason
+        last = files.marker.synced_round
         problems.append(f"the disk failed: {reason}; nothing after round {last}")
     # Recovery of a damaged shard renames its journals.
     names = (*JOURNAL_NAMES, *(f"damaged-{name}" for name in JOURNAL_NAMES))

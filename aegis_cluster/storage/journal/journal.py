@@ -344,7 +344,8 @@ class Journal:
         invariant(generation > self.generation, "generations rise", have=self.generation)
         self.generation = generation
         self._may_take = max(self._bytes_max, self._sizes[generation % 2])
-        self.file, self.room = self._files[generation % 2], self._sizes[generation % 2]
+        self.file = self._files[generation % 2]
+        self.room = self._sizes[generation % 2]
         self.used = 0
 
     def write(self, builder: RoundBuilder, *, synced_up_to: int) -> int:

@@ -57,8 +57,8 @@ def choose_rounds(
     """Decide which rounds are replayed.
 
     trusted: after a failed sync, the last round that was known to be durable. Later ones are
-    ignored even if they can be read, because the page cache may have bytes that never reached the
-    disk.
+        ignored even if they can be read, because the page cache may have bytes that never reached
+        the disk.
     """
     newest = sorted(on_disk, key=lambda scanned: (scanned.header.number, scanned.header.generation))
     by_number = {scanned.header.number: scanned for scanned in newest}

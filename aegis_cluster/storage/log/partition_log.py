@@ -511,7 +511,8 @@ class PartitionLog:
         if number < 0:
             return None, None
         index = self.segments[number].index
-        start, end = index.by_offset(offset), index.after_offset(offset)
+        start = index.by_offset(offset)
+        end = index.after_offset(offset)
         if start is None or end is None or end.index > self._on_file + 1:
             return None, None
         return start.index, LogIndex(end.index - 1)
@@ -565,10 +566,14 @@ class PartitionLog:
         """Append frames in memory. If any of them does not continue the log, none is staged."""
         if self.damage is not None:
             raise InvariantBroken("a damaged log takes no frames", log_id=self.log_id)
-        staged, metas, point, size = [], [], self.end, 0
+        staged = []
+        metas = []
+        point = self.end
+        size = 0
         are_landmarks = not self._marks.terms or self._marks.terms[-1][1] != point.term
         for framed in frames:
-            header, frame = framed.header, framed.data
+            header = framed.header
+            frame = framed.data
             if header.kind is not DATA or header.term != point.term:
                 are_landmarks = True
                 if header.kind is FrameKind.GAP:
@@ -578,7 +583,8 @@ class PartitionLog:
                 raise InvariantBroken("whole frames follow the end", have=meta, end=point)
             staged.append(frame)
             metas.append(meta)
-            point, size = meta.after, size + meta.size
+            point = meta.after
+            size = size + meta.size
         if are_landmarks:  # only now, when no frame can be refused any more
             for meta, frame in zip(metas, staged, strict=True):
                 self._marks.note(meta, frame)
@@ -611,7 +617,8 @@ class PartitionLog:
 
     def stage_reset(self, begin: LogPoint) -> ResetOp:
         """Replace the whole log in memory by an empty one that starts after `begin`."""
-        old, self.segments = self.segments, ()
+        old = self.segments
+        self.segments = ()
         self._cache.cut(self._tail, LogIndex(0))
         self.begin = self.end = begin
         self._pending_resets += 1
@@ -662,7 +669,9 @@ class PartitionLog:
             ) and position > HEADER_BYTES:
                 rolls = False
                 self._write_run(segment, run, position)
-                segment, run, position = self._roll(segment, point), [], HEADER_BYTES
+                segment = self._roll(segment, point)
+                run = []
+                position = HEADER_BYTES
             segment.note_frame(position, point, meta, self._limits.index_interval_bytes)
             run.append(frame)
             position += meta.size
@@ -815,7 +824,8 @@ class PartitionLog:
         for old in olds:
             self._handles.forget(old)
         new = Segment(self._disk, self.directory, aside.header, self._handles)
-        new.end, new.max_time = aside.end, aside.max_time
+        new.end = aside.end
+        new.max_time = aside.max_time
         new.sealed = new.settled = True
         self._disk.rename(aside.index_path, new.index_path)
         self._disk.rename(aside.path, new.path)
@@ -855,7 +865,8 @@ class PartitionLog:
     def take_data_files(self) -> tuple[list[File], bool]:
         """Take the files with new bytes, and whether the directory has new names."""
         files = list(self.dirty.files.values())
-        directory, self.dirty.directory = self.dirty.directory, False
+        directory = self.dirty.directory
+        self.dirty.directory = False
         self.dirty.files.clear()
         return files, directory
 
@@ -863,7 +874,8 @@ class PartitionLog:
         """Return all changed files for a checkpoint, after saving the newest index."""
         if self.segments:
             self.segments[-1].save_index()
-        taken, self.dirty = self.dirty, DirtyFiles()
+        taken = self.dirty
+        self.dirty = DirtyFiles()
         return taken
 
     def checkpointed(self, taken: DirtyFiles) -> None:

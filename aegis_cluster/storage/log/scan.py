@@ -72,7 +72,8 @@ class Window:
         if position < self._start or position + size > self._start + len(self.data):
             wanted = min(max(size, self._step), self._end - position)
             self.data = self._file.pread(max(0, wanted), position)
-            self._start, self._step = position, min(2 * self._step, _WINDOW_BYTES)
+            self._step = min(2 * self._step, _WINDOW_BYTES)
+            self._start = position
         return position - self._start
 
 
@@ -93,7 +94,8 @@ class FrameScanner:
         """
         if self.boundary.position >= self._end:
             return None
-        position, before = self.boundary.position, self.boundary.before
+        position = self.boundary.position
+        before = self.boundary.before
         start = self._window.at(position, FRAME_HEADER_BYTES)
         size = decode_header(self._window.data, start).size
         start = self._window.at(position, size)

@@ -37,7 +37,10 @@ _CRC: Final = struct.Struct("<I")
 _NUMBER: Final = struct.Struct("<q")
 HEADER_BYTES: Final = _HEADER.size + _CRC.size
 ENTRY_BYTES: Final = _ENTRY.size + _CRC.size
-_INDEX_AT, _OFFSET_AT, _TIME_AT, _POSITION_AT = 0, 8, 16, 24
+_INDEX_AT = 0
+_OFFSET_AT = 8
+_TIME_AT = 16
+_POSITION_AT = 24
 FOOTER: Final = 1
 """The flag of the entry that ends a sealed segment. There is no frame at its position."""
 
@@ -65,10 +68,12 @@ class IndexEntry(NamedTuple):
 
 
 class SparseIndex:
-    """The entries of one segment, packed into 56 bytes each to save memory."""
+    """The entries of one segment, packed into 56 bytes each to save memory.
+
+    compactions: as in the segment's header. An index with another number is not used.
+    """
 
     def __init__(self, log_id: LogId, base_index: LogIndex, compactions: int = 0) -> None:
-        """compactions: as in the segment's header. An index with another number is not used."""
         head = _HEADER.pack(_MAGIC, INDEX_VERSION, 0, 0, log_id, base_index, compactions)
         self._crc = crc32c(head)
         self._header = head + _CRC.pack(self._crc)

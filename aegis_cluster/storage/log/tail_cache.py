@@ -55,12 +55,15 @@ def read_meta(
 ) -> FrameMeta:
     """Describe the frame at `position`.
 
-    offset: the next offset before the frame. header: the frame's header, if it was already decoded.
+    offset: the next offset before the frame.
+    header: the frame's header, if it was already decoded.
+
     Raises `CorruptRecord` if the batch does not start at `offset`, because offsets have no gaps.
     """
     if header is None:
         header = decode_header(frame, position)
-    time, first = None, header.index
+    time = None
+    first = header.index
     if header.kind is DATA:
         batch = batch_header(frame, position + FRAME_HEADER_BYTES + header.annotation_size)
         if batch.base_offset != offset or batch.last_offset_delta < 0:
@@ -73,7 +76,8 @@ def read_meta(
         gap = decode_gap(frame, header, position)
         if gap.offset != offset:
             raise CorruptRecord("gap offset", index=header.index, have=gap.offset, want=offset)
-        offset, first = gap.end_offset, gap.first
+        offset = gap.end_offset
+        first = gap.first
     after = _new_tuple(LogPoint, (header.index, header.term, header.chain, offset))
     return FrameMeta(after, header.size, time, header.kind, header.time_ms, first)
 
@@ -177,7 +181,8 @@ class Tail:
 
     def meta(self, index: LogIndex) -> FrameMeta | None:
         """Return the description of the frame with this index, or None if it is not cached."""
-        metas, slot = self._metas, self._slot(index)
+        metas = self._metas
+        slot = self._slot(index)
         if not 0 <= slot < len(metas):
             return None
         meta = metas[slot]

@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 
 def replaced_segments(files: LogHome, bases: Sequence[LogIndex]) -> set[LogIndex]:
-    """Return the segments that an earlier one includes. bases: their first indexes, in order."""
+    """Return the segments that an earlier one includes.
+
+    bases: their first indexes, in order.
+    """
     replaced: set[LogIndex] = set()
     reached = NO_INDEX
     for base in bases:

@@ -143,7 +143,8 @@ class ShardFiles:
         """The end of the rounds that still count in each journal, by its path."""
         self.shard = shard
         self._shards = shards
-        self._limits, self._handles = limits, handles
+        self._limits = limits
+        self._handles = handles
         for name in NODE_DIRS:
             disk.sync_dir(f"{node_dir}/{name}")
         disk.sync_dir(self.directory)
@@ -225,7 +226,8 @@ class ShardFiles:
     def files_of(self, entry: ManifestEntry) -> LogFiles:
         """Return everything that is needed to judge a log."""
         log_id = entry.log_id
-        state, journal = self._states.get(log_id), self._replays.get(log_id, LogReplay())
+        state = self._states.get(log_id)
+        journal = self._replays.get(log_id, LogReplay())
         if state is not None and journal.reset is None:
             watermark = state.last.watermark
             if watermark > state.durable.index:

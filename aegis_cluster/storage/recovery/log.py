@@ -63,7 +63,11 @@ class Patch(NamedTuple):
 
 
 class LogRecovery:
-    """The recovery of one log. `run` decides and `apply` changes files."""
+    """The recovery of one log. `run` decides and `apply` changes files.
+
+    ceiling: after a failed sync, the last index that can be trusted.
+    proves_all: check every frame, including those that the checkpoint covers.
+    """
 
     def __init__(
         self,
@@ -74,9 +78,6 @@ class LogRecovery:
         *,
         proves_all: bool = False,
     ) -> None:
-        """ceiling: after a failed sync, the last index that can be trusted. proves_all: check every
-        frame, including those that the checkpoint covers.
-        """
         self.log_id = files.log_id
         self._files = files
         self._state = state
@@ -117,7 +118,8 @@ class LogRecovery:
             self._end(Stop(str(error.filename), 0, "the file is missing"))
 
     def _find_segments(self) -> None:
-        disk, directory = self._files.disk, self._files.directory
+        disk = self._files.disk
+        directory = self._files.directory
         if not disk.exists(directory):
             raise Stop(directory, 0, "the directory of the log is missing")
         names = disk.list_dir(directory)
@@ -220,7 +222,9 @@ class LogRecovery:
         if end != following.before or footer.position != segment.file.size():
             return False
         segment.hold_index(index)
-        segment.end, segment.max_time, segment.sealed = footer.position, footer.time, True
+        segment.end = footer.position
+        segment.max_time = footer.time
+        segment.sealed = True
         self._note_runs(index)
         self.point = end
         self._files.handles.unpin(segment)
@@ -249,7 +253,8 @@ class LogRecovery:
             self._step(segment, scanner, index, size)
 
     def _wanted(self, index: LogIndex) -> bool:
-        cut, ceiling = self._journal.open_cut, self._ceiling
+        cut = self._journal.open_cut
+        ceiling = self._ceiling
         return (cut is None or index < cut) and (ceiling is None or index <= ceiling)
 
     def _continues(self, base: LogIndex) -> bool:
@@ -435,7 +440,8 @@ class LogRecovery:
         return saved
 
     def _remove_extra(self, log: PartitionLog) -> None:
-        disk, directory = self._files.disk, self._files.directory
+        disk = self._files.disk
+        directory = self._files.directory
         if self._replaced:
             disk.sync_dir(directory)  # the name of the joined file may not be durable yet
         for name in self.asides:

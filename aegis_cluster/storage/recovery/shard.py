@@ -71,7 +71,10 @@ def recover_shard(shard: ShardFiles, cache: TailCache) -> list[RecoveredLog]:
 
 def _recover_log(files: LogFiles, cache: TailCache, index_files: list[File]) -> RecoveredLog:
     decided = files.decide()
-    home, state, journal, snapshot = files.home, files.state, files.journal, files.snapshot
+    home = files.home
+    state = files.state
+    journal = files.journal
+    snapshot = files.snapshot
     log = PartitionLog(home, cache)
     if decided.damage is not None:
         salvage_frames(home, journal)
@@ -150,7 +153,9 @@ def sync_log(disk: Disk, log: PartitionLog) -> None:
 
 def open_journal(shard: ShardFiles, limits: StoreLimits) -> Journal:
     """Open both journal files, after creating and preallocating missing ones."""
-    disk, files, sizes = shard.disk, [], []
+    disk = shard.disk
+    files = []
+    sizes = []
     least = min(limits.new_journal_bytes, limits.journal_bytes)
     for name in JOURNAL_NAMES:
         file = disk.open(f"{shard.directory}/{name}", create=True)
@@ -210,7 +215,8 @@ def quarantine(disk: Disk, node_dir: str, name: str) -> None:
 
 def move_to_removed(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
     """Move the log's directory out of `partitions/`, which marks it as removed."""
-    source, target = partition_dir(node_dir, entry), removed_dir(node_dir, entry)
+    source = partition_dir(node_dir, entry)
+    target = removed_dir(node_dir, entry)
     if disk.exists(source):
         disk.rename(source, target)
         disk.sync_dir(f"{node_dir}/{PARTITIONS_DIR}")

@@ -47,7 +47,9 @@ class Checkpoints:
 
     def start(self, slots: CheckpointSlots, sequence: int, layout: tuple[int, int]) -> None:
         """Write a checkpoint after recovery, so that only the journal's new generation counts."""
-        self._slots, self._sequence, self._layout = slots, sequence, layout
+        self._slots = slots
+        self._sequence = sequence
+        self._layout = layout
         self._logs.packed = {
             log_id: pack_log(stored.state()) for log_id, stored in self._logs.all.items()
         }
@@ -68,7 +70,8 @@ class Checkpoints:
         if self._space.is_due(now_ms):
             with self._health.guard("look at the free space"):
                 self._space.look(now_ms)
-        rounds, logs = self._rounds, self._logs
+        rounds = self._rounds
+        logs = self._logs
         if self._current is not None or rounds.held:  # only the journal has what is held
             return False
         if rounds.blocked or rounds.journal.is_half_full:
@@ -90,7 +93,9 @@ class Checkpoints:
         return self._current
 
     def _capture(self) -> JournalCheckpoint:
-        sequence, journal, logs = self._sequence + 1, self._rounds.journal, self._logs
+        sequence = self._sequence + 1
+        journal = self._rounds.journal
+        logs = self._logs
         assert self._slots is not None, "they are opened with the journal"
         ticket = JournalCheckpoint(
             sequence, journal.last_round, self._slots.file(sequence), logs.removed
@@ -106,7 +111,8 @@ class Checkpoints:
                 logs.packed[log_id] = pack_log(logs.all[log_id].state())
         heading = (self._layout[0], self._layout[1], journal.generation, journal.last_round)
         ticket.data = join_checkpoint(sequence, heading, list(logs.packed.values()))
-        logs.removed, logs.changed = [], {}
+        logs.removed = []
+        logs.changed = {}
         return ticket
 
     def sync(self, ticket: JournalCheckpoint) -> None:
@@ -132,8 +138,12 @@ class Checkpoints:
         """End a durable checkpoint, which frees the other journal file."""
         self._health.check()
         invariant(ticket is self._current and ticket.synced, "a checkpoint ends after its sync")
-        self._current, self._sequence, self._ended_ms = None, ticket.sequence, self._clock_ms()
-        logs, taken, self._taken = self._logs, self._taken, []
+        self._current = None
+        self._sequence = ticket.sequence
+        self._ended_ms = self._clock_ms()
+        logs = self._logs
+        taken = self._taken
+        self._taken = []
         for log_id, stored in list(logs.cut.items()):
             if stored.cut_round <= ticket.round:
                 stored.cut_round = 0

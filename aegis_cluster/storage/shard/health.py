@@ -14,8 +14,10 @@ from aegis_cluster.storage.files.shard_disk import NO_DESCRIPTOR
 
 
 class Health:
-    """The health of the files. on_failure: gets the first error and its description, in the thread
-    that has met it."""
+    """The health of the files.
+
+    on_failure: gets the first error and its description, in the thread that has met it.
+    """
 
     def __init__(self, shard: int, on_failure: Callable[[OSError, str], None]) -> None:
         self._shard = shard

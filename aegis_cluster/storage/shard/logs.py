@@ -75,9 +75,13 @@ class StoredLogs:
         return stored
 
     def note_staged(self, stored: StoredLog, frame_bytes: int = 0) -> None:
-        """Note one more operation. frame_bytes: the size of its frames, if it adds some."""
+        """Note one more operation.
+
+        frame_bytes: the size of its frames, if it adds some.
+        """
         if not self.staged:
-            self.staged_bytes, self.has_only_frames = 0, True
+            self.staged_bytes = 0
+            self.has_only_frames = True
         self.staged_bytes += frame_bytes
         if not frame_bytes:
             self.has_only_frames = False

@@ -145,7 +145,9 @@ class Rounds:
         return current
 
     def _write_small(self, builder: RoundBuilder, current: Round) -> None:
-        logs, behind, limits = self._logs, self._behind, self._limits
+        logs = self._logs
+        behind = self._behind
+        limits = self._limits
         for log_id, stored in logs.staged.items():
             for op in stored.staged:
                 assert isinstance(op, FramesOp)
@@ -170,7 +172,9 @@ class Rounds:
         """Write the frames of small rounds to their segments. Call this regularly, and before
         anything else changes or describes the segments."""
         if self._behind:
-            behind, self._behind, self._behind_bytes = self._behind, {}, 0
+            behind = self._behind
+            self._behind = {}
+            self._behind_bytes = 0
             with self._health.guard("write a round"):
                 for log_id, op in behind.items():
                     self._logs.all[log_id].log.write(op)
@@ -298,7 +302,8 @@ class Rounds:
         if not self.open or ticket.number < self.open[0].number:
             return {}  # it has ended with a later one
         count = ticket.number - self.open[0].number + 1
-        ended, proved = self.open[:count], ticket.number + 1
+        ended = self.open[:count]
+        proved = ticket.number + 1
         for written in ended[::-1]:  # a round may be synced by a later one that covers it
             if written.synced:
                 proved = min(proved, written.number - written.covers)
@@ -338,7 +343,8 @@ class Rounds:
 
 
 def _work_of(stored: StoredLog) -> LogWork:
-    size, forced = 0, bool(stored.held or stored.cut_round)
+    size = 0
+    forced = bool(stored.held or stored.cut_round)
     for op in stored.staged:
         if isinstance(op, FramesOp):
             size += op.size
@@ -354,7 +360,8 @@ def _size_with(builder: RoundBuilder, more: int) -> int:
 def _take_hard_state(
     stored: StoredLog, state: HardState, builder: RoundBuilder, current: Round
 ) -> None:
-    stored.hard_state, stored.staged_hard_state = state, None
+    stored.hard_state = state
+    stored.staged_hard_state = None
     builder.add_hard_state(stored.entry.log_id, state)
     current.hard_states.add(stored.entry.log_id)
 

@@ -59,7 +59,8 @@ class Snapshots:
         counts as damaged.
         """
         stored = self._logs.get(log_id)
-        log, durable = stored.log, stored.log.durable_index
+        log = stored.log
+        durable = stored.log.durable_index
         invariant(index <= durable, "a snapshot ahead of its log", at=index, durable=durable)
         with self._health.guard(f"snapshot of log {log_id}"):
             point = log.point_at(index)._replace(term=log.term_at(index))
@@ -117,9 +118,10 @@ class Snapshots:
         repairs a damaged log.
 
         rebuild: allow a snapshot older than the log, because the log is damaged. Its body must then
-        mark the replica as incomplete until it has everything that it had acknowledged.
+            mark the replica as incomplete until it has everything that it had acknowledged.
         """
-        log_id, begin = ticket.log_id, ticket.snapshot.point
+        log_id = ticket.log_id
+        begin = ticket.snapshot.point
         stored = self._logs.get(log_id)
         committed = max(stored.log.begin.index, stored.log.commit_index)
         if begin.index < committed and not rebuild:

@@ -54,7 +54,11 @@ class Auditor(Client):
 
 
 class LastReader(Client):
-    """Waits until no transaction is open, then reads every topic to its end."""
+    """Waits until no transaction is open, then reads every topic to its end.
+
+    inputs: the topic with the orders.
+    settle_us: the time after which every transaction must have ended.
+    """
 
     def __init__(
         self,
@@ -65,8 +69,6 @@ class LastReader(Client):
         settle_us: int,
         **rest: Any,
     ) -> None:
-        """inputs: the topic with the orders. settle_us: the time after which every transaction must
-        have ended."""
         self.left = [*topics, inputs]
         """The topics that are not read yet."""
         self.hanging: dict[TopicPartition, str] = {}

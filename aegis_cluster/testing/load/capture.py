@@ -71,7 +71,8 @@ class Capture(Workload):
     leave_requests = ("connector",)
 
     async def prepare(self, engine: StreamingEngine) -> None:
-        self._source, self._copy = self.directory / "shop.db", self.directory / "copy.db"
+        self._source = self.directory / "shop.db"
+        self._copy = self.directory / "copy.db"
         self._topic = TopicConfig(partitions=self.rng.choice((1, 1, 2)))
         self._written = 0
         with contextlib.closing(self._open()) as database:

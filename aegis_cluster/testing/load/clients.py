@@ -159,7 +159,8 @@ class Producer(Client):
         return write
 
     async def work(self, engine: StreamingEngine) -> None:
-        loop, under_way = asyncio.get_running_loop(), Tasks()
+        loop = asyncio.get_running_loop()
+        under_way = Tasks()
         has_begun = False
         while True:
             write, deadline = await self._orders.get()
@@ -211,7 +212,8 @@ class Reader(Client):
                     await self._out_of_range(subscriber, error)
                     continue
                 for message in messages:
-                    partition, offset = message.partition, message.offset
+                    partition = message.partition
+                    offset = message.offset
                     read = Read(self.number, partition, offset, message.payload, self.now_us)
                     self._history.reads.append(read)
                     self.positions[partition] = offset + 1
@@ -223,7 +225,8 @@ class Reader(Client):
 
     async def _out_of_range(self, subscriber: Subscriber, error: OffsetOutOfRange) -> None:
         """Continue at the present start of the log."""
-        partition, start = error.details["partition"], error.details["log_start"]
+        partition = error.details["partition"]
+        start = error.details["log_start"]
         offset = self.positions[partition]
         if start > offset:
             self._history.gone.append(Gone(self.number, partition, offset, start))
@@ -269,12 +272,14 @@ class Asker(Client):
 
 
 class TopicMaker(Client):
-    """Creates topics, internal ones too, and learns where their partitions are."""
+    """Creates topics, internal ones too, and learns where their partitions are.
+
+    wanted: the configurations of the topics that are not internal.
+    """
 
     def __init__(
         self, *, topics: dict[str, Topic], wanted: dict[str, TopicConfig], **rest: Any
     ) -> None:
-        """wanted: the configurations of the topics that are not internal."""
         self.done = False
         self._topics = topics
         self._wanted = wanted

@@ -56,7 +56,9 @@ class EventWriter(Client):
     """Writes three streams: one keeps everything, one has a limit, and one is deleted at times."""
 
     def __init__(self, **rest: Any) -> None:
-        self.kept, self.short, self.gone = Stream("kept"), Stream("short"), Stream("gone")
+        self.kept = Stream("kept")
+        self.short = Stream("short")
+        self.gone = Stream("gone")
         self.stopping = False
         self._ids = 0
         self._writing = len(self.streams)
@@ -131,7 +133,9 @@ def lost_event(
     streams: Sequence[Stream], logs: Mapping[str, Mapping[tuple[str, int], bytes]]
 ) -> Iterator[str]:
     """Check that every replica has all events that a stream shows, with the data that was written.
-    logs: the `stored_events` of each replica."""
+
+    logs: the `stored_events` of each replica.
+    """
     for who, there in sorted(logs.items()):
         for stream in streams:
             for version, value in enumerate(stream.values):

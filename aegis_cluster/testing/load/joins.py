@@ -109,7 +109,8 @@ class Joins(Workload):
             await asyncio.sleep(pause_s)
             while True:
                 results = [message.payload for message in await engine.history(JOINED, 10_000)]
-                rows, orders = await _stored(engine, ROWS), await _stored(engine, ORDERS)
+                rows = await _stored(engine, ROWS)
+                orders = await _stored(engine, ORDERS)
                 if len(results) >= len(orders):
                     break
                 await asyncio.sleep(0.3)

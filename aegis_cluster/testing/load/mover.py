@@ -41,7 +41,11 @@ class _ChangedItsMind(Exception):
 
 
 class Mover(Client):
-    """A process with a transactional id. It ends when another process takes that id."""
+    """A process with a transactional id. It ends when another process takes that id.
+
+    aborted: the share of transactions that are aborted on purpose.
+    numbers: the numbers of transactions, shared by all clients of a run.
+    """
 
     def __init__(
         self,
@@ -54,8 +58,6 @@ class Mover(Client):
         numbers: Iterator[int],
         **rest: Any,
     ) -> None:
-        """aborted: the share of transactions that are aborted on purpose. numbers: the numbers of
-        transactions, shared by all clients of a run."""
         self.name = name
         self.stopping = False
         self.hurries = False

@@ -34,11 +34,13 @@ KEYS: Final = keys_for(PARTITIONS)
 
 
 class PassingTopic(Client):
-    """Adds a sentence to `problems` for each broken promise."""
+    """Adds a sentence to `problems` for each broken promise.
+
+    deleted: this set gets the logs of each deleted topic. The `topic` argument is kept up to date,
+        and has no partitions while the topic does not exist.
+    """
 
     def __init__(self, *, deleted: set[LogId], **rest: Any) -> None:
-        """deleted: this set gets the logs of each deleted topic. The `topic` argument is kept up
-        to date, and has no partitions while the topic does not exist."""
         self.problems: list[str] = []
         self.made = 0
         """The number of topics created so far."""
@@ -78,7 +80,8 @@ class PassingTopic(Client):
 
     async def _delete(self, engine: StreamingEngine) -> None:
         self._deleted.update(self._topic.log_ids)
-        self._topic.log_ids, self._topic.replicas = [], []
+        self._topic.log_ids = []
+        self._topic.replicas = []
         try:
             await engine.delete_topic(PASSING, timeout=CALL_S)
         except AegisError as error:
@@ -89,7 +92,8 @@ class PassingTopic(Client):
 
     async def _write(self, engine: StreamingEngine, partition: int) -> list[bytes]:
         """Write some records; return the acknowledged ones."""
-        key, acknowledged = KEYS[partition], []
+        key = KEYS[partition]
+        acknowledged = []
         for number in range(self._rng.choice(WRITES)):
             value = b"%d.%d.%d" % (self.made, partition, number)
             try:

@@ -240,7 +240,10 @@ async def _stored(engine: StreamingEngine) -> Stored:
 
 
 def _message(number: int, at: float, sensor: str, room: str) -> Message:
-    """at: seconds since the simulation began."""
+    """Return a reading of a sensor.
+
+    at: seconds since the simulation began.
+    """
     payload = {"number": number, "at": START_MS / 1000 + at, "sensor": sensor, "room": room}
     return Message(sensor, payload)
 
@@ -260,7 +263,8 @@ def _may_be_late(readings: list[Any]) -> set[int]:
     newest: defaultdict[int, float] = defaultdict(float)
     numbers = set()
     for reading in readings:
-        number, at = reading.payload["number"], reading.payload["at"]
+        number = reading.payload["number"]
+        at = reading.payload["at"]
         if _is_ahead(reading):
             continue
         if (_window(at) + 1) * SIZE_S + GRACE_S <= newest[reading.partition]:

@@ -28,7 +28,8 @@ BIG_PRIME: Final = 1_000_003
 class Ledger(StateProjection):
     """The number of events of each account, and a digest of their order."""
 
-    name, streams = "ledger", "account-*"
+    name = "ledger"
+    streams = "account-*"
 
     def begin(self) -> Any:
         return [0, 0]
@@ -40,8 +41,10 @@ class Ledger(StateProjection):
 
 @dataclass(slots=True)
 class Append:
-    """An append that a writer has tried. first: the first version in each stream, if it was
-    acknowledged."""
+    """An append that a writer has tried.
+
+    first: the first version in each stream, if it was acknowledged.
+    """
 
     events: dict[str, list[Event]]
     first: dict[str, int] = field(default_factory=dict)
@@ -174,7 +177,8 @@ class Projections(Workload):
 
 
 def _folded(streams: Mapping[str, Sequence[Event]]) -> dict[str, Any]:
-    ledger, states = Ledger(), dict[str, Any]()
+    ledger = Ledger()
+    states = dict[str, Any]()
     for name, events in streams.items():
         for event in events:
             states[name] = ledger.fold(states.get(name, ledger.begin()), event)

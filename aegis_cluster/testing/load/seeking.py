@@ -66,7 +66,8 @@ class Seeking(Workload):
         ):
             while not self._stored <= self._read or not self.is_calm:
                 for message in await pages.poll(self.rng.choice((1, 7, 100)), timeout=0.2):
-                    partition, offset = message.partition, message.offset
+                    partition = message.partition
+                    offset = message.offset
                     if partition in paused:
                         self.broken(f"partition {partition} is paused, and {offset} comes")
                     if offset != (wanted := next_of[partition]):

@@ -136,7 +136,8 @@ class Subscription(Workload):
 
     def _show(self, message: LeasedMessage) -> None:
         """Check whether a consumer may get this message now."""
-        number, offset = message.payload, message.offset
+        number = message.payload
+        offset = message.offset
         job = self._jobs[number]
         job.shown += 1
         if job.settled:
@@ -189,7 +190,8 @@ class Subscription(Workload):
         subscription = engine.persistent_subscription(TOPIC, "workers")
         await self._all_settled(engine, subscription)
         await asyncio.sleep(max(PAUSES_US) / SECOND)  # paused consumers continue
-        first, coordinator = len(self._jobs), (await subscription.describe()).coordinator
+        first = len(self._jobs)
+        coordinator = (await subscription.describe()).coordinator
         self._is_exact = True
         await self._send_some(engine, CALM_JOBS)
         await self._all_settled(engine, subscription)

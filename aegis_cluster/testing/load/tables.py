@@ -76,7 +76,8 @@ class Tables(Workload):
     async def _tell(self, engine: StreamingEngine) -> None:
         async with engine.producer(transactional_id="table", transaction_timeout="2s") as producer:
             while not self.is_calm:
-                number, aborts = next(self._numbers), self.rng.random() < 0.4
+                number = next(self._numbers)
+                aborts = self.rng.random() < 0.4
                 with suppress(_ChangedItsMindError):
                     async with producer.transaction() as block:
                         for key in (f"account-{number % 2}", f"entry-{number % 20}"):
@@ -93,9 +94,12 @@ class Tables(Workload):
 
     async def _read(self, engine: StreamingEngine, pause_s: float) -> None:
         """Read up to the present end. After a pause, go on with what the log has by then."""
-        began_us, deleted, end = self.now_us, set(self._deleted), self._end
+        began_us = self.now_us
+        deleted = set(self._deleted)
+        end = self._end
         table: dict[object, object] = {}
-        position, pause_at = 0, self.rng.randint(0, end)
+        position = 0
+        pause_at = self.rng.randint(0, end)
         async with engine.subscribe(TOPIC, start=Offset.EARLIEST) as reader:
             while position < end:
                 for message in await reader.poll(5, timeout=0.2):
@@ -103,7 +107,8 @@ class Tables(Workload):
                         self.broken(
                             f"a reader at {position} got {message.offset}: {message.payload}"
                         )
-                    table[message.key], position = message.payload, message.offset + 1
+                    table[message.key] = message.payload
+                    position = message.offset + 1
                 if pause_s and position > pause_at:
                     await asyncio.sleep(pause_s)
                     await reader.seek(0, position)

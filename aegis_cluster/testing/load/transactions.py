@@ -66,7 +66,8 @@ class _Watcher(Client):
 
     async def _watch(self, engine: StreamingEngine) -> None:
         while True:
-            asked_us, stable = self.now_us, self._rng.random() < 0.5
+            asked_us = self.now_us
+            stable = self._rng.random() < 0.5
             with suppress(AegisError):
                 deadline = engine.deadline(1)
                 positions = await positions_of(engine.cluster, GROUP, None, deadline, stable=stable)
@@ -78,7 +79,10 @@ class _Watcher(Client):
 
 
 class TransactionRun:
-    """The transactional clients of a simulation."""
+    """The transactional clients of a simulation.
+
+    client: gives the arguments of a new client.
+    """
 
     def __init__(
         self,
@@ -89,7 +93,6 @@ class TransactionRun:
         network: Network,
         client: Callable[[], dict[str, Any]],
     ) -> None:
-        """client: gives the arguments of a new client."""
         self.load = load
         self.record = TransactionHistory()
         self.orders = History()
@@ -148,7 +151,8 @@ class TransactionRun:
 
     def begin(self) -> None:
         """Start all clients."""
-        load, record = self.load, self.record
+        load = self.load
+        record = self.record
         self._active = True
         record.lists = set(self._partitions(ACCOUNTS))
         record.compacted = set(self._partitions(BALANCES))
@@ -219,7 +223,8 @@ class TransactionRun:
 
     def is_drained(self) -> bool:
         """Whether the group has committed the position after every order."""
-        at, ends = self._watcher.positions, self._watcher.ends
+        at = self._watcher.positions
+        ends = self._watcher.ends
         return (
             settled(self.orders.writes)
             and len(ends) == self.load.inputs

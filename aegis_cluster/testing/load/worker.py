@@ -79,7 +79,8 @@ class OrderHandler(Mover):
     def _appends(
         self, transaction: Transaction, orders: Sequence[ReceivedMessage]
     ) -> Iterator[Append]:
-        results, balances = self.partitions(RESULTS), self.partitions(BALANCES)
+        results = self.partitions(RESULTS)
+        balances = self.partitions(BALANCES)
         for message in orders:
             order: bytes = message.payload
             sides = self.transfer(transaction, order)

@@ -199,7 +199,8 @@ class Workload:
 
     def disturb(self, name: str) -> None:
         """Disturb this process: kill, cancel, pause or replace it."""
-        life, kind = self._lives[name], self.rng.choice(self.troubles)
+        life = self._lives[name]
+        kind = self.rng.choice(self.troubles)
         program = life.program
         if name.startswith(self.leave_requests):
 

@@ -34,7 +34,10 @@ TICKS_MAX: Final = 2_000
 
 @dataclass
 class Driver:
-    """Carries out one call of a sandbox. failures: those that it was allowed to pass."""
+    """Carries out one call of a sandbox.
+
+    failures: those that it was allowed to pass.
+    """
 
     node: InProcessNode
     observer: Observer

@@ -20,8 +20,12 @@ if TYPE_CHECKING:
 
 @dataclass
 class EngineState:
-    """busy: the names of work that is not done. served, polled: the queues that background work
-    consumes, and those that the test itself does. due_ms: the time until the next tick or delay."""
+    """What the background work of an engine has left to do.
+
+    busy: the names of work that is not done.
+    served, polled: the queues that background work consumes, and those that the test itself does.
+    due_ms: the time until the next tick or delay.
+    """
 
     busy: list[str] = field(default_factory=list)
     served: set[tuple[str, str]] = field(default_factory=set)

@@ -21,9 +21,13 @@ if TYPE_CHECKING:
 
 @dataclass
 class NodeState:
-    """ends: those of the partitions with an application's records. public_ends: the same without
-    the topics of processors. queues: whether each one with consumers is idle, by topic and name.
-    due_ms: the time until the next delay ends; 0 while delayed messages are under way."""
+    """What a node has left to do.
+
+    ends: those of the partitions with an application's records.
+    public_ends: the same without the topics of processors.
+    queues: whether each one with consumers is idle, by topic and name.
+    due_ms: the time until the next delay ends; 0 while delayed messages are under way.
+    """
 
     ends: dict[TopicPartition, int] = field(default_factory=dict)
     public_ends: dict[TopicPartition, int] = field(default_factory=dict)
@@ -69,7 +73,9 @@ def skip(shard: Shard, ms: int) -> None:
 
 
 def _is_idle(live: LiveSubscription, state: NodeState) -> bool:
-    dispatcher, queue, topic = live.dispatcher, live.dispatcher.queue, live.state.key.topic
+    dispatcher = live.dispatcher
+    queue = live.dispatcher.queue
+    topic = live.state.key.topic
     # Messages may wait behind a retry with their key.
     is_ready = queue.has_ready if isinstance(queue, KeyQueues) else len(queue)
     if is_ready or dispatcher.held or dispatcher.dead_letters:

@@ -42,14 +42,15 @@ class Sandbox:
     """An empty broker in this process, which `connect()` and `LazyEngine()` find while the block
     runs: `with Sandbox() as aegis:`. The pytest fixture `aegis` is one.
 
-    bootstrap: its address, which is also in `AEGIS_BOOTSTRAP`. engine: a blocking engine for it.
+    bootstrap: its address, which is also in `AEGIS_BOOTSTRAP`.
+    engine: a blocking engine for it.
+    directory: where it keeps its files meanwhile; None: among the temporary files.
     """
 
     bootstrap: str
     engine: sync.StreamingEngine
 
     def __init__(self, *, directory: Path | None = None) -> None:
-        """directory: where it keeps its files meanwhile; None: among the temporary files."""
         self._directory = directory
         self._stack: ExitStack | None = None
 
@@ -71,7 +72,8 @@ class Sandbox:
         return self
 
     def __exit__(self, *raised: Any) -> None:
-        stack, self._stack = self._stack, None
+        stack = self._stack
+        self._stack = None
         if stack is not None:
             stack.__exit__(*raised)
 
@@ -96,6 +98,7 @@ class Sandbox:
 
         parts: further work, as for `Background`, which runs during this call.
         allow_failures: return the errors of jobs and parts, instead of raising the first one.
+
         Raises `RequestTimeout`, which names what is still busy.
         """
         return self.advance(0, *parts, allow_failures=allow_failures, timeout=timeout)
@@ -112,7 +115,7 @@ class Sandbox:
         each due time, and at both ends, for `run_until_idle`, whose arguments it takes.
 
         jump: make one step, as after an outage. `datetime.now()`, timestamps, retention, sessions,
-        locks and leases keep real time.
+            locks and leases keep real time.
         """
         drive = self._prepared(time, jump, allow_failures, timeout)
         for session in self._observer.sessions():

@@ -85,7 +85,8 @@ class _NameChange:
     node: _Node
 
     def touches(self, directory: _Directory) -> bool:
-        old, new = self.old, self.new
+        old = self.old
+        new = self.new
         return (old is not None and old[0] is directory) or (
             new is not None and new[0] is directory
         )
@@ -93,7 +94,8 @@ class _NameChange:
     def store(self) -> None:
         """Apply the change to the stored names, unless an earlier change that it needs was lost."""
         if self.old is not None:
-            names, name = self.old[0].stored, self.old[1]
+            names = self.old[0].stored
+            name = self.old[1]
             if names.get(name) is self.node:
                 del names[name]
             elif self.new is None:
@@ -431,7 +433,8 @@ class SimulatedDisk:
     def sync_dir(self, path: str) -> None:
         directory = self._directory(path)
         self.operate("sync_dir", path)
-        pending, self._pending_names = self._pending_names, []
+        pending = self._pending_names
+        self._pending_names = []
         for change in pending:
             if change.touches(directory):
                 change.store()

@@ -146,7 +146,8 @@ class SimulatedLoop(Loop):
         if planned_us != self._turn_at_us or not self.program.runs:
             return
         self._turn_at_us = NEVER
-        ready, timers = self._ready, self._timers
+        ready = self._ready
+        timers = self._timers
         while timers and (timers[0][0] <= planned_us or timers[0][2].cancelled()):
             handle = heapq.heappop(timers)[2]
             if not handle.cancelled():

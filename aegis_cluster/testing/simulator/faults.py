@@ -285,7 +285,8 @@ class Adversary:
 
     def _block(self) -> None:
         """Drop the connections that a node opens to the others, or those that they open to it."""
-        number, side = self._some_node().number, self._rng.randrange(2)
+        number = self._some_node().number
+        side = self._rng.randrange(2)
         self._network.block([pair for pair in self._between([number]) if pair[side] == number])
         self._scheduler.after(self._rng.choice((800, 2_000, 4_000)) * MS, self._network.mend)
 
@@ -308,7 +309,8 @@ class Adversary:
 
     def _hide(self) -> None:
         """Cut a node from all clients, but not from other nodes, so it continues to lead."""
-        hidden, number = self._network.hidden, self._some_node().number
+        hidden = self._network.hidden
+        number = self._some_node().number
         hidden.add(number)
         pause_us = self._rng.choice((200, 800, 2_000)) * MS
         self._scheduler.after(pause_us, lambda: hidden.discard(number))

@@ -41,7 +41,11 @@ FORMING_US: Final = 5 * SECOND
 
 
 class SimulatedGateway:
-    """One gateway of a node. program: its process, while there is one."""
+    """One gateway of a node.
+
+    program: its process, while there is one.
+    serve: puts the gateway together, and returns its factory of protocols.
+    """
 
     def __init__(
         self,
@@ -50,7 +54,6 @@ class SimulatedGateway:
         arguments: GatewayArguments,
         serve: Callable[[GatewayArguments], Factory],
     ) -> None:
-        """serve: puts the gateway together, and returns its factory of protocols."""
         self.program: Program | None = None
         self.failures: list[str] = []
         """The errors in its processes that nothing has handled."""
@@ -61,7 +64,8 @@ class SimulatedGateway:
         programs.ports.on_demand[arguments.advertised] = self._start
 
     def _start(self) -> None:
-        node, (host, port) = self._node, self._arguments.advertised
+        node = self._node
+        (host, port) = self._arguments.advertised
         if not node.up:
             return
         program = self.program = self._programs.new(host)
@@ -92,8 +96,12 @@ class SimulatedGateway:
         loop.default_exception_handler(context)
 
     def end(self, *, silent: bool = False) -> None:
-        """End the process. silent: clients notice after a second, not at once."""
-        program, self.program = self.program, None
+        """End the process.
+
+        silent: clients notice after a second, not at once.
+        """
+        program = self.program
+        self.program = None
         if program is None:
             return
         self._server.close()
@@ -143,6 +151,7 @@ def _http(given: GatewayArguments) -> Factory:
     from aegis_cluster.http.server import Connection, HttpGateway, session_of
     from aegis_cluster.schemas.examiner import Examiner, in_this_process
 
-    examiner, state = Examiner(in_this_process), ServerState()
+    examiner = Examiner(in_this_process)
+    state = ServerState()
     config = HttpGateway(session_of(given), given, examiner).configured(given.advertised.host)
     return lambda: Connection(config, state, {})

@@ -46,11 +46,13 @@ class Members:
     def wrong(self, partition: Partition) -> Iterator[str]:
         """Sentences about a wrong membership of a replica. All changes that it has applied must be
         noted before."""
-        replica, at = partition.replica, partition.applier.folded
+        replica = partition.replica
+        at = partition.applier.folded
         due = next((step for index, step in reversed(self._steps) if index <= at), None)
         has_all = replica.commit_index >= at  # the state may be ahead of the log
         if due is not None and has_all and replica.membership_at(at) != due:
-            have, want = members_named(replica.membership_at(at)), members_named(due)
+            have = members_named(replica.membership_at(at))
+            want = members_named(due)
             yield f"uses members {have} at index {at}, not by {want}"
         newest, payload = next(reversed(partition.log.memberships), (NO_INDEX, b""))
         if newest > replica.commit_index:

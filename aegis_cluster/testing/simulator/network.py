@@ -259,8 +259,10 @@ class Network:
         return True
 
     def process_ended(self, port: Port, *, silent: bool, notice_us: int) -> None:
-        """End all connections of a process. silent: the others notice after `notice_us`, not at
-        once."""
+        """End all connections of a process.
+
+        silent: the others notice after `notice_us`, not at once.
+        """
         for connection in list(self._connections.values()):
             if connection.source == port:
                 connection.close()
@@ -314,7 +316,8 @@ class Network:
         self._watch_for_storms()
         faults = self.faults
         way = 0 if to_target else 1
-        is_greeting, connection.greeted[way] = not connection.greeted[way], True
+        is_greeting = not connection.greeted[way]
+        connection.greeted[way] = True
         if faults.loss and not is_greeting and self._rng.random() < faults.loss:
             if connection.repeats:
                 return
@@ -376,7 +379,8 @@ class Network:
     def _deliver_left(self, target: Port, before: list[bytes]) -> None:
         """Deliver what ended programs have left for this target, if the request before it has the
         same first field. It often names what both are about, such as a log."""
-        left, self._left = self._left, []
+        left = self._left
+        self._left = []
         for connection, parts in left:
             if connection.target == target and _first_field(parts) == _first_field(before):
                 self._deliver_late(connection, parts)

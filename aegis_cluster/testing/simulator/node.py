@@ -51,14 +51,17 @@ class DiskCopy(NamedTuple):
 
 
 class SimulatedNode(Machine):
-    """A machine with its shard processes, which can be killed, paused and restarted."""
+    """A machine with its shard processes, which can be killed, paused and restarted.
+
+    on_turn: called after each turn of a process.
+    rest: see `Machine`.
+    """
 
     process_kind = SimulatedProcess
 
     def __init__(
         self, *, on_turn: Callable[[Machine, SimulatedProcess], None] | None = None, **rest: Any
     ) -> None:
-        """on_turn: called after each turn of a process. rest: see `Machine`."""
         super().__init__(**rest)
         self.up = False
         self.held_down = False
@@ -115,7 +118,8 @@ class SimulatedNode(Machine):
         """Prepare the directory and start every shard."""
         if self.up or self.held_down or self.is_destroyed:
             return
-        self.up, self.paused = True, False
+        self.up = True
+        self.paused = False
         self.guarded(None, self._prepare)
         for number in range(self.shards):
             if self.up:  # the power may go while another shard recovers
@@ -152,18 +156,25 @@ class SimulatedNode(Machine):
         """Replace the disk by an empty one and return the old one. The node restarts as another
         member."""
         self.kill("its disk was wiped")
-        lost, self.disk = self.disk, new_disk()
+        lost = self.disk
+        self.disk = new_disk()
         self.member = self._next_member()
         self.finalized = versions.FIRST  # until it has joined, and reads the cluster's release
-        self.settled, self.older, self.book = {}, {}, None
+        self.settled = {}
+        self.older = {}
+        self.book = None
         self._may_be_old = self.has_gone_back = False
         return lost
 
     def move_to(self, host: str, join: Sequence[NodeAddress]) -> None:
-        """Restart at another address. join: the addresses of other nodes in its file."""
+        """Restart at another address.
+
+        join: the addresses of other nodes in its file.
+        """
         self.kill(f"it moves to {host}")
         self.network.moved[self.number] = host
-        self.address, self.join = self.address._replace(host=host), tuple(join)
+        self.address = self.address._replace(host=host)
+        self.join = tuple(join)
 
     def _next_member(self) -> Member:
         """The member that an empty directory makes of this node."""
@@ -173,7 +184,8 @@ class SimulatedNode(Machine):
     def give_back(self, disk: SimulatedDisk, member: Member) -> None:
         """Restore a lost disk and the member that it belongs to."""
         self.kill("it gets its old disk back")
-        self.disk, self.member = disk, member
+        self.disk = disk
+        self.member = member
         self.disk.restart()
 
     def copy_disk(self) -> DiskCopy:
@@ -183,20 +195,26 @@ class SimulatedNode(Machine):
     def restore(self, copy: DiskCopy) -> None:
         """Replace the disk by a snapshot, as after a loss of power."""
         self.kill("its disk goes back in time")
-        self.disk, self.member, self.book = copy.disk.copy(), copy.member, copy.book
+        self.disk = copy.disk.copy()
+        self.member = copy.member
+        self.book = copy.book
         self.disk.crash(self.rng)
-        self.has_gone_back, self._may_be_old = copy.has_gone_back, True
-        self.settled, self.older = {}, {}
+        self.has_gone_back = copy.has_gone_back
+        self._may_be_old = True
+        self.settled = {}
+        self.older = {}
 
     def _renew(self) -> None:
         """Become a new member with the same files, as the supervisor has it done."""
-        self.member, self.has_gone_back = self._next_member(), True
+        self.member = self._next_member()
+        self.has_gone_back = True
 
     def reshard(self, shards: int) -> None:
         """Restart with another number of shards."""
         self.kill(f"it is to run {shards} shards")
         self.shards = shards
-        self.settled, self.older = {}, {}
+        self.settled = {}
+        self.older = {}
 
     def kill_shard(self, number: int, why: str = "killed alone") -> None:
         """End one process; it is restarted alone."""
@@ -252,7 +270,8 @@ class SimulatedNode(Machine):
 
     def hang_syncs(self, *, in_loop: bool) -> None:
         """Let no sync return until `end_hang`. Connections stay open, and answer pings."""
-        self.syncs_hang, self.syncs_in_loop = True, in_loop
+        self.syncs_hang = True
+        self.syncs_in_loop = in_loop
 
     def end_hang(self) -> None:
         self.syncs_hang = False
@@ -304,8 +323,11 @@ def new_nodes(
     kind: type[SimulatedNode] = SimulatedNode,
     **rest: Any,
 ) -> list[SimulatedNode]:
-    """Create the nodes of one cluster. new_rng: makes a random generator for each. rest: see
-    `Machine`."""
+    """Create the nodes of one cluster.
+
+    new_rng: makes a random generator for each.
+    rest: see `Machine`.
+    """
     founders = founders_of(count)
     return [
         kind(number=number, founders=founders, rng=new_rng(), **rest)

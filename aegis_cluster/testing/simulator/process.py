@@ -84,7 +84,9 @@ class SimulatedProcess:
         self.boot = 0
         """The number of its start; all starts on one machine have different numbers."""
         self.shard: Shard | None = None
-        self._scheduler, self._network, self._rng = node.scheduler, node.network, node.rng
+        self._scheduler = node.scheduler
+        self._network = node.network
+        self._rng = node.rng
         self._on_turn = on_turn
         self._inbox: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self._turn_planned = False
@@ -112,9 +114,12 @@ class SimulatedProcess:
 
     def start(self, boot: int) -> None:
         """Recover the files and start to serve."""
-        self.up, self.paused_alone = True, False
+        self.up = True
+        self.paused_alone = False
         self.boot = boot
-        self._inbox, self._links, self._reads = [], {}, deque()
+        self._inbox = []
+        self._links = {}
+        self._reads = deque()
         self._syncing = self._checkpointing = self._turn_planned = self._is_stuck = False
         self.node.guarded(self.number, self._open_shard)
         self._plan_tick()
@@ -137,9 +142,14 @@ class SimulatedProcess:
         )
 
     def end(self, *, silent: bool) -> None:
-        """End the process. silent: others notice after a second, not at once."""
+        """End the process.
+
+        silent: others notice after a second, not at once.
+        """
         if self.up:
-            self.up, self.shard, self._store = False, None, None
+            self.up = False
+            self.shard = None
+            self._store = None
             self._network.process_ended(self.port, silent=silent, notice_us=1_000 * MS)
 
     def step_aside(self) -> None:
@@ -206,7 +216,8 @@ class SimulatedProcess:
     def _handle_inbox(self) -> None:
         if self._is_stuck or self._scheduler.now_us < self._stalled_until_us:
             return
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         for call, arguments in inbox:
             call(*arguments)
         now_ms = self.node.now_ms
@@ -313,7 +324,8 @@ class SimulatedProcess:
         a torn tail.
         """
         directory, _, name = path.partition(f"/{PARTITIONS_DIR}/")[2].partition("/")
-        entry, base = entry_from_directory(directory), parse_segment_name(name)
+        entry = entry_from_directory(directory)
+        base = parse_segment_name(name)
         partition = self._running.manager.partitions.get(entry.log_id) if entry else None
         if partition is None or base is None:
             return False

@@ -62,7 +62,10 @@ class Loop(asyncio.AbstractEventLoop):
 
 class Program:
     """A process, created by `World.start` and `World.program`; `SimulatedLoop` adds its event
-    loops."""
+    loops.
+
+    name: also the name of its machine.
+    """
 
     def __init__(
         self,
@@ -74,7 +77,6 @@ class Program:
         network: Network,
         rng: random.Random,
     ) -> None:
-        """name: also the name of its machine."""
         self.number = number
         self.name = name
         self.port = Port(CLIENTS_FROM + number)
@@ -146,14 +148,16 @@ class Program:
             self.is_paused = False
             for loop in self.loops:
                 loop.wake()
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             for call, arguments in waiting:
                 self.scheduler.after(0, self.when_running, call, *arguments)
 
     def close_coroutines(self) -> None:
         """Close all unfinished coroutines at the end of the simulation."""
         self.kill()
-        left, self._left = self._left, []
+        left = self._left
+        self._left = []
         running = python_internals.running_loop()
         for task in left:
             python_internals.abandon(task)
@@ -197,7 +201,8 @@ class Program:
 
     def _work(self, work: Work, done: Done) -> int:
         """Run the work; return its simulated time in microseconds."""
-        result, error = None, None
+        result = None
+        error = None
         self.surroundings.enter(self)
         try:
             result = work()

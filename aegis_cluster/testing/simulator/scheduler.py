@@ -96,7 +96,9 @@ class Scheduler:
             return self._deliver(until_us, done)
 
     def _deliver(self, until_us: int, done: Callable[[], bool] | None) -> bool:
-        heap, add_to_hash, pack = self._heap, self._hash.update, _STAMP.pack
+        heap = self._heap
+        add_to_hash = self._hash.update
+        pack = _STAMP.pack
         while heap and heap[0][0] <= until_us:
             time_us, number, call, arguments = heapq.heappop(heap)
             self.now_us = time_us

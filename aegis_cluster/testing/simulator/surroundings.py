@@ -60,7 +60,10 @@ class Process(Protocol):
 
 
 class Surroundings:
-    """The replacements of one simulation, as a context manager that may be nested."""
+    """The replacements of one simulation, as a context manager that may be nested.
+
+    parts: additional replacements, as (module or class, name, value).
+    """
 
     def __init__(
         self,
@@ -68,7 +71,6 @@ class Surroundings:
         rng: random.Random,
         parts: Sequence[tuple[Any, str, Any]] = (),
     ) -> None:
-        """parts: additional replacements, as (module or class, name, value)."""
         if next(_SIMULATIONS) % COLLECT_EVERY == 0:
             gc.collect()
         self.process: Process | None = None

@@ -169,8 +169,10 @@ class Stream(asyncio.Transport):
 
     def _deliver(self) -> None:
         """Deliver what is due, unless a cut delays it."""
-        scheduler, under_way = self.program.scheduler, self._under_way
-        here, there = self.program.port.machine, self.other.program.port.machine
+        scheduler = self.program.scheduler
+        under_way = self._under_way
+        here = self.program.port.machine
+        there = self.other.program.port.machine
         if self.program.network.is_cut(here, there):
             scheduler.after(RESEND_US, self._deliver)
             return
@@ -247,7 +249,8 @@ class Stream(asyncio.Transport):
 
 async def connect(program: Program, ports: Ports, host: str, port: int, factory: Factory) -> Stream:
     """Dial a server, and wait while a cut is between them. Raises `ConnectionRefusedError`."""
-    network, here = program.network, program.port.machine
+    network = program.network
+    here = program.port.machine
     await asyncio.sleep(2 * network.faults.latency_us / SECOND)
     while True:
         server = ports.at(host, port)
@@ -258,7 +261,8 @@ async def connect(program: Program, ports: Ports, host: str, port: int, factory:
     mine = (program.name, next(ports.free))
     near = Stream(program, {"sockname": mine, "peername": server.address})
     far = Stream(server.program, {"sockname": server.address, "peername": mine})
-    near.other, far.other = far, near
+    near.other = far
+    far.other = near
     server.program.loop.call_soon(far.open, server.factory)
     near.open(factory)
     return near

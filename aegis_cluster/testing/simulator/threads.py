@@ -100,7 +100,8 @@ class _Job:
         self._error: BaseException | None = None
         self._has_ended = False
         self._is_taken_apart = False
-        self._go, self._rest = Semaphore(0), Semaphore(0)
+        self._go = Semaphore(0)
+        self._rest = Semaphore(0)
         """Semaphores that pass control to the job, and back."""
         start_new_thread(self._run, ())  # `Thread.start` is refused in a simulation
 

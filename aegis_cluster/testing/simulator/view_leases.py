@@ -35,11 +35,16 @@ class ViewLeases:
 
     async def ask(self, leases: Leases, action: str, lease: Lease, timeout: float) -> LeaseState:
         """Replaces `Leases.ask`."""
-        cluster, need = leases._cluster, Need(Operation.READ, Kind.GROUP, lease.name)
+        cluster = leases._cluster
+        need = Need(Operation.READ, Kind.GROUP, lease.name)
         await cluster.check_acls([need], cluster.deadline(timeout))
         await asyncio.sleep(random.random() * WAY_S)
-        table, now_ms = self._table, self._scheduler.now_us // MS
-        name, holder, token, ttl_ms = lease.name, lease.holder, lease.token, int(lease.ttl * 1000)
+        table = self._table
+        now_ms = self._scheduler.now_us // MS
+        name = lease.name
+        holder = lease.holder
+        token = lease.token
+        ttl_ms = int(lease.ttl * 1000)
         outcome = table.apply(action, name, holder, token, ttl_ms, now_ms=now_ms, reign=1)
         if random.random() < LOST:
             await asyncio.sleep(timeout)

@@ -107,10 +107,12 @@ class _Log:
 
 
 class ReplicaWatch:
-    """Checks replicas, and adds a sentence to `violations` for each broken guarantee."""
+    """Checks replicas, and adds a sentence to `violations` for each broken guarantee.
+
+    real_ms: a clock that is never wrong.
+    """
 
     def __init__(self, real_ms: Callable[[], int]) -> None:
-        """real_ms: a clock that is never wrong."""
         self.violations: list[str] = []
         self.compacted: set[LogId] = set()
         """The logs whose frames may have lost records; only for lookups."""
@@ -205,8 +207,10 @@ class ReplicaWatch:
 
     def _note_births(self, log_id: LogId, partition: Partition) -> None:
         """Note the creation time of the frames that this leader has created in its last turn."""
-        known, log = self._logs[log_id], partition.replica.log
-        term, index = partition.replica.term, log.last_index
+        known = self._logs[log_id]
+        log = partition.replica.log
+        term = partition.replica.term
+        index = log.last_index
         if known.retention_ms is None:
             return
         while index > known.last and (index, term) not in known.born_ms:
@@ -253,7 +257,8 @@ class ReplicaWatch:
 
     def _check_term(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that only campaigns raise the term; pre-votes do not (Raft thesis §9.6)."""
-        replica, campaigns = partition.replica, self._logs[log_id].campaigns
+        replica = partition.replica
+        campaigns = self._logs[log_id].campaigns
         if replica.term in campaigns or replica.term == 0:
             return
         if replica.vote == replica.me:
@@ -267,10 +272,12 @@ class ReplicaWatch:
     ) -> None:
         """Check that a leader commits entries and changes members only after an entry of its own
         term is committed (Raft §5.4.2, and the bug in single-server changes found in 2015)."""
-        replica, log = partition.replica, partition.replica.log
+        replica = partition.replica
+        log = partition.replica.log
         leadership = (node.member, log_id, replica.term)
         before = self._commits.setdefault(leadership, replica.commit_index)
-        commit, change = replica.commit_index, replica.membership_index
+        commit = replica.commit_index
+        change = replica.membership_index
         own_is_committed = commit >= log.first_index and log.term_at(commit) == replica.term
         if commit > before and not own_is_committed:
             self._violated(log_id, f"node {node.number} committed {commit} of an older term")
@@ -282,7 +289,8 @@ class ReplicaWatch:
         """Check that no log starts later than a leader has decided."""
         if partition.replica.damaged:
             return
-        start, decided = partition.log_start_offset, self._logs[log_id].log_start
+        start = partition.log_start_offset
+        decided = self._logs[log_id].log_start
         if start > decided and not partition.is_internal:
             self._violated(log_id, f"node {node.number} begins at offset {start}, not {decided}")
 
@@ -299,7 +307,8 @@ class ReplicaWatch:
 
     def _check_completeness(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that a leader has every entry that was committed in an earlier term (Raft §5.4)."""
-        known, log = self._logs[log_id], partition.replica.log
+        known = self._logs[log_id]
+        log = partition.replica.log
         last = known.last
         if not last or known.terms[last] >= partition.replica.term:
             return
@@ -352,7 +361,8 @@ class ReplicaWatch:
     def check_tables(self, nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
         """Check that compaction has left the last value of each key on every replica, and no
         other."""
-        known, wrong = self._logs[log_id], []
+        known = self._logs[log_id]
+        wrong = []
         committed = [bytes(known.data)]
         for node in nodes if log_id in self.tables else ():
             partition = node.partition(log_id)

@@ -47,7 +47,10 @@ class Observed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ListTransaction:
-    """A transaction with its appends and reads, in order. name: must be unique; errors name it."""
+    """A transaction with its appends and reads, in order.
+
+    name: must be unique; errors name it.
+    """
 
     name: str
     status: Status
@@ -79,8 +82,10 @@ def find_anomalies(
 
     orders: the final values of each list, if known; otherwise the longest read counts.
     writers_are_ordered: False if the system may let two transactions write to the same lists in
-    different orders, as Kafka's model does. Then ww edges prove nothing, so G0 is not checked, and
-    G1c is a cycle of wr edges. Raises `ValueError` if a value was appended twice.
+        different orders, as Kafka's model does. Then ww edges prove nothing, so G0 is not checked,
+        and G1c is a cycle of wr edges.
+
+    Raises `ValueError` if a value was appended twice.
     """
     return list(_Judge(transactions, orders or {}, writers_are_ordered).judge())
 
@@ -208,8 +213,10 @@ def _merged(first: Graph, other: Graph) -> Graph:
 
 
 def _cycles(graph: Graph, *, through: Graph | None = None) -> Iterator[list[str]]:
-    """Find a short cycle in each strongly connected part. through: only cycles with one of these
-    edges."""
+    """Find a short cycle in each strongly connected part.
+
+    through: only cycles with one of these edges.
+    """
     for part in _strong_parts(graph):
         sources = sorted(part)
         edges = [

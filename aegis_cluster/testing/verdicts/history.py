@@ -45,7 +45,10 @@ class Read:
 
 @dataclass(slots=True, frozen=True)
 class Watermark:
-    """A high watermark. linearizable: it was requested, and did not just come with a fetch."""
+    """A high watermark.
+
+    linearizable: it was requested, and did not just come with a fetch.
+    """
 
     reader: int
     partition: int

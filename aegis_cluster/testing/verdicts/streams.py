@@ -25,9 +25,9 @@ from aegis_cluster.wire.event_frames import ANY, EXISTS, NO_STREAM
 class Append(NamedTuple):
     """One call of a client. Times are from one clock, in any unit.
 
-    expected: a version, or NO_STREAM, EXISTS, ANY. version: of its first event if it was
-    acknowledged, and of the stream's last event if it was refused. Repeated calls with the same ids
-    count as one append.
+    expected: a version, or NO_STREAM, EXISTS, ANY.
+    version: of its first event if it was acknowledged, and of the stream's last event if it was
+        refused. Repeated calls with the same ids count as one append.
     """
 
     ids: tuple[str, ...]
@@ -48,8 +48,10 @@ class Look(NamedTuple):
 
 @dataclass(slots=True)
 class StreamHistory:
-    """What clients did to one stream, and saw of it. final: its events, read after all calls have
-    ended."""
+    """What clients did to one stream, and saw of it.
+
+    final: its events, read after all calls have ended.
+    """
 
     appends: list[Append] = field(default_factory=list)
     looks: list[Look] = field(default_factory=list)
@@ -124,7 +126,8 @@ def not_linearizable(history: StreamHistory) -> Iterator[str]:
         begun[count] = max(begun.get(count, -inf), start)
         seen[count] = min(seen.get(count, inf), end)
     known = {append.ids[0]: append for append in history.appends}
-    moment, count = -inf, 0
+    moment = -inf
+    count = 0
     latest = seen.pop(0, inf)
     while count < len(history.final):
         append = known[history.final[count]]

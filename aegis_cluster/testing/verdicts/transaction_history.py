@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 class Append:
     """One record that a transaction has written, or tried to write.
 
-    offset: -1 if it was not acknowledged. amount: the money that it moves, if any. order: the order
-    that it is the result of, if any.
+    offset: -1 if it was not acknowledged.
+    amount: the money that it moves, if any.
+    order: the order that it is the result of, if any.
     """
 
     partition: TopicPartition
@@ -42,8 +43,10 @@ class Poll(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Transaction:
-    """One transaction of one producer. name: its transactional id; client: the number of its
-    process."""
+    """One transaction of one producer.
+
+    name: its transactional id; client: the number of its process.
+    """
 
     number: int
     name: str
@@ -80,7 +83,7 @@ class Position(NamedTuple):
     commit was acknowledged at `at_us` (`asked_us` is -1 then).
 
     stable: the answer waited for open transactions that may change the offset (KIP-447). Other
-    answers may miss an acknowledged commit whose marker is still on its way.
+        answers may miss an acknowledged commit whose marker is still on its way.
     """
 
     partition: TopicPartition

@@ -30,8 +30,10 @@ class ChangeRules(Request[Changed]):
 
 
 class SetMode(Request[Changed]):
-    """Sets the mode of ACLs. without_keys: enforce the rules at the gateways although native
-    clients have no keys."""
+    """Sets the mode of ACLs.
+
+    without_keys: enforce the rules at the gateways although native clients have no keys.
+    """
 
     api = Api.RULES_MODE
     mode: Mode
@@ -39,9 +41,12 @@ class SetMode(Request[Changed]):
 
 
 class KnownAcls(Message):
-    """The ACLs, or their changes. is_whole: `added` has all rules; else, the two lists are the
-    changes since the version in the request. Both are in pieces. has_keys: this node knows its
-    native clients by their keys."""
+    """The ACLs, or their changes.
+
+    is_whole: `added` has all rules; else, the two lists are the changes since the version in the
+        request. Both are in pieces.
+    has_keys: this node knows its native clients by their keys.
+    """
 
     version: Number
     mode: Mode
@@ -52,7 +57,10 @@ class KnownAcls(Message):
 
 
 class AskAcls(Request[KnownAcls]):
-    """Requests the ACLs. version: that of the sender's copy, if it has one."""
+    """Requests the ACLs.
+
+    version: that of the sender's copy, if it has one.
+    """
 
     api = Api.RULES_LIST
     version: Number | None

@@ -27,8 +27,13 @@ class Kind(StrEnum):
 
 
 class Event(NamedTuple):
-    """An audit event. door: "native", "kafka" or "http". host: the caller's address, if it is
-    known. operation, resource, name: the permission that was needed. detail: never a secret."""
+    """An audit event.
+
+    door: "native", "kafka" or "http".
+    host: the caller's address, if it is known.
+    operation, resource, name: the permission that was needed.
+    detail: never a secret.
+    """
 
     kind: Kind
     user: _Text
@@ -42,8 +47,11 @@ class Event(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """An audit entry. times: how often the event has happened since its last entry. age_ms: since
-    the first."""
+    """An audit entry.
+
+    times: how often the event has happened since its last entry.
+    age_ms: since the first.
+    """
 
     event: Event
     times: Number

@@ -16,7 +16,10 @@ Point = tuple[Number, Number, bytes, Number]
 
 
 class Pinned(Message):
-    """A pin. serial: stays the same for as long as the pin lasts."""
+    """A pin.
+
+    serial: stays the same for as long as the pin lasts.
+    """
 
     serial: Number
 
@@ -49,8 +52,10 @@ class HoldLogs(Request[Nothing]):
 class LogCut(Message):
     """A log as its leader has it at the cut.
 
-    size: its bytes on disk. clean_to, expired_to: below these offsets, aborted transactions may be
-    forgotten, and tombstones removed. doubtful_from: no record below it is aborted or undecided.
+    size: its bytes on disk.
+    clean_to, expired_to: below these offsets, aborted transactions may be forgotten, and tombstones
+        removed.
+    doubtful_from: no record below it is aborted or undecided.
     """
 
     log: Log
@@ -69,8 +74,9 @@ class LogCut(Message):
 class ShardCut(Message):
     """What one shard has at the cut.
 
-    metadata_index, release: of its metadata. all_logs: those of the whole cluster, if it is the
-    controller. terms: of all its intact replicas.
+    metadata_index, release: of its metadata.
+    all_logs: those of the whole cluster, if it is the controller.
+    terms: of all its intact replicas.
     """
 
     member: Member
@@ -107,8 +113,10 @@ class ReadState(Request[StatePiece]):
 
 
 class CutFrames(Message):
-    """Whole frames, in the raw part. trusted_to: up to this index, compaction has used nothing that
-    came after the cut."""
+    """Whole frames, in the raw part.
+
+    trusted_to: up to this index, compaction has used nothing that came after the cut.
+    """
 
     trusted_to: Number
 
@@ -125,7 +133,10 @@ class ReadFrames(Request[CutFrames]):
 
 
 class NoteBackup(Request[Changed]):
-    """Tell the controller of a finished backup. age_ms: of its cut, since clocks may differ."""
+    """Tell the controller of a finished backup.
+
+    age_ms: of its cut, since clocks may differ.
+    """
 
     api = Api.BACKUP_NOTE
     age_ms: Number

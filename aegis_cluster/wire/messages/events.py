@@ -26,8 +26,9 @@ NAMES_MAX = 1_000
 class StreamAppend(Message):
     """An append to one stream. Without ids it is only a condition.
 
-    expected: the stream's version before, or one of the values in `event_frames`. ids: 16 bytes for
-    each event. marks: settings of the stream, if this is its settings stream.
+    expected: the stream's version before, or one of the values in `event_frames`.
+    ids: 16 bytes for each event.
+    marks: settings of the stream, if this is its settings stream.
     """
 
     stream: StreamName
@@ -44,8 +45,9 @@ class StreamAppend(Message):
 class Append(Message):
     """All events for one partition. Their records are one batch, in the order of the streams.
 
-    after: the highest stamp that the writer has seen. ranks: see `Annotation`. reserved: the stamp
-    that this partition has reserved; `after` is then the stamp to use.
+    after: the highest stamp that the writer has seen.
+    ranks: see `Annotation`.
+    reserved: the stamp that this partition has reserved; `after` is then the stamp to use.
     """
 
     log: Log
@@ -59,8 +61,9 @@ class Append(Message):
 class Appended(Message):
     """The result of an `Append`.
 
-    offsets, versions: for each stream, the first offset, and the first and last version. known: all
-    of these events were stored before. stamp: theirs, or a higher one.
+    offsets, versions: for each stream, the first offset, and the first and last version.
+    known: all of these events were stored before.
+    stamp: theirs, or a higher one.
     """
 
     code: Number
@@ -79,7 +82,10 @@ class AppendEvents(Request[Results]):
 
 
 class Span(Message):
-    """Consecutive events of a stream in the log. first: version of the first one."""
+    """Consecutive events of a stream in the log.
+
+    first: version of the first one.
+    """
 
     first: Number
     count: Number
@@ -89,11 +95,15 @@ class Span(Message):
 class StreamRead(Message):
     """Events of a stream. The raw part holds their frames.
 
-    last: newest version, or -1 if there is none. before: older versions are hidden. deleted: 1
-    until the next append, 2 for ever. following: the version where the rest begins. stable: the
-    partition's last stable offset. deleted_before: older versions were deleted with the stream.
+    last: newest version, or -1 if there is none.
+    before: older versions are hidden.
+    deleted: 1 until the next append, 2 for ever.
+    following: the version where the rest begins.
+    stable: the partition's last stable offset.
+    deleted_before: older versions were deleted with the stream.
     time_ms: the leader's time of day; nodes before release 0.4 send none.
-    stamp: the partition's highest. has_settings: whether it may have settings or snapshots.
+    stamp: the partition's highest.
+    has_settings: whether it may have settings or snapshots.
     """
 
     last: Annotated[int, Meta(ge=-1)]
@@ -139,8 +149,10 @@ class PartitionReads(Message):
 
 
 class StreamsRead(Message):
-    """A partition's reply. results: for each read an error, or 0 and the fields of a
-    `StreamRead`."""
+    """A partition's reply.
+
+    results: for each read an error, or 0 and the fields of a `StreamRead`.
+    """
 
     code: Number
     results: list[list[Any]]
@@ -155,7 +167,10 @@ class ReadStreams(Request[Results]):
 
 class PrefixRead(Message):
     """The raw part has the first frames, and `frames` names the others. Together they are all that
-    hold the streams before the offset `end`. is_last: from there on, the log costs less."""
+    hold the streams before the offset `end`.
+
+    is_last: from there on, the log costs less.
+    """
 
     end: Number
     frames: list[Number]
@@ -165,7 +180,8 @@ class PrefixRead(Message):
 class ReadPrefix(Request[PrefixRead]):
     """Read the committed frames with some streams, from an offset on.
 
-    is_name: only the stream of this name. frames: the rest of an earlier reply, whose `end` stays.
+    is_name: only the stream of this name.
+    frames: the rest of an earlier reply, whose `end` stays.
     """
 
     api = Api.EVENT_READ_PREFIX
@@ -179,8 +195,11 @@ class ReadPrefix(Request[PrefixRead]):
 
 
 class StreamsListed(Message):
-    """A page of streams. streams: name, newest version, first visible version. following: `after`
-    for the rest."""
+    """A page of streams.
+
+    streams: name, newest version, first visible version.
+    following: `after` for the rest.
+    """
 
     streams: list[tuple[str, Number, Number]]
     following: str | None
@@ -198,7 +217,10 @@ class ListStreams(Request[StreamsListed]):
 
 
 class Seal(Message):
-    """Seals a partition. stamp: nothing up to it may be appended any more; 0: only ask."""
+    """Seals a partition.
+
+    stamp: nothing up to it may be appended any more; 0: only ask.
+    """
 
     log: Log
     stamp: Number
@@ -220,8 +242,11 @@ class AskStamps(Request[Results]):
 
 
 class Reservation(Message):
-    """Reserves a stamp. after: as in `Append`. hold_ms: how long other appends wait for this one at
-    most."""
+    """Reserves a stamp.
+
+    after: as in `Append`.
+    hold_ms: how long other appends wait for this one at most.
+    """
 
     log: Log
     after: Number

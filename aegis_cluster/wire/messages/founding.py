@@ -16,8 +16,10 @@ _Nodes = Annotated[list[list[Any]], Meta(max_length=NODE_ID_MAX)]
 class Standing(Message):
     """What a node knows about the founding of its cluster.
 
-    cluster_id: empty while it has none. node: the node itself; see `wire.descriptions`.
-    founders: empty if it has joined later. peers: those in its settings, while it has no cluster.
+    cluster_id: empty while it has none.
+    node: the node itself; see `wire.descriptions`.
+    founders: empty if it has joined later.
+    peers: those in its settings, while it has no cluster.
     """
 
     cluster_id: Identifier
@@ -28,7 +30,10 @@ class Standing(Message):
 
 
 class AskStanding(Request[Standing]):
-    """is_roll_call: a founding may follow, so the node forgets what it has asked others before."""
+    """Asks a node whether it has a cluster.
+
+    is_roll_call: a founding may follow, so the node forgets what it has asked others before.
+    """
 
     api = Api.STANDING
     is_roll_call: bool

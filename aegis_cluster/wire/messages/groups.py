@@ -67,8 +67,10 @@ class GroupRequest(ToCoordinator[R]):
 class Assignment(Message):
     """The partitions that a member should read.
 
-    epoch: the member commits with it. version: changes with the assignment. logs: the log of the
-    first partition of each assigned topic; a topic that was deleted and created again has another.
+    epoch: the member commits with it.
+    version: changes with the assignment.
+    logs: the log of the first partition of each assigned topic; a topic that was deleted and
+        created again has another.
     """
 
     epoch: Number
@@ -80,8 +82,10 @@ class Assignment(Message):
 class Beat(GroupRequest[Assignment]):
     """A member's heartbeat, which also joins the group. The reply waits for changes for a while.
 
-    session: chosen by the process when it joins. static: the name outlives the process. version,
-    owned: the version of the assignment that the member follows, and the partitions that it reads.
+    session: chosen by the process when it joins.
+    static: the name outlives the process.
+    version, owned: the version of the assignment that the member follows, and the partitions that
+        it reads.
     unacknowledged: messages received by a member that has never acknowledged one.
     next_log: the topics that the member names have logs below this number.
     """
@@ -122,8 +126,9 @@ class Position(OfPartition):
 class CommitOffsets(GroupRequest[Nothing]):
     """Commit offsets as a member or, with an empty `member`, while the group has no members.
 
-    number: rises with each commit of a session. producer_id, producer_epoch: the offsets are
-    committed together with this producer's transaction.
+    number: rises with each commit of a session.
+    producer_id, producer_epoch: the offsets are committed together with this producer's
+        transaction.
     """
 
     api = Api.GROUP_COMMIT
@@ -140,8 +145,10 @@ class CommitOffsets(GroupRequest[Nothing]):
 class GroupPosition(OfPartition):
     """A group's position in one partition.
 
-    offset: the next one to read, `NO_POSITION` or `FROM_BEGINNING`. time_ms: time of the commit.
-    leader_epoch, note: see `hosted.NotedPosition`. is_pending: a transaction may still change it.
+    offset: the next one to read, `NO_POSITION` or `FROM_BEGINNING`.
+    time_ms: time of the commit.
+    leader_epoch, note: see `hosted.NotedPosition`.
+    is_pending: a transaction may still change it.
     is_reset: it was committed by no member.
     """
 
@@ -175,8 +182,9 @@ class AskOffsets(GroupRequest[GroupPositions]):
 class MemberState(Message):
     """A member of a group.
 
-    ms_left: time until the member is removed if it sends nothing. connected: its connection is
-    open. unacknowledged: see `Beat`.
+    ms_left: time until the member is removed if it sends nothing.
+    connected: its connection is open.
+    unacknowledged: see `Beat`.
     """
 
     name: Text
@@ -206,7 +214,10 @@ class MemberState(Message):
 
 
 class LeftMember(Message):
-    """A member that left the group. unacknowledged: see `Beat`."""
+    """A member that left the group.
+
+    unacknowledged: see `Beat`.
+    """
 
     name: Text
     client: Text
@@ -216,7 +227,8 @@ class LeftMember(Message):
 class GroupState(Message):
     """The state of a group.
 
-    settled: no rebalance is under way. coordinator: number of its node.
+    settled: no rebalance is under way.
+    coordinator: number of its node.
     """
 
     epoch: Number
@@ -247,7 +259,10 @@ class DeleteGroup(GroupRequest[Nothing]):
 
 
 class ListedGroup(Message):
-    """A group. hosted: `hosted.Heading.state`, unless the group has members of its own."""
+    """A group.
+
+    hosted: `hosted.Heading.state`, unless the group has members of its own.
+    """
 
     name: Text
     members: Number
@@ -256,7 +271,10 @@ class ListedGroup(Message):
 
 
 class ListedGroups(Message):
-    """The groups of one coordinator. coordinator: number of its node."""
+    """The groups of one coordinator.
+
+    coordinator: number of its node.
+    """
 
     groups: tuple[ListedGroup, ...]
     coordinator: Number = 0

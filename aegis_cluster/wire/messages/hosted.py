@@ -45,9 +45,10 @@ hundredth."""
 class HostedMember(Message):
     """A member that a gateway coordinates.
 
-    epoch: it commits with this one. timeout_ms: how long it believes that it is a member after its
-    last heartbeat. state: what the next host needs, which the coordinator does not read. The other
-    fields are shown to those who describe the group.
+    epoch: it commits with this one.
+    timeout_ms: how long it believes that it is a member after its last heartbeat.
+    state: what the next host needs, which the coordinator does not read. The other fields are shown
+        to those who describe the group.
     """
 
     name: Text
@@ -80,14 +81,20 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShareSummary(Summary, frozen=True):
-    """A stored share group. topics: those whose subscription of this name belongs to the group."""
+    """A stored share group.
+
+    topics: those whose subscription of this name belongs to the group.
+    """
 
     topics: tuple[str, ...] = ()
 
 
 class Heading(Message):
-    """What a host says about the whole group. settled: no rebalance is under way. state: see
-    `HostedMember`."""
+    """What a host says about the whole group.
+
+    settled: no rebalance is under way.
+    state: see `HostedMember`.
+    """
 
     epoch: Number = 0
     settled: bool = True
@@ -117,8 +124,9 @@ class Change(Message):
 class MembersState(Message):
     """A group's hosted members.
 
-    coordinator: number of its node. exists: whether there is such a group. natives: the number of
-    members that are not hosted.
+    coordinator: number of its node.
+    exists: whether there is such a group.
+    natives: the number of members that are not hosted.
     """
 
     coordinator: Number
@@ -136,7 +144,10 @@ class AskMembers(GroupRequest[MembersState]):
 
 
 class Kept(Message):
-    """What a coordinator has of a group. coordinator: number of its node."""
+    """What a coordinator has of a group.
+
+    coordinator: number of its node.
+    """
 
     coordinator: Number
 
@@ -144,8 +155,9 @@ class Kept(Message):
 class KeepMembers(GroupRequest[Kept]):
     """Change the members and become their host or, without a change, show that the host is alive.
 
-    host: chosen by a gateway each time that it takes up a group. last_host, revision: as the
-    sender knows them. is_packed: the change is the raw part instead; see `Change.packed`.
+    host: chosen by a gateway each time that it takes up a group.
+    last_host, revision: as the sender knows them.
+    is_packed: the change is the raw part instead; see `Change.packed`.
     """
 
     api = Api.MEMBERS_KEEP
@@ -159,7 +171,8 @@ class KeepMembers(GroupRequest[Kept]):
 class NotedPosition(OfPartition):
     """An offset to commit, or `NO_POSITION` to delete one.
 
-    log: see `Position`. leader_epoch, note: the client's own, which it gets back with the offset.
+    log: see `Position`.
+    leader_epoch, note: the client's own, which it gets back with the offset.
     """
 
     log: Log
@@ -172,7 +185,8 @@ class CommitHosted(GroupRequest[Nothing]):
     """Commit offsets for a member; as the host, with an empty `member`; or, with an empty `host`,
     while the group has no members.
 
-    number: rises with each commit of a host. producer_id, producer_epoch: see `CommitOffsets`.
+    number: rises with each commit of a host.
+    producer_id, producer_epoch: see `CommitOffsets`.
     """
 
     api = Api.HOSTED_COMMIT

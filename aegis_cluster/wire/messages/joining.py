@@ -14,8 +14,12 @@ Port = Annotated[int, Meta(ge=1, le=PORT_MAX)]
 
 
 class Added(Message):
-    """The reply to a node that joins. node: the id of the node. is_new: it replaces none. keepers:
-    the number of replicas that the cluster's own logs are to have with it."""
+    """The reply to a node that joins.
+
+    node: the id of the node.
+    is_new: it replaces none.
+    keepers: the number of replicas that the cluster's own logs are to have with it.
+    """
 
     index: Number
     node: Number
@@ -24,8 +28,9 @@ class Added(Message):
 
 
 class AddNode(Request[Added]):
-    """Ask the controller for the id of a node. node: see `wire.descriptions`; with any id.
+    """Ask the controller for the id of a node.
 
+    node: see `wire.descriptions`; with any id.
     replaces: it follows the node of its name, whose data is lost.
     """
 
@@ -44,7 +49,10 @@ class Reached(Message):
 
 
 class Addresses(Message):
-    """The addresses of the nodes. index: that of the sender's metadata."""
+    """The addresses of the nodes.
+
+    index: that of the sender's metadata.
+    """
 
     index: Number
     nodes: list[Reached]

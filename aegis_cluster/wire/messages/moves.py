@@ -40,10 +40,12 @@ class Election(StrEnum):
 
 
 class MoveRow(Message):
-    """A partition that moves, or is to move. origin, target: its nodes, preferred leader first.
+    """A partition that moves, or is to move.
 
-    size: the bytes of one replica. left: the bytes that are still to be copied, for all new
-    replicas together. stuck: why it cannot go on; empty if it can.
+    origin, target: its nodes, preferred leader first.
+    size: the bytes of one replica.
+    left: the bytes that are still to be copied, for all new replicas together.
+    stuck: why it cannot go on; empty if it can.
     """
 
     topic: Text
@@ -61,8 +63,11 @@ class MoveRow(Message):
 
 
 class Planned(Message):
-    """What a change will move. moves: the first of them; `count` and `left` are those of all.
-    notes: what the operator should know."""
+    """What a change will move.
+
+    moves: the first of them; `count` and `left` are those of all.
+    notes: what the operator should know.
+    """
 
     index: Number
     moves: list[MoveRow]
@@ -74,7 +79,8 @@ class Planned(Message):
 class ChangeNode(Request[Planned]):
     """Change the state of the node with this name.
 
-    force: drain it although another node is drained. rate: as in `LimitMoves`; 0 leaves it.
+    force: drain it although another node is drained.
+    rate: as in `LimitMoves`; 0 leaves it.
     """
 
     api = Api.NODE_CHANGE
@@ -99,8 +105,12 @@ class Rebalance(Request[Planned]):
 
 
 class NodeRow(Message):
-    """A node in the list of moves. state: a `NodeState`, or "removed". replicas: those that the
-    metadata places there. waits: what keeps a leaving node in the cluster, apart from moves."""
+    """A node in the list of moves.
+
+    state: a `NodeState`, or "removed".
+    replicas: those that the metadata places there.
+    waits: what keeps a leaving node in the cluster, apart from moves.
+    """
 
     node: NodeId
     name: Text
@@ -114,8 +124,9 @@ class NodeRow(Message):
 class Moves(Message):
     """All that is under way.
 
-    moves: those that run, and those that cannot begin. waiting, waiting_bytes: the planned ones
-    that have not begun. rate: the limit in bytes per second.
+    moves: those that run, and those that cannot begin.
+    waiting, waiting_bytes: the planned ones that have not begun.
+    rate: the limit in bytes per second.
     """
 
     nodes: list[NodeRow]
@@ -127,16 +138,20 @@ class Moves(Message):
 
 
 class AskMoves(Request[Moves]):
-    """Requests the moves. is_brief: no node is asked, so only the partitions and their nodes are
-    known."""
+    """Requests the moves.
+
+    is_brief: no node is asked, so only the partitions and their nodes are known.
+    """
 
     api = Api.MOVES
     is_brief: bool = False
 
 
 class Assignment(Message):
-    """A partition's new nodes. nodes: the preferred leader first; None takes back the partition's
-    running move."""
+    """A partition's new nodes.
+
+    nodes: the preferred leader first; None takes back the partition's running move.
+    """
 
     topic: Text
     partition: Number
@@ -144,15 +159,20 @@ class Assignment(Message):
 
 
 class Reassigned(Message):
-    """The reply to a reassignment. results: for each partition an empty list, or a `Refusal` and
-    its sentence."""
+    """The reply to a reassignment.
+
+    results: for each partition an empty list, or a `Refusal` and its sentence.
+    """
 
     index: Number
     results: list[list[Text]]
 
 
 class Reassign(Request[Reassigned]):
-    """Move partitions to these nodes. may_resize: their number of replicas may change."""
+    """Move partitions to these nodes.
+
+    may_resize: their number of replicas may change.
+    """
 
     api = Api.REASSIGN
     assignments: Annotated[list[Assignment], Meta(max_length=ROWS_MAX)]
@@ -183,8 +203,8 @@ class ElectPreferred(Request[Elected]):
 class Led(Message):
     """What a leader knows of its log.
 
-    voters: its committed voters; empty while members or the leader are about to change. left,
-    stuck: as in `MoveRow`.
+    voters: its committed voters; empty while members or the leader are about to change.
+    left, stuck: as in `MoveRow`.
     """
 
     log: Log
@@ -195,15 +215,22 @@ class Led(Message):
 
 
 class Tie(Message):
-    """Something that still needs a node that leaves or is drained. what: a sentence."""
+    """Something that still needs a node that leaves or is drained.
+
+    what: a sentence.
+    """
 
     node: NodeId
     what: Text
 
 
 class Held(Message):
-    """What a shard holds. index: of the shard's metadata. room: the bytes that its disk can take.
-    led: in lists of `ROWS_MAX`."""
+    """What a shard holds.
+
+    index: of the shard's metadata.
+    room: the bytes that its disk can take.
+    led: in lists of `ROWS_MAX`.
+    """
 
     index: Number
     room: Number
@@ -213,7 +240,10 @@ class Held(Message):
 
 class AskHeld(Request[Held]):
     """The controller asks a shard about those of these logs that it leads, and about the nodes that
-    leave or are drained. logs: None for all."""
+    leave or are drained.
+
+    logs: None for all.
+    """
 
     api = Api.HELD
     logs: Annotated[list[Log], Meta(max_length=ROWS_MAX)] | None

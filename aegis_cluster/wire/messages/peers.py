@@ -11,7 +11,10 @@ from aegis_cluster.wire.protocol import Api
 
 
 class RaftItem(Message):
-    """One Raft message; see `raft.codec`. part: the raw part that holds its frames, or -1."""
+    """One Raft message; see `raft.codec`.
+
+    part: the raw part that holds its frames, or -1.
+    """
 
     log: Log
     part: Annotated[int, Meta(ge=-1)]
@@ -26,7 +29,10 @@ class SendRaft(Request[Nothing]):
 
 
 class RegisterNode(Request[Changed]):
-    """Register a node. node: see `wire.descriptions`."""
+    """Register a node.
+
+    node: see `wire.descriptions`.
+    """
 
     api = Api.REGISTER_NODE
     node: list[Any]
@@ -44,7 +50,10 @@ class TakeProducerIds(Request[ProducerIdBlock]):
 
 
 class CopiedLog(Message):
-    """Committed frames, in the raw part. last: the last committed index."""
+    """Committed frames, in the raw part.
+
+    last: the last committed index.
+    """
 
     last: Number
 
@@ -58,7 +67,10 @@ class CopyLog(Request[CopiedLog]):
 
 
 class SnapshotPiece(Message):
-    """A piece of a snapshot, in the raw part. last_index: last index of the sender's log."""
+    """A piece of a snapshot, in the raw part.
+
+    last_index: last index of the sender's log.
+    """
 
     capture: Annotated[int, Meta(ge=1)]
     is_last: bool
@@ -68,8 +80,8 @@ class SnapshotPiece(Message):
 class CopySnapshot(Request[SnapshotPiece]):
     """Request a piece of a snapshot.
 
-    capture: as in the reply to piece 0; 0 captures the state first. confirm: the sender checks that
-    it is still the leader.
+    capture: as in the reply to piece 0; 0 captures the state first.
+    confirm: the sender checks that it is still the leader.
     """
 
     api = Api.COPY_SNAPSHOT
@@ -80,15 +92,21 @@ class CopySnapshot(Request[SnapshotPiece]):
 
 
 class Compacted(Message):
-    """A replica's compaction. held: the last index that is applied and on disk. clean_to: the end
-    of compacted records."""
+    """A replica's compaction.
+
+    held: the last index that is applied and on disk.
+    clean_to: the end of compacted records.
+    """
 
     held: Number
     clean_to: Number
 
 
 class AskCompacted(Request[Compacted]):
-    """Ask the member with this incarnation how far it is. clean_to: how far its leader is."""
+    """Ask the member with this incarnation how far it is.
+
+    clean_to: how far its leader is.
+    """
 
     api = Api.COMPACTED
     log: Log
@@ -97,9 +115,12 @@ class AskCompacted(Request[Compacted]):
 
 
 class ShardState(Request[Nothing]):
-    """A sign of life from a shard's loop, with the state of its disk. sync_ms: duration of a sync.
-    is_busy: it is overloaded, so its heartbeats may come late. is_lossy: its node's network loses
-    packets."""
+    """A sign of life from a shard's loop, with the state of its disk.
+
+    sync_ms: duration of a sync.
+    is_busy: it is overloaded, so its heartbeats may come late.
+    is_lossy: its node's network loses packets.
+    """
 
     api = Api.DISK_STATE
     full: bool

@@ -44,7 +44,10 @@ class Quota(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A change of a quota. rate: None removes the limit."""
+    """A change of a quota.
+
+    rate: None removes the limit.
+    """
 
     entity: Entity
     direction: Direction
@@ -54,7 +57,8 @@ class Change(NamedTuple):
 class Budget(NamedTuple):
     """A rate and the clients that share it. Each user or client id has its own of a default.
 
-    entity: their own names. source: the entity of the quota.
+    entity: their own names.
+    source: the entity of the quota.
     """
 
     entity: Entity
@@ -103,15 +107,21 @@ class ChangeQuotas(Request[Changed]):
 
 
 class Quotas(Message):
-    """The quotas. index: that of the last change of any quota. quotas: None if the caller has
-    them."""
+    """The quotas.
+
+    index: that of the last change of any quota.
+    quotas: None if the caller has them.
+    """
 
     index: Number
     quotas: Annotated[list[Quota], Meta(max_length=QUOTAS_MAX)] | None
 
 
 class AskQuotas(Request[Quotas]):
-    """Requests the quotas. known: the index of the quotas that the caller has."""
+    """Requests the quotas.
+
+    known: the index of the quotas that the caller has.
+    """
 
     api = Api.QUOTA_LIST
     known: Number | None = None

@@ -33,9 +33,11 @@ from aegis_cluster.wire.protocol import IDENTITY_CHARS_MAX, NUMBER_MAX, Acks, Ap
 class LedTopic(Message):
     """A topic and its leaders.
 
-    topic: see `wire.descriptions`. leaders: node number for each partition, 0 if unknown. terms:
-    the term of each leader; the releases up to 0.1 send none. departing: the numbers of the
-    partitions that move, each with the nodes that it leaves, one of which may still lead it.
+    topic: see `wire.descriptions`.
+    leaders: node number for each partition, 0 if unknown.
+    terms: the term of each leader; the releases up to 0.1 send none.
+    departing: the numbers of the partitions that move, each with the nodes that it leaves, one of
+        which may still lead it.
     """
 
     topic: list[Any]
@@ -57,10 +59,13 @@ class Listed(IntEnum):
 class Metadata(Message):
     """The cluster's nodes and topics.
 
-    controller: number of its node, 0 if unknown. nodes: see `wire.descriptions`. release: the
-    release at which the cluster is finalized. deleted: the changed topics that do not exist now.
-    hidden: those in the request that its sender may not see, whether they exist or not. sight:
-    the index at which the sender may last have lost the sight of a topic. user: the sender.
+    controller: number of its node, 0 if unknown.
+    nodes: see `wire.descriptions`.
+    release: the release at which the cluster is finalized.
+    deleted: the changed topics that do not exist now.
+    hidden: those in the request that its sender may not see, whether they exist or not.
+    sight: the index at which the sender may last have lost the sight of a topic.
+    user: the sender.
     unreadable: the topics in this reply that it may not read.
     """
 
@@ -81,10 +86,11 @@ class Metadata(Message):
 class AskMetadata(Request[Metadata]):
     """Request metadata at least as new as `least_index`.
 
-    topics: None for all. stale_ok: also accept it from a node that has not caught up since it
-    started. since: send all topics that have changed after this index instead, or else all topics.
+    topics: None for all.
+    stale_ok: also accept it from a node that has not caught up since it started.
+    since: send all topics that have changed after this index instead, or else all topics.
     partitions_max: send no topics if the cluster has more partitions. The releases up to 0.2 pass
-    over these two.
+        over these two.
     """
 
     api = Api.METADATA
@@ -96,13 +102,19 @@ class AskMetadata(Request[Metadata]):
 
 
 class Changed(Message):
-    """The reply to a change. index: metadata of this index or later contains it."""
+    """The reply to a change.
+
+    index: metadata of this index or later contains it.
+    """
 
     index: Number
 
 
 class CreateTopic(Request[Changed]):
-    """Create a topic. settings: see `wire.descriptions`."""
+    """Create a topic.
+
+    settings: see `wire.descriptions`.
+    """
 
     api = Api.CREATE_TOPIC
     name: Text
@@ -113,8 +125,12 @@ class CreateTopic(Request[Changed]):
 
 
 class AlterTopic(Request[Changed]):
-    """Change a topic. settings: new values by name. must_keep: its user may not delete records, so
-    the controller refuses it if the topic would keep less than after the changes before it."""
+    """Change a topic.
+
+    settings: new values by name.
+    must_keep: its user may not delete records, so the controller refuses it if the topic would keep
+        less than after the changes before it.
+    """
 
     api = Api.ALTER_TOPIC
     name: Text
@@ -156,7 +172,10 @@ class HaveInternalTopic(Request[Changed]):
 
 
 class Finalized(Message):
-    """The reply to `Finalize`. why: what prevents it; empty if the cluster is finalized."""
+    """The reply to `Finalize`.
+
+    why: what prevents it; empty if the cluster is finalized.
+    """
 
     index: Number
     why: Text
@@ -165,8 +184,8 @@ class Finalized(Message):
 class Finalize(Request[Finalized]):
     """Finalize the cluster at its new release.
 
-    wanted: the feature that needs it; empty if an operator asks. without: names of nodes that need
-    not answer.
+    wanted: the feature that needs it; empty if an operator asks.
+    without: names of nodes that need not answer.
     """
 
     api = Api.FINALIZE
@@ -187,8 +206,10 @@ class InitProducer(Request[FreshProducer]):
 class ReplicaReport(Struct):
     """One replica in a `Status`; a map on the wire.
 
-    group: its log. in_sync, lagging: only a leader knows them; a lagging node comes with the reason
-    and the frames that it lacks. limits: those at which it rejects some writes.
+    group: its log.
+    in_sync, lagging: only a leader knows them; a lagging node comes with the reason and the frames
+        that it lacks.
+    limits: those at which it rejects some writes.
     records_end: the offset after the last record, if only markers or aborted records follow.
     """
 
@@ -218,7 +239,7 @@ class Status(Message):
     """The status of one shard.
 
     hidden: the log and the nodes of each partition whose name the user may not see. A status of
-    some logs has None, as has one of the releases up to 0.3.
+        some logs has None, as has one of the releases up to 0.3.
     """
 
     identity: dict[str, Any]
@@ -229,16 +250,21 @@ class Status(Message):
 
 
 class AskStatus(Request[Status]):
-    """Requests a shard's status. logs: report only on their replicas, and leave out what takes a
-    look at all the others. The releases up to 0.2 pass over this."""
+    """Requests a shard's status.
+
+    logs: report only on their replicas, and leave out what takes a look at all the others. The
+        releases up to 0.2 pass over this.
+    """
 
     api = Api.STATUS
     logs: list[Log] | UnsetType = UNSET
 
 
 class SteppedDown(Message):
-    """The reply to a step-down. left: number of logs that this shard still leads because no other
-    replica could take over."""
+    """The reply to a step-down.
+
+    left: number of logs that this shard still leads because no other replica could take over.
+    """
 
     left: Number
 
@@ -260,15 +286,21 @@ class AskView(Request[View]):
 
 
 class NodeState(Message):
-    """controller: number of its node, 0 if unknown. is_gateway_silent: the node's Kafka gateway has
-    stopped calling."""
+    """The state of a node, as one of its shards reports it.
+
+    controller: number of its node, 0 if unknown.
+    is_gateway_silent: the node's Kafka gateway has stopped calling.
+    """
 
     controller: Number
     is_gateway_silent: bool
 
 
 class AskNodeState(Request[NodeState]):
-    """Asked by a Kafka gateway. asker: its node, for which this is the gateway's sign of life."""
+    """Asked by a Kafka gateway.
+
+    asker: its node, for which this is the gateway's sign of life.
+    """
 
     api = Api.NODE_STATE
     asker: Number
@@ -277,7 +309,8 @@ class AskNodeState(Request[NodeState]):
 class LeaseState(Message):
     """The state of a lease.
 
-    outcome: `granted`, or the reason for the refusal. holder: the holder, for `left_ms` more.
+    outcome: `granted`, or the reason for the refusal.
+    holder: the holder, for `left_ms` more.
     """
 
     outcome: Text
@@ -287,7 +320,10 @@ class LeaseState(Message):
 
 
 class LeaseAction(Request[LeaseState]):
-    """Change a lease. action: `acquire`, `renew` or `release`."""
+    """Change a lease.
+
+    action: `acquire`, `renew` or `release`.
+    """
 
     api = Api.LEASE
     action: Text
@@ -304,7 +340,7 @@ class FoundOffsets(Message):
     """Offsets of one partition.
 
     at_time: offset of the first batch with a message of the requested time or later; None if there
-    is none.
+        is none.
     """
 
     code: Number
@@ -317,8 +353,8 @@ class FoundOffsets(Message):
 class FoundHistory(FoundOffsets):
     """What a checkpoint is compared with. The releases up to 0.3 send only the offsets.
 
-    removed_end: the offset after the last record below the log's start. fingerprint, is_aborted: of
-    the batch before the requested offset, unless it is gone.
+    removed_end: the offset after the last record below the log's start.
+    fingerprint, is_aborted: of the batch before the requested offset, unless it is gone.
     """
 
     removed_end: Number | None = None
@@ -332,8 +368,10 @@ class FoundHistory(FoundOffsets):
 
 
 class ListOffsets(Request[Results]):
-    """Request `FoundOffsets` of partitions that this shard leads (read index). before: request
-    their `FoundHistory` at this offset instead."""
+    """Request `FoundOffsets` of partitions that this shard leads (read index).
+
+    before: request their `FoundHistory` at this offset instead.
+    """
 
     api = Api.LIST_OFFSETS
     logs: list[Log]
@@ -367,8 +405,8 @@ class RestoreBatches(Request[RestoredTo]):
 class KnownProducer(Message):
     """A producer in one partition.
 
-    last_sequence, time_ms: of its last batch, if its epoch has one. open_since: the first offset of
-    its open transaction.
+    last_sequence, time_ms: of its last batch, if its epoch has one.
+    open_since: the first offset of its open transaction.
     """
 
     producer: Number
@@ -396,8 +434,8 @@ class FetchResult(Message):
     """The result for one partition. Its frames are in the raw part of the same position.
 
     aborted: producer, first and last offset of aborted records, which readers of committed records
-    skip. The list is complete up to `aborted_to`; frames from there on have to be fetched again.
-    None: it is complete.
+        skip. The list is complete up to `aborted_to`; frames from there on have to be fetched
+        again. None: it is complete.
     """
 
     code: Number
@@ -409,8 +447,10 @@ class FetchResult(Message):
 
 
 class FetchItem(Message):
-    """A partition to read from this offset on. fingerprint: of the record before it, for a reader
-    that must not pass into another history."""
+    """A partition to read from this offset on.
+
+    fingerprint: of the record before it, for a reader that must not pass into another history.
+    """
 
     log_id: Log
     offset: Annotated[RecordOffset, Meta(ge=0, le=NUMBER_MAX)]
@@ -421,8 +461,10 @@ class FetchItem(Message):
 class InSession(Message):
     """Makes a fetch the next request of a session; see `broker.records.sessions`.
 
-    number: chosen by the reader, for its connection. epoch: counts the session's requests from 0.
-    forgotten: partitions that leave it. bytes_max: of all frames in the reply.
+    number: chosen by the reader, for its connection.
+    epoch: counts the session's requests from 0.
+    forgotten: partitions that leave it.
+    bytes_max: of all frames in the reply.
     """
 
     number: Number
@@ -435,7 +477,8 @@ class Fetched(Results):
     """Results of type `FetchResult`.
 
     logs: in a session, the partition of each result; those with a raw part come first, and have
-    left it. None: the results are those of the request's items. kept: partitions still in it.
+        left it. None: the results are those of the request's items.
+    kept: partitions still in it.
     """
 
     logs: list[Log] | None = None
@@ -444,7 +487,9 @@ class Fetched(Results):
 
 class Fetch(Request[Fetched]):
     """Fetch whole frames from partitions that this shard leads. The reply waits up to `wait_ms` for
-    new ones. items: at least one, except in a session. The releases up to 0.2 ignore `session`.
+    new ones.
+
+    items: at least one, except in a session. The releases up to 0.2 ignore `session`.
     """
 
     api = Api.FETCH
@@ -472,8 +517,8 @@ class Batch(Message):
 class Line(Message):
     """The place of a write among those of one connection to a gateway.
 
-    write: its number, from 1 on. ahead: for each batch, the write whose batch has to be appended
-    before it; 0: none.
+    write: its number, from 1 on.
+    ahead: for each batch, the write whose batch has to be appended before it; 0: none.
     """
 
     connection: Number
@@ -485,8 +530,9 @@ class Produce(Request[Results]):
     """Append batches. The results are `Produced`.
 
     any_sequence: a producer that a partition does not know may begin with any sequence number, as
-    in Kafka. joins: each batch of a transaction adds its partition to that (KIP-890). line: keeps
-    the order of batches without sequence numbers.
+        in Kafka.
+    joins: each batch of a transaction adds its partition to that (KIP-890).
+    line: keeps the order of batches without sequence numbers.
     """
 
     api = Api.PRODUCE
@@ -499,8 +545,10 @@ class Produce(Request[Results]):
 
 
 class Produced(Message):
-    """The offset and append time of a batch. is_repeat: it was stored before; only a producer that
-    has chosen its own id is told so."""
+    """The offset and append time of a batch.
+
+    is_repeat: it was stored before; only a producer that has chosen its own id is told so.
+    """
 
     code: Number
     offset: Number
@@ -514,8 +562,9 @@ class Produced(Message):
 class FeedPosition(Message):
     """The position of a feed in one partition.
 
-    major, minor: the source's own position, compared in order. mark: data that the source needs to
-    continue from there. may_have_lost: False if it has moved under the present leader.
+    major, minor: the source's own position, compared in order.
+    mark: data that the source needs to continue from there.
+    may_have_lost: False if it has moved under the present leader.
     """
 
     epoch: Number

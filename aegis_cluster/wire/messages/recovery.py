@@ -17,11 +17,13 @@ TERM_MAX: Final = 2**31 - 2**20
 class Surveyed(OfPartition):
     """One replica.
 
-    is_led: it leads, or hears a leader. is_intact: it has all that it has acknowledged, and its log
-    can go on. time_ms: of the newest frame that it knows to be committed. is_incomplete: it has
-    moved away or was being copied, so it is not intact, but the log can begin again in its place.
-    is_outdated: its disk has gone back in time, and it is no member again yet. is_contradicted: a
-    leader lacks what it has committed, so it takes no part.
+    is_led: it leads, or hears a leader.
+    is_intact: it has all that it has acknowledged, and its log can go on.
+    time_ms: of the newest frame that it knows to be committed.
+    is_incomplete: it has moved away or was being copied, so it is not intact, but the log can begin
+        again in its place.
+    is_outdated: its disk has gone back in time, and it is no member again yet.
+    is_contradicted: a leader lacks what it has committed, so it takes no part.
     """
 
     log: Log
@@ -40,11 +42,13 @@ class Surveyed(OfPartition):
 
 
 class Survey(Message):
-    """What a shard has. node: see `wire.descriptions`. is_ready: its metadata is fresh, and it has
-    opened the replicas that this names.
+    """What a shard has.
 
+    node: see `wire.descriptions`.
+    is_ready: its metadata is fresh, and it has opened the replicas that this names.
     table: the slices of its metadata, with the commands that are not known to be committed; as
-    MessagePack. positions: for logs, the highest offset that a group or subscription has reached.
+        MessagePack.
+    positions: for logs, the highest offset that a group or subscription has reached.
     """
 
     node: list[Any]
@@ -74,7 +78,8 @@ class Choice(Message):
 class NewStart(Message):
     """`__cluster` is to go on from the table of the shard that is asked, in this term.
 
-    index: of that table, as it was surveyed. followers: the others that have a replica.
+    index: of that table, as it was surveyed.
+    followers: the others that have a replica.
     """
 
     term: Annotated[Term, Meta(ge=1, le=TERM_MAX)]

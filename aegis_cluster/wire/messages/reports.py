@@ -33,7 +33,10 @@ SILENT: Final = "silent"
 
 
 class Subject(NamedTuple):
-    """A consumer, however many processes run it. topic: empty for a group or a processor."""
+    """A consumer, however many processes run it.
+
+    topic: empty for a group or a processor.
+    """
 
     kind: Token
     topic: TopicName
@@ -53,11 +56,15 @@ class Report(Message):
     """What one process says.
 
     state: `running`; `starting`; `standby` for another process; `waiting` because of `trouble`; or
-    one of `ENDED`. source, sinks: databases, without passwords. offsets: partitions of its topic
-    with the next offset to read, if it stores them outside the cluster; None: not known yet.
-    identity: that of the topic. is_partial: it reads only these partitions. lag_ms: how far a
-    connector is behind its database. due_ms: a schedule's next tick. patience_ms: how long it may
-    work without a commit.
+        one of `ENDED`.
+    source, sinks: databases, without passwords.
+    offsets: partitions of its topic with the next offset to read, if it stores them outside the
+        cluster; None: not known yet.
+    identity: that of the topic.
+    is_partial: it reads only these partitions.
+    lag_ms: how far a connector is behind its database.
+    due_ms: a schedule's next tick.
+    patience_ms: how long it may work without a commit.
     """
 
     state: Token = "running"
@@ -77,7 +84,11 @@ class Report(Message):
 
 
 class Fault(Message):
-    """An error. type: the name of its class. is_fatal: it has ended the work of its process."""
+    """An error.
+
+    type: the name of its class.
+    is_fatal: it has ended the work of its process.
+    """
 
     type: Token
     text: Sentence
@@ -114,7 +125,7 @@ class Reported(Message):
 
     report: that of the process that is worst off, or the last one; its state may also be `SILENT`.
     silent_ms, still_ms, fault_ms: the times since that report, since its offsets last changed, and
-    since the fault.
+        since the fault.
     """
 
     subject: Subject
@@ -128,7 +139,10 @@ class Reported(Message):
 
 
 class Reports(Message):
-    """A page of consumers. last: where the next page continues; None if there is none."""
+    """A page of consumers.
+
+    last: where the next page continues; None if there is none.
+    """
 
     rows: tuple[Reported, ...]
     last: Number | None

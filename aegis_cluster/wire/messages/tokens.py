@@ -46,7 +46,10 @@ class Tokens(Message):
 
 
 class AskTokens(Request[Tokens]):
-    """Request the token with this id, if it exists. id: None for all."""
+    """Request the token with this id, if it exists.
+
+    id: None for all.
+    """
 
     api = Api.TOKEN_LIST
     id: TokenId | None

@@ -77,8 +77,9 @@ class BeginProducer(TransactionRequest[Begun]):
     """Take over a transactional id. An open transaction of an earlier producer is aborted.
 
     known: the identity of a producer that continues after it lost track of its last transaction.
-    Raises `ProducerFenced` if another producer has taken over the id since.
     keeps_epoch: the producer has the same identity in all its transactions, as Kafka's do.
+
+    Raises `ProducerFenced` if another producer has taken over the id since.
     """
 
     api = Api.TRANSACTION_INIT
@@ -114,8 +115,8 @@ class JoinTransaction(IdentifiedRequest[Nothing]):
 class EndResult(Message):
     """The outcome of a transaction.
 
-    reason: why it was aborted. next_producer, next_epoch: the identity for the next transaction;
-    the epoch may be `REPLACED`.
+    reason: why it was aborted.
+    next_producer, next_epoch: the identity for the next transaction; the epoch may be `REPLACED`.
     """
 
     committed: bool
@@ -158,8 +159,10 @@ class AbortTransaction(IdentifiedRequest[Nothing]):
 
 
 class Verified(Message):
-    """A verified transaction. serial: of the open transaction; 0 unless its producer keeps its
-    epoch."""
+    """A verified transaction.
+
+    serial: of the open transaction; 0 unless its producer keeps its epoch.
+    """
 
     serial: Serial = 0
 
@@ -176,7 +179,10 @@ class VerifyTransaction(IdentifiedRequest[Verified]):
 
 
 class Fate(Message):
-    """What a coordinator knows of a transaction. is_pending: it will send a marker for it."""
+    """What a coordinator knows of a transaction.
+
+    is_pending: it will send a marker for it.
+    """
 
     identity: Identity
     is_pending: bool = False
@@ -198,8 +204,10 @@ class AskFates(ListRequest[Fates]):
 
 
 class Owner(Message):
-    """The owner of a producer id. transactional_id: empty if none in this partition has the
-    producer."""
+    """The owner of a producer id.
+
+    transactional_id: empty if none in this partition has the producer.
+    """
 
     transactional_id: TransactionalId
 
@@ -213,13 +221,19 @@ class AskOwner(ListRequest[Owner]):
 
 
 class PartInTransaction(OfPartition):
-    """A partition in a transaction. ended: the coordinator knows that its marker was written."""
+    """A partition in a transaction.
+
+    ended: the coordinator knows that its marker was written.
+    """
 
     ended: bool
 
 
 class PastTransaction(Begun):
-    """A transaction that has ended. time_ms: time of the decision."""
+    """A transaction that has ended.
+
+    time_ms: time of the decision.
+    """
 
     committed: bool
     reason: Text
@@ -229,9 +243,10 @@ class PastTransaction(Begun):
 class TransactionState(Begun):
     """The state of a transactional id.
 
-    age_ms: time since the open transaction began. past: the latest transactions, newest at the end.
-    coordinator: number of its node. serial: of the latest transaction, 0 before the first; None
-    unless the producer keeps its epoch.
+    age_ms: time since the open transaction began.
+    past: the latest transactions, newest at the end.
+    coordinator: number of its node.
+    serial: of the latest transaction, 0 before the first; None unless the producer keeps its epoch.
     """
 
     phase_number: Number
@@ -256,9 +271,10 @@ class DescribeTransaction(TransactionRequest[TransactionState]):
 class ListedTransaction(Message):
     """A transactional id in a list.
 
-    age_ms: time since the open transaction began. parts: number of its partitions. committed: the
-    outcome of the producer's last transaction; None if it has had none. Release 0.1 sends neither
-    that nor the producer id.
+    age_ms: time since the open transaction began.
+    parts: number of its partitions.
+    committed: the outcome of the producer's last transaction; None if it has had none. Release 0.1
+        sends neither that nor the producer id.
     """
 
     name: Text

@@ -49,7 +49,10 @@ def user_to_fields(user: User) -> list[Any]:
 
 
 class SetUser(Request[Changed]):
-    """Add a user. replace: accept that it exists, and change its credentials."""
+    """Add a user.
+
+    replace: accept that it exists, and change its credentials.
+    """
 
     api = Api.USER_SET
     user: User
@@ -66,15 +69,21 @@ class Users(Message):
 
 
 class AskUsers(Request[Users]):
-    """Request those of these users that exist. names: None for all."""
+    """Request those of these users that exist.
+
+    names: None for all.
+    """
 
     api = Api.USER_LIST
     names: Annotated[list[UserName], Meta(max_length=USERS_MAX)] | None
 
 
 class Key(Message):
-    """A client key in a node's files. state: "active", "revoked", or "gateway" for one that
-    bypasses ACLs. warning: why it may be there by mistake."""
+    """A client key in a node's files.
+
+    state: "active", "revoked", or "gateway" for one that bypasses ACLs.
+    warning: why it may be there by mistake.
+    """
 
     user: str
     public: str
@@ -88,7 +97,10 @@ class Keys(Message):
 
 
 class AskKeys(Request[Keys]):
-    """Request the client keys of the node that answers. user: None for all."""
+    """Request the client keys of the node that answers.
+
+    user: None for all.
+    """
 
     api = Api.KEY_LIST
     user: Text | None

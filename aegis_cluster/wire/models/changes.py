@@ -61,7 +61,8 @@ class _Comparison:
             yield from min(problems, key=len, default=())
 
     def _member(self, reader: Schema, writer: Schema, path: str) -> Iterator[str]:
-        mine, theirs = _format(reader), _format(writer)
+        mine = _format(reader)
+        theirs = _format(writer)
         is_narrower = self._is_annotated and mine is not None and "enum" not in writer
         if mine != theirs and (is_narrower or mine in _OF_BYTES or theirs in _OF_BYTES):
             yield f"{path}: {theirs or 'text'} would be read as {mine or 'text'}."
@@ -77,7 +78,9 @@ class _Comparison:
 
 
 def _members(schema: Any, root: Schema) -> list[Schema]:
-    found, waiting, seen = [], [schema], set()
+    found = []
+    waiting = [schema]
+    seen = set()
     for part in waiting:
         if isinstance(part, dict) and id(part) not in seen:
             seen.add(id(part))
@@ -134,7 +137,8 @@ def _new_rivals(
     """The names of other classes that have begun to take the written one."""
     if "properties" not in written:
         return []
-    now, before = _titles(takers), _titles(_takers(theirs, written))
+    now = _titles(takers)
+    before = _titles(_takers(theirs, written))
     is_gone = written.get("title") not in _titles(mine)
     if is_gone:  # it may have a new name
         return now if len(now) > len(before) else [own for own in now if own in _titles(theirs)]
@@ -147,7 +151,8 @@ def _titles(schemas: list[Schema]) -> list[Any]:
 
 def _follows(name: str, limits: dict[str, str], before: dict[str, str], form: str | None) -> bool:
     """Whether a limit holds for all values that had the earlier limits."""
-    limit, parse = limits[name], _PARSERS.get(form, str)
+    limit = limits[name]
+    parse = _PARSERS.get(form, str)
     with suppress(KeyError, ValueError, TypeError, ArithmeticError):
         if name == "max_digits":
             return int(limit) >= int(before[name]) and _whole_digits(limits) >= _whole_digits(
@@ -158,8 +163,10 @@ def _follows(name: str, limits: dict[str, str], before: dict[str, str], form: st
         if name == "multiple_of":
             return not parse(before[name]) % parse(limit)
         if name in ("gt", "ge", "lt", "le"):
-            strict, loose = name[0] + "t", name[0] + "e"
-            old, new = parse(before.get(strict) or before[loose]), parse(limit)
+            strict = name[0] + "t"
+            loose = name[0] + "e"
+            old = parse(before.get(strict) or before[loose])
+            new = parse(limit)
             if old == new:
                 return strict in before or name == loose
             return bool(old > new if name[0] == "g" else old < new)

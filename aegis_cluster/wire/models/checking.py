@@ -38,8 +38,10 @@ COLLECTIONS: Final = (dict, list, tuple, deque)
 
 
 class Difference(NamedTuple):
-    """A changed value. way: each model or collection around the value, from the outside, with the
-    key in it."""
+    """A changed value.
+
+    way: each model or collection around the value, from the outside, with the key in it.
+    """
 
     value: Any
     again: Any
@@ -72,7 +74,8 @@ def differences(value: Any, again: Any) -> list[Difference]:
         is_alike = isinstance(value, type(again)) or isinstance(again, kind)
     else:
         return [] if _is_equal(value, again) else [Difference(value, again)]
-    items, others = items_of(value), items_of(again)
+    items = items_of(value)
+    others = items_of(again)
     if not is_alike or items.keys() != others.keys():
         return [Difference(value, again)]
     found = []
@@ -122,7 +125,12 @@ def _own_reader(kind: Any) -> Reader | None:
 
 
 def check_model(model: Any, data: bytes, name: str) -> None:
-    """Check that a model is read back equal. data: its JSON. Raises `UnsupportedPayload`."""
+    """Check that a model is read back equal.
+
+    data: its JSON.
+
+    Raises `UnsupportedPayload`.
+    """
     read = _own_reader(model.__class__)
     if read is None:
         return
@@ -140,7 +148,8 @@ def check_model(model: Any, data: bytes, name: str) -> None:
 
 
 def _is_expected(difference: Difference, name: str) -> bool:
-    fields, value = difference.fields(), difference.value
+    fields = difference.fields()
+    value = difference.value
     if any(field.is_excluded for _, field in fields):
         return True
     if fields and has_variables(fields[0][1].kind):  # only the reader knows its type

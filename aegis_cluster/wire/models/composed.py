@@ -130,7 +130,8 @@ class _Readers:
         return self._named[kind]
 
     def _composed(self, kind: Any) -> Reader:
-        origin, arguments = class_of(kind), arguments_of(kind)
+        origin = class_of(kind)
+        arguments = arguments_of(kind)
         if (inner := unwrapped(kind)) is not kind:
             return self.of(inner)
         if origin is Literal:
@@ -184,7 +185,8 @@ def _dict_reader(keys: Any, read_item: Reader) -> Reader:
 
 
 def _model_reader(kind: Any, reader_for: Callable[[Any], Reader]) -> Reader:
-    origin, fields = class_of(kind), [*declared_fields(kind).values()]
+    origin = class_of(kind)
+    fields = [*declared_fields(kind).values()]
     if dataclasses.is_dataclass(origin):  # raises for an `InitVar` without a default
         inspect.signature(class_of(kind)).bind(
             **{own.name: None for own in fields if own.is_argument}
@@ -235,12 +237,16 @@ class UnionReader:
         self._has_fields = [any(map(has_fields, all_parts(kind))) for kind in members.kinds]
 
     def __call__(self, data: Any, name: str | None = None) -> Any:
-        """name: of the class that has written it, if that is known."""
+        """Read data as the member of the union that fits it.
+
+        name: of the class that has written it, if that is known.
+        """
         if name is not None and len(named := self._members.named(name)) == 1:
             return self._readers[named[0]](data)
         value = _VALUE(data)
         if type(value) is dict and NAME_KEY in value and HAS_NAMES.get():
-            name, entries = value.pop(NAME_KEY), _ENTRIES(data)
+            name = value.pop(NAME_KEY)
+            entries = _ENTRIES(data)
             data = msgspec.json.encode({key: entries[key] for key in value})
         misfits: list[Mismatch] = []
         for rank in self._members.ranks(value, name):

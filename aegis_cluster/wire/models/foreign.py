@@ -36,8 +36,11 @@ class Branch(dict[str, Any]):
 
 
 class Prepared:
-    """A decoded value that can be encoded for a reader. has_nan: it has such floats, as text.
-    has_names: it names members of unions."""
+    """A decoded value that can be encoded for a reader.
+
+    has_nan: it has such floats, as text.
+    has_names: it names members of unions.
+    """
 
     def __init__(self, value: Any, kind: Any, *, omits_none: bool) -> None:
         self._omits_none = omits_none
@@ -50,7 +53,8 @@ class Prepared:
             return str(value)
         if type(value) not in (dict, list, Branch):
             return value
-        union, name = members(kind), None
+        union = members(kind)
+        name = None
         if type(value) is Branch:
             value, name = dict(value), value.name.rpartition(".")[2]
         kind = union.likeliest(value, name)
@@ -115,7 +119,8 @@ def as_written(result: Any, written: Any, kind: Any) -> Any:
     """What a reader has made, with the writer's own values where the type leaves open what a text
     is. It changes `result`."""
     if type(result) is type(written) and type(result) in (list, dict):
-        kind, own = members(kind).likeliest(written), dict(places_of(written))
+        kind = members(kind).likeliest(written)
+        own = dict(places_of(written))
         for place, item in places_of(result):
             result[place] = as_written(item, own.get(place), kind_at(kind, place))
     elif type(result) is not type(written) and (type(written) is str or type_of(written)):

@@ -35,8 +35,11 @@ MAPS: Final = (dict, abc.Mapping, abc.MutableMapping)
 
 
 class Field(NamedTuple):
-    """A model's field. key: its name in JSON. is_always_written: a writer of this class never
-    leaves it out."""
+    """A model's field.
+
+    key: its name in JSON.
+    is_always_written: a writer of this class never leaves it out.
+    """
 
     name: str
     key: str
@@ -119,7 +122,8 @@ def _fields(kind: Any) -> abc.Iterator[Field]:
     if is_pydantic(kind):
         for name, info in kind.__pydantic_fields__.items():
             is_always = not (info.exclude or getattr(info, "exclude_if", None))
-            key, is_required = info.serialization_alias or name, info.is_required()
+            key = info.serialization_alias or name
+            is_required = info.is_required()
             yield Field(
                 name, key, info.annotation, is_required, True, is_always, bool(info.exclude)
             )
@@ -131,7 +135,8 @@ def _fields(kind: Any) -> abc.Iterator[Field]:
     elif is_model(kind):
         hints = _hints(kind)
         for field in dataclasses.fields(kind):
-            name, has_no_default = field.name, field.default is field.default_factory
+            name = field.name
+            has_no_default = field.default is field.default_factory
             is_always = field.default is not msgspec.UNSET
             yield Field(
                 name, name, hints[name], field.init and has_no_default, field.init, is_always

@@ -11,8 +11,10 @@ _MISSING: Final = re.compile(r"Object missing required field `(.*)`")
 
 
 class Mismatch(Exception):
-    """JSON does not fit a type. path: where in the value, such as ".lines[0].price"; empty for the
-    whole."""
+    """JSON does not fit a type.
+
+    path: where in the value, such as ".lines[0].price"; empty for the whole.
+    """
 
     def __init__(self, reason: str, path: str = "") -> None:
         super().__init__(reason, path)

@@ -27,8 +27,10 @@ _KNOWN: Final[dict[str, Model]] = {}
 class Rest(NamedTuple):
     """What a model has beside its JSON.
 
-    path: the keys that lead to it. attributes: those that are no fields, and fields of a generic
-    type. private: Pydantic's private attributes. unset: the fields that Pydantic was not given.
+    path: the keys that lead to it.
+    attributes: those that are no fields, and fields of a generic type.
+    private: Pydantic's private attributes.
+    unset: the fields that Pydantic was not given.
     """
 
     path: list[Any]
@@ -64,7 +66,8 @@ def encode_named(value: Any) -> tuple[bytes, list[Rest]]:
 def _rests(value: Any, again: Any, path: list[Any], generic: dict[str, Any]) -> Iterator[Rest]:
     items = items_of(value)
     if is_model(type(value)):
-        attributes, private = _attributes(value, items), _private(value)
+        attributes = _attributes(value, items)
+        private = _private(value)
         attributes = (attributes and _changed(attributes, vars(again))) | generic
         private = private and _changed(private, _private(again))
         unset = _given(again) - _given(value)
@@ -168,7 +171,8 @@ def _class_named(name: str) -> type[Any]:
 
 
 def _classes() -> Iterator[type[Any]]:
-    waiting, seen = [object], set()
+    waiting = [object]
+    seen = set()
     for base in waiting:
         for kind in type.__subclasses__(base):
             if id(kind) not in seen:

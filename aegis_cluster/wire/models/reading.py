@@ -52,7 +52,8 @@ class Model:
         self.name = name_of(kind)
         try:
             self._read = reader_of(kind)
-            parts, self._members = all_parts(kind), members(kind).kinds
+            parts = all_parts(kind)
+            self._members = members(kind).kinds
         except Exception as error:
             hint = (
                 "Give a dataclass, a msgspec struct or a model of Pydantic 2, or a list or union."
@@ -101,7 +102,11 @@ class Model:
 
     def convert(self, payload: Any, *, omits_none: bool = False) -> Any:
         """The same for a payload that is decoded already, which may have a `Branch` for any dict.
-        omits_none: its format has no null. Also raises `UnsupportedPayload`."""
+
+        omits_none: its format has no null.
+
+        Also raises `UnsupportedPayload`.
+        """
         prepared = Prepared(payload, self.kind, omits_none=omits_none)
         model = self._with_nan if prepared.has_nan else self
         token = HAS_NAMES.set(prepared.has_names)
@@ -118,7 +123,8 @@ class Model:
             class_of(own) for union in self._unions if union.is_choice for own in union.kinds
         ]
         for written, read, _ in differences(payload, again) if choices else ():
-            had, has = type(written), type(read)
+            had = type(written)
+            has = type(read)
             if is_model(had) and is_model(has) and has in choices and had.__name__ != has.__name__:
                 raise CorruptRecord(
                     f"the payload does not fit {self.name}: {had.__name__} would be read as"

@@ -86,7 +86,8 @@ class _Schemas:
             return self._adopted(with_pydantic.schema_of(kind))
         if kind in (datetime, time):  # msgspec names the format only if a zone is required
             return self._adopted(msgspec.json.schema(Annotated[kind, msgspec.Meta(tz=True)]))
-        origin, arguments = class_of(kind), arguments_of(kind)
+        origin = class_of(kind)
+        arguments = arguments_of(kind)
         is_ours = has_parts(kind) and (is_model(origin) or not has_fields(kind))
         if not is_ours and is_for_msgspec(kind):
             return _of_time(kind) | self._adopted(msgspec.json.schema(kind))
@@ -122,7 +123,8 @@ class _Schemas:
         return reference
 
     def _model(self, kind: Any, origin: Any) -> Schema:
-        name, fields = self._reserved(origin.__name__), declared_fields(kind).values()
+        name = self._reserved(origin.__name__)
+        fields = declared_fields(kind).values()
         reference = self._references[kind] = {"$ref": _DEFINED + name}
         properties = {field.key: self.of(field.kind) for field in fields}
         config = getattr(origin, "__struct_config__", None)
@@ -161,7 +163,10 @@ def _of_keys(kind: Any) -> Schema:
 
 
 def _comparable(schema: Any, names: dict[str, str]) -> Any:
-    """names: the new names of definitions."""
+    """Return a schema in a form in which it can be compared with another.
+
+    names: the new names of definitions.
+    """
     if isinstance(schema, list):
         return [_comparable(part, names) for part in schema]
     if not isinstance(schema, dict):

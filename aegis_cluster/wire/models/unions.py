@@ -33,8 +33,12 @@ HAS_NAMES: Final = ContextVar("the JSON names its members", default=False)
 
 
 class Shape(NamedTuple):
-    """The JSON that a union's member takes. known: the keys that a class reads; None: any. written:
-    those that it always writes. tags: the values that some keys may have."""
+    """The JSON that a union's member takes.
+
+    known: the keys that a class reads; None: any.
+    written: those that it always writes.
+    tags: the values that some keys may have.
+    """
 
     known: frozenset[str] | None
     written: frozenset[str]
@@ -53,7 +57,8 @@ def literal_json(value: Any) -> Any:
 
 @lru_cache(1024)
 def shape_of(kind: Any) -> Shape:
-    fields, origin = declared_fields(kind), class_of(kind)
+    fields = declared_fields(kind)
+    origin = class_of(kind)
     tags = {
         key: list(map(literal_json, get_args(bare(field.kind))))
         for key, field in fields.items()

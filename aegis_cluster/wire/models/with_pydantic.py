@@ -185,7 +185,8 @@ def _as_read(value: Any, kind: Any) -> Any:
 
 
 def _moved(value: dict[str, Any], kind: Any) -> dict[str, Any]:
-    fields, paths = declared_fields(kind), paths_read(kind)
+    fields = declared_fields(kind)
+    paths = paths_read(kind)
     read = {path[0] for own in paths.values() for path in own}
     is_input = any(key in read and key not in fields for key in value)  # not written by this class
     moving = [key for key in value if key in fields and not (is_input and key in read)]

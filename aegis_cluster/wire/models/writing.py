@@ -43,8 +43,10 @@ _WRITE: Final = msgspec.json.Encoder(enc_hook=_replacement).encode
 
 
 def encode_model(model: Any, name: str) -> bytes:
-    """Encode a model. Raises `UnsupportedPayload`, which names the field. name: the model's name in
-    errors."""
+    """Encode a model. Raises `UnsupportedPayload`, which names the field.
+
+    name: the model's name in errors.
+    """
     by_pydantic = is_pydantic(type(model))
     try:
         data = with_pydantic.written(model) if by_pydantic else _WRITE(model)
@@ -77,7 +79,10 @@ def _refuse_replaced_by_pydantic(model: Any, data: bytes, name: str) -> None:
 
 
 def _refuse_no_number(value: Any, name: str, data: bytes = b"") -> None:
-    """data: the JSON, in which Pydantic may have been told to write such numbers as text."""
+    """Raise for a NaN or an infinity in a model.
+
+    data: the JSON, in which Pydantic may have been told to write such numbers as text.
+    """
     if not _may_have_no_number(value) or b'"NaN"' in data or b'Infinity"' in data:
         return
     for path in _paths(value, name, _is_no_number):
@@ -128,7 +133,8 @@ def items_of(value: Any) -> Mapping[Any, Any]:
 
 def _paths(value: Any, name: str, is_wanted: Callable[[Any], bool]) -> Iterator[str]:
     """The paths of wanted values, such as "payload.lines[0].price"."""
-    waiting, seen = deque([(value, name, 0)]), set[int]()
+    waiting = deque([(value, name, 0)])
+    seen = set[int]()
     while waiting:
         item, path, depth = waiting.popleft()
         if is_wanted(item):
