@@ -159,7 +159,6 @@ def parts(rows: Rows) -> dict[str, str]:
         (f"`{o['scenario']}`: {o['title']}", o["median"], o["unit"]) for o in own["figures"]
     ]
     limits = [(one["title"], one["value"], one["unit"]) for one in own["limits"]]
-    headlines = [line for line in main if line["Goals"].startswith("≥")]
     return {
         "run": _runs(rows, ROWS),
         "ratios": _table(main, "Goals"),
@@ -175,7 +174,6 @@ def parts(rows: Rows) -> dict[str, str]:
         "limits": _listed(("limit", "figure", "unit"), limits),
         "own_runs": _runs(rows, (name for name in rows if name not in ROWS)),
         "figures": _medians(rows, PANELS, (side for side in BROKERS if side != NATS)),
-        "headlines": _table(headlines, "Row", "Peer's median", "Goals"),
     }
 
 

@@ -99,6 +99,7 @@ nav:
       - SECURITY.md
       - docs/internals/architecture.md
       - docs/internals/development.md
+      - docs/internals/simulations.md
       - Design:
           - docs/internals/design/README.md
           - docs/internals/design/addresses.md

@@ -563,6 +563,7 @@ class PersistentSubscription(Generic[ModelT]):
 
     @property
     def calls(self) -> SubscriptionCalls:
+        """Sends the requests. It is for this package, and may change with any release."""
         return SubscriptionCalls(self._session.cluster, self.topic, self.name)
 
     async def describe(self, *, timeout: Timeout = None) -> SubscriptionDescription:
