@@ -79,6 +79,9 @@ if TYPE_CHECKING:
         SubscriptionListing as SubscriptionListing,
     )
     from aegis_cluster.client.subscriptions.replay import DeadLetter as DeadLetter
+    from aegis_cluster.client.tasks.status import TaskAttempt as TaskAttempt
+    from aegis_cluster.client.tasks.status import TaskStatus as TaskStatus
+    from aegis_cluster.client.tasks.task import Task as Task
     from aegis_cluster.client.topic_description import TopicDescription as TopicDescription
     from aegis_cluster.client.topics import TopicConfig as TopicConfig
     from aegis_cluster.engine import Channel as Channel
@@ -97,6 +100,11 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import ProducerFenced as ProducerFenced
     from aegis_cluster.errors import Refused as Refused
     from aegis_cluster.errors import RequestTimeout as RequestTimeout
+    from aegis_cluster.errors import ResultTimeout as ResultTimeout
+    from aegis_cluster.errors import TaskCancelled as TaskCancelled
+    from aegis_cluster.errors import TaskExpired as TaskExpired
+    from aegis_cluster.errors import TaskFailed as TaskFailed
+    from aegis_cluster.errors import TaskNotFound as TaskNotFound
     from aegis_cluster.errors import TopicExists as TopicExists
     from aegis_cluster.errors import TopicNotFound as TopicNotFound
     from aegis_cluster.errors import TransactionAborted as TransactionAborted
@@ -131,12 +139,15 @@ _names, _find = lazy_imports(
         "client.subscriptions.persistent": "LeasedMessage ParkedMessage PersistentConfig"
         " PersistentSubscription Strategy SubscriptionDescription SubscriptionListing",
         "client.subscriptions.replay": "DeadLetter",
+        "client.tasks.status": "TaskAttempt TaskStatus",
+        "client.tasks.task": "Task",
         "client.topic_description": "TopicDescription",
         "client.topics": "TopicConfig",
         "engine": "Channel EngineStats StreamingEngine",
         "errors": "AegisError ConfigError Forbidden GroupNotFound IncompatibleSchema"
         " LockLost MessageTooLarge Misuse"
         " OutcomeUnknown PartlyPublished ProducerFenced Refused RequestTimeout"
+        " ResultTimeout TaskCancelled TaskExpired TaskFailed TaskNotFound"
         " TopicExists TopicNotFound TransactionAborted Unauthorized Unavailable"
         " UnsupportedPayload",
         "ids": "TopicPartition",

@@ -212,6 +212,14 @@ class RequestTimeout(Refused):
     retriable = True
 
 
+class ResultTimeout(RequestTimeout, TimeoutError):
+    """A task has not finished within the timeout. It goes on."""
+
+
+class TaskNotFound(Refused):
+    """No task has this ID."""
+
+
 class InvalidBatch(Refused):
     """A record batch does not follow the format, or has a field that clients may not set."""
 
@@ -309,6 +317,32 @@ class ProcessingFailed(AegisError):
     `details` has the step, topic, partition and offset; `__cause__` is the original exception. The
     record is not processed: a restart begins with it again.
     """
+
+
+class TaskFailed(AegisError):
+    """A task was given up. The properties describe its last attempt."""
+
+    @property
+    def error(self) -> str:
+        """The error in one line, such as "KeyError: 'price'"."""
+        return str(self.details.get("error", ""))
+
+    @property
+    def traceback(self) -> str:
+        return str(self.details.get("traceback", ""))
+
+    @property
+    def error_class(self) -> str:
+        """The path of the exception's class; "" if there was none, as after a crash."""
+        return str(self.details.get("error_class", ""))
+
+
+class TaskCancelled(AegisError):
+    """A task has no result, because it was cancelled."""
+
+
+class TaskExpired(AegisError):
+    """A task was not begun before its expiry, or its result is no longer kept."""
 
 
 class QueryFailed(AegisError):

@@ -156,6 +156,29 @@ SUBSCRIPTION_REASON_CHARS_MAX: Final = 500
 SUBSCRIPTION_TRACE_CHARS_MAX: Final = 8_000
 SUBSCRIPTION_TRACES_MAX: Final = 10_000
 """Tracebacks that wait for their dead letters. Further letters have the error alone."""
+SUBSCRIPTION_LANES_MAX = 100_000
+"""The keys whose waiting messages a queue with tasks or limits knows, once for each priority."""
+SUBSCRIPTION_BACKLOG_BYTES_MAX = 16 * MIB
+"""The index of those messages, which mostly has two bytes for each."""
+SUBSCRIPTION_STARTS_MAX: Final = 500_000
+"""The starts within its period that a rate limit for keys remembers. Further messages wait."""
+
+# Tasks
+TASK_VALUE_BYTES_MAX: Final = 4_000_000
+"""A result, or a task that goes through its coordinator, whose frame has it twice."""
+TASK_PROGRESS_BYTES_MAX: Final = 256 * KIB
+TASKS_AT_ONCE_MAX: Final = 1_000
+"""The tasks that one request names."""
+TASK_RESULT_MS_DEFAULT: Final = 24 * 3_600_000
+TASK_KEPT_MS_MAX: Final = LATER_DELAY_MS_MAX
+TASK_UNFILED_BYTES_MAX: Final = 32 * MIB
+"""Results of one topic that wait in memory for their way to disk. Above it, no task begins."""
+TASK_UNIQUE_NAMES_MAX: Final = 200_000
+"""The unique names of one topic that have an unfinished task."""
+TASK_CANCELLED_RUNS_MAX: Final = 100_000
+"""The ranges of cancelled tasks that are remembered of one partition."""
+TASKS_WATCHED_MAX: Final = 500_000
+"""The tasks of one topic for which clients wait."""
 
 # Received bytes that ZeroMQ may hold before the program takes them
 READ_AHEAD_BYTES_MAX: Final = 128 * MIB

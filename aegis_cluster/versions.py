@@ -505,6 +505,11 @@ POLL_REPLIES: Final = Addition(
     "the last poll of each consumer that has got messages",
     5,
 )
+TASKS: Final = Addition(
+    "`__subscriptions`, `__later+`, their snapshots and requests; a header of messages",
+    "tasks with their states and results; the limits of queues, and their recent starts",
+    5,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 from numbers import Real
-from typing import Final, TypeAlias, TypeGuard
+from typing import Final, NamedTuple, TypeAlias, TypeGuard
 
 Seconds: TypeAlias = "float | str | timedelta"
 """A duration: 30, "30s", or a `timedelta`."""
@@ -27,6 +27,7 @@ Size: TypeAlias = "int | str"
 SIZE_ALLOWED: Final = 'a size such as "512KB", "1MB" or "2GB" (1 KB = 1024 bytes)'
 DURATION_ALLOWED: Final = 'a duration such as "5ms", "30s", "10m", "12h" or "7d"'
 SECONDS_ALLOWED: Final = f"{DURATION_ALLOWED}, or a number of seconds"
+RATE_ALLOWED: Final = 'a rate such as "5/s", "100/m" or "3/10s", with a period from 1s to 31d'
 
 _SIZE_UNITS: Final = {"": 1, "b": 1} | {
     spelling: 1024**power
@@ -48,6 +49,7 @@ _NUMBER: Final = r"(\d{1,15})(?:\.(\d{1,6}))?"
 _SIZE: Final = re.compile(rf"\s*{_NUMBER}\s*([a-zA-Z]*)\s*")
 _DURATION_PART: Final = re.compile(rf"\s*{_NUMBER}\s*([a-zA-Z]+)\s*")
 _MONTHS_OR_MINUTES: Final = re.compile(r"\s*([\d.]{1,15})\s*M\s*")
+_RATE: Final = re.compile(r"\s*([0-9]{1,9})\s*/\s*(\S.{0,30})")
 _QUANTITY_MAX: Final = 2**62
 
 
@@ -122,6 +124,26 @@ def _checked(amount: int | None, value: object, allowed: str) -> int:
     if amount is None or amount > _QUANTITY_MAX:
         raise ValueError(f"{shown(value)} is not {allowed}, in whole units")
     return amount
+
+
+class Rate(NamedTuple):
+    """A number of events in a period."""
+
+    count: int  # type: ignore[assignment] # hides tuple.count
+    period_ms: int
+
+    @classmethod
+    def of(cls, value: object) -> Rate:
+        """Read "100/m" or "3/10s". Raises ValueError for anything else."""
+        match = _RATE.fullmatch(value) if isinstance(value, str) else None
+        if match is not None:
+            period_ms = parse_duration(match[2] if match[2][0].isdigit() else f"1{match[2]}")
+            if int(match[1]) and 1_000 <= period_ms <= 31 * 86_400_000:
+                return cls(int(match[1]), period_ms)
+        raise ValueError(f"{shown(value)} is not {RATE_ALLOWED}")
+
+    def __str__(self) -> str:
+        return f"{self.count}/{re.sub(r'^1(?=[a-z]$)', '', duration_text(self.period_ms))}"
 
 
 def size_text(size: int) -> str:

@@ -79,6 +79,7 @@ from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
 from aegis_cluster.broker.transactions.admission import Admission
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionFold
@@ -248,6 +249,7 @@ class Shard:
         self.offsets = Offsets(env)
         self.subscriptions = SubscriptionRequests(env)
         self.later = DelayRequests(env, clock, self.subscriptions)
+        self.tasks = TaskRequests(env, self.subscriptions, self.later.shelves)
         Produce(env, clients, self.admission.admit, self.elections, self.later.take)
         admin.register(env)
         restoring.register(env, clients)

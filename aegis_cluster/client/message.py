@@ -32,6 +32,7 @@ from aegis_cluster.basics.payload_types import PayloadT
 from aegis_cluster.client import tracing
 from aegis_cluster.errors import Corruption, Misuse
 from aegis_cluster.wire.payload import (
+    TASK_HEADER,
     decode_key,
     decode_keys,
     decode_payload,
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
 M = TypeVar("M", bound="Message")
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-RESERVED_HEADERS: Final = ("aegis", "aegis-key", "aegis-types")
+RESERVED_HEADERS: Final = ("aegis", "aegis-key", "aegis-types", TASK_HEADER)
 NO_HEADERS: Final[Mapping[str, str | bytes]] = MappingProxyType({})
 """Stands for the headers of a message without any, until the program asks for them."""
 _TOGETHER_MIN: Final = 4

@@ -154,6 +154,8 @@ class Session:
         """The `Isolation` that all workers share, once one has run."""
         self.append_queues: dict[str, Any] = {}
         """By topic, the queue that all `EventStore` objects of this engine share."""
+        self.ledgers: dict[str, Any] = {}
+        """By topic, the `LedgerCalls` that all its tasks share."""
         self._cluster: ClusterClient | None = None
         self.connect: Callable[[], ClusterClient] | None = None
         self._background: BackgroundThread | None = None
@@ -258,7 +260,10 @@ class Session:
         background, self._background = self._background, None
         cluster, self._cluster, self._reporter = self._cluster, None, None
         self.append_queues.clear()
+        ledgers, self.ledgers = self.ledgers, {}
         try:
+            for ledger in () if self.home and self.home.is_closed else ledgers.values():
+                await ledger.close()
             if background is not None:
                 await background.close()
         finally:

@@ -1,4 +1,4 @@
-"""The calls of an open engine: topics, publishing, transactions, groups, queues and reading."""
+"""The calls of an open engine: topics, publishing, tasks, transactions, groups, queues, reading."""
 
 from __future__ import annotations
 
@@ -53,6 +53,9 @@ if TYPE_CHECKING:
         PersistentSubscription,
         SubscriptionListing,
     )
+    from aegis_cluster.client.tasks.options import TaskOptions
+    from aegis_cluster.client.tasks.status import TaskState, TaskStatus
+    from aegis_cluster.client.tasks.task import Task
     from aegis_cluster.client.topic_description import TopicDescription
     from aegis_cluster.client.topics import TopicChanges, TopicOptions
     from aegis_cluster.config import StreamingConfig
@@ -83,6 +86,7 @@ class EngineCalls:
     session: Session
     _publisher: Producer | None = None
     _delayed_publisher: Producer | None = None
+    _task_publisher: Producer | None = None
 
     @property
     def request_timeout(self) -> float:
@@ -397,6 +401,113 @@ class EngineCalls:
         if self._delayed_publisher is None:
             self._delayed_publisher = self.producer(acks="quorum")._for_engine()
         return self._delayed_publisher
+
+    # ---- tasks
+
+    async def enqueue(
+        self,
+        topic: str,
+        message: Any = None,
+        *,
+        key: Key = None,
+        headers: Mapping[str, str | bytes] | None = None,
+        unique: str | None = None,
+        id: str | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        timeout: Timeout = None,
+        **options: Unpack[TaskOptions],
+    ) -> Task:
+        """Publish a task, and return its handle: `task = await engine.enqueue("reports", {"month":
+        5})`. A `Worker` of the topic runs it, and `await task.result()` returns its result.
+
+        message, key, headers, delay, at: as in `publish`.
+        unique: while a task with this name waits, return that one instead. Tasks with the same name
+        never run at the same time.
+        id: the task's ID is `TOPIC:` and this. If that is known already, nothing is stored.
+        priority: `"high"`, `"normal"` or `"low"`.
+        expires: a duration from now or a `datetime`, after which no attempt begins.
+        max_deliveries, time_limit, retry_delay: replace those of the worker for this task.
+
+        Raises the errors of `publish`, `ConfigError`, and `UnsupportedVersion` before `finalize`.
+        """
+        from aegis_cluster.client.tasks.enqueueing import Naming, enqueue
+
+        topic, deadline = arguments.name(topic), self.deadline(timeout)
+        naming = Naming.of(id, unique, delay, at)
+        producer = self._task_producer()
+        sending = enqueue(
+            self.session, producer, topic, [(message, key)], headers, naming, options, deadline
+        )
+        if tracing.tracer is None:
+            return (await sending)[0]
+        with tracing.tracer.sending(topic):
+            return (await sending)[0]
+
+    async def enqueue_many(
+        self,
+        topic: str,
+        messages: Iterable[Any],
+        keys: Iterable[Key] | None = None,
+        *,
+        timeout: Timeout = None,
+        **options: Unpack[TaskOptions],
+    ) -> list[Task]:
+        """Publish many tasks with the same options, and return their handles in order.
+
+        keys: one key for each of them.
+
+        Raises the errors of `enqueue`, and `PartlyPublished` if only some are stored.
+        """
+        from aegis_cluster.client.tasks.enqueueing import enqueue, paired
+
+        topic, deadline, tasks = (
+            arguments.name(topic),
+            self.deadline(timeout),
+            paired(messages, keys),
+        )
+        sending = enqueue(
+            self.session, self._task_producer(), topic, tasks, None, None, options, deadline
+        )
+        if tracing.tracer is None:
+            return await sending
+        with tracing.tracer.sending(topic):
+            return await sending
+
+    def task(self, id: str) -> Task:
+        """The handle of a task that any process has enqueued. This sends no request."""
+        from aegis_cluster.client.tasks.task import Task
+
+        return Task(self.session, id)
+
+    async def list_tasks(
+        self,
+        topic: str,
+        state: TaskState | None = None,
+        limit: int = 100,
+        *,
+        before: str | None = None,
+        timeout: Timeout = None,
+    ) -> list[TaskStatus]:
+        """The tasks of a topic: the delayed ones by their time, and then the others, newest first.
+
+        state: only those with this one. A rare final state may take a search of the whole topic.
+        before: the last ID of the previous page.
+
+        Raises `TopicNotFound`, `RequestTimeout`.
+        """
+        from aegis_cluster.client.tasks.listing import list_tasks
+
+        topic, limit = arguments.name(topic), arguments.whole(limit, "limit", least=1)
+        return await list_tasks(self.session, topic, state, limit, before, self.deadline(timeout))
+
+    def _task_producer(self) -> Producer:
+        """A task's ID is its position, so it must be stored once, and by a majority."""
+        if self._task_publisher is None:
+            from aegis_cluster.client.tasks.enqueueing import BATCH_SIZE
+
+            self._task_publisher = self.producer(acks="quorum", batch_size=BATCH_SIZE)._for_engine()
+        return self._task_publisher
 
     # ---- delayed messages
 

@@ -76,6 +76,9 @@ class Channel(Generic[PayloadT]):
 
     publish = _on_topic(EngineCalls.publish)
     publish_many = _on_topic(EngineCalls.publish_many)
+    enqueue = _on_topic(EngineCalls.enqueue)
+    enqueue_many = _on_topic(EngineCalls.enqueue_many)
+    list_tasks = _on_topic(EngineCalls.list_tasks)
     list_waiting = _on_topic(EngineCalls.list_waiting)
     find = _on_topic(EngineCalls.find)
     to_arrow = _on_topic(EngineCalls.to_arrow)

@@ -131,7 +131,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         """A new engine with the same arguments, for a forked process."""
         twin: Self = copy.copy(self)
         twin.session = Session(self.settings, self.request_timeout)
-        twin._node = twin._publisher = twin._delayed_publisher = None
+        twin._node = twin._publisher = twin._delayed_publisher = twin._task_publisher = None
         return twin
 
     def __repr__(self) -> str:
@@ -391,8 +391,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         left = until - asyncio.get_running_loop().time()
         if leaving_s(kind) is not None:
             left = 0.0
-        own = (self._publisher, self._delayed_publisher)
-        self._publisher = self._delayed_publisher = None
+        own = (self._publisher, self._delayed_publisher, self._task_publisher)
+        self._publisher = self._delayed_publisher = self._task_publisher = None
         await _each(
             # Callers of `publish` still wait for their receipts.
             producer.close(timeout=min(left, LEAVE_S))

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.scheduler import Scheduler as Scheduler
     from aegis_cluster.sync.subscribers import ConsumerGroup as ConsumerGroup
     from aegis_cluster.sync.subscribers import Subscriber as Subscriber
+    from aegis_cluster.sync.tasks import Task as Task
 
 __all__, _find = lazy_imports(
     __name__,
@@ -64,6 +65,7 @@ __all__, _find = lazy_imports(
         "queues": "LeasedMessage PersistentSubscription",
         "subscribers": "ConsumerGroup Subscriber",
         "processors": "Running StreamProcessor",
+        "tasks": "Task",
         "scheduler": "Scheduler",
     },
 )

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.producers import Producer
     from aegis_cluster.sync.queues import PersistentSubscription
     from aegis_cluster.sync.subscribers import ConsumerGroup, Subscriber
+    from aegis_cluster.sync.tasks import Task
 
 P = ParamSpec("P")
 
@@ -89,6 +90,12 @@ def _queue(portal: Portal, inner: Any) -> PersistentSubscription:
     return PersistentSubscription(portal, inner)
 
 
+def _task(portal: Portal, inner: Any) -> Task:
+    from aegis_cluster.sync.tasks import Task
+
+    return Task(portal, inner)
+
+
 def _lease(portal: Portal, inner: Any) -> Lease:
     from aegis_cluster.sync.leases import Lease
 
@@ -105,6 +112,9 @@ class Channel(Blocking[engine.Channel], Generic[PayloadT]):
     """See `aegis_cluster.Channel`."""
 
     publish = returning(_receipt, engine.Channel.publish)
+    enqueue = returning(_task, engine.Channel.enqueue)
+    enqueue_many = returning_list(_task, engine.Channel.enqueue_many)
+    list_tasks = blocking(engine.Channel.list_tasks)
     list_waiting = blocking(engine.Channel.list_waiting)
     publish_many = blocking(engine.Channel.publish_many)
     find = returning_list(_as_it_is, engine.Channel.find)
@@ -214,6 +224,10 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     publish = returning(_receipt, engine.StreamingEngine.publish)
     publish_many = blocking(engine.StreamingEngine.publish_many)
     publish_to_many = returning_list(_receipt, engine.StreamingEngine.publish_to_many)
+    enqueue = returning(_task, engine.StreamingEngine.enqueue)
+    enqueue_many = returning_list(_task, engine.StreamingEngine.enqueue_many)
+    task = returning_fork_safe(_task, engine.StreamingEngine.task)
+    list_tasks = blocking(engine.StreamingEngine.list_tasks)
     cancel = blocking(engine.StreamingEngine.cancel)
     count_waiting = blocking(engine.StreamingEngine.count_waiting)
     list_waiting = blocking(engine.StreamingEngine.list_waiting)

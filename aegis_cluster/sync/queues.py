@@ -67,6 +67,14 @@ class LeasedMessage(Settled, persistent.LeasedMessage[PayloadT]):  # type: ignor
         self._portal = portal
         self._inner = inner
 
+    def ack(self, *, result: object = None, timeout: Timeout = None) -> None:  # type: ignore[override]
+        """See `aegis_cluster.LeasedMessage.ack`."""
+        self._portal.run(self._inner.ack(result=result, timeout=timeout))
+
+    def progress(self, value: object, *, timeout: Timeout = None) -> None:  # type: ignore[override]
+        """See `aegis_cluster.LeasedMessage.progress`."""
+        self._portal.run(self._inner.progress(value, timeout=timeout))
+
 
 class PersistentSubscription(Entered[persistent.PersistentSubscription], Generic[ModelT]):
     """See `aegis_cluster.PersistentSubscription`; a step of the iterator blocks until there is a

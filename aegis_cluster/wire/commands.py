@@ -39,6 +39,10 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
         """Whether it deletes state, and so is accepted on a full disk."""
         return False
 
+    def stored_fields(self) -> tuple[Any, ...]:
+        fields = astuple(self)
+        return fields[:-1] if self.omits_empty_end and not fields[-1] else fields
+
     @property
     def version(self) -> int:
         """The version of its log's format that a program has to know to read it."""
@@ -64,9 +68,7 @@ class CommandCodec:
         )
 
     def encode(self, command: Command) -> bytes:
-        fields = astuple(command)
-        if command.omits_empty_end and not fields[-1]:
-            fields = fields[:-1]
+        fields = command.stored_fields()
         return self._encode((command.version, command.__struct_config__.tag, *fields))
 
     def decode(self, value: bytes) -> Any:

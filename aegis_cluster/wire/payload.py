@@ -45,7 +45,9 @@ KEY_HEADER: Final = "aegis-key"
 TYPES_HEADER: Final = "aegis-types"
 """Holds a `Declaration`. It counts only before `PAYLOAD_HEADER`: behind it, a client of an earlier
 release has copied it from another message."""
-RESERVED_HEADERS: Final = frozenset({PAYLOAD_HEADER, KEY_HEADER, TYPES_HEADER})
+TASK_HEADER: Final = "aegis-task-terms"
+"""See `task_header`."""
+RESERVED_HEADERS: Final = frozenset({PAYLOAD_HEADER, KEY_HEADER, TYPES_HEADER, TASK_HEADER})
 """Header names that users may not use."""
 
 INTEGER_BITS_MAX: Final = 1_024

@@ -184,6 +184,18 @@ class Api(IntEnum):
     SUBSCRIPTION_REPLAY_LETTERS = 93
     # 84 is not used; an unreleased version had it.
 
+    TASK_USE = 150
+    TASK_BIND = 151
+    TASK_ENQUEUE = 152
+    TASK_DESCRIBE = 153
+    TASK_END = 154
+    TASK_WATCH = 155
+    TASK_PROGRESS = 156
+    TASK_PASS = 157
+    TASK_FILE = 158
+    TASK_FIND = 159
+    TASK_VALUES = 160
+
 
 class Acks(IntEnum):
     """When a batch is acknowledged. Numbers keep their meaning for ever."""

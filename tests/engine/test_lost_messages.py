@@ -377,7 +377,7 @@ def test_the_limit_of_unsettled_messages_is_named(run, monkeypatch, caplog):
 
 
 def test_the_limit_of_looking_ahead_is_named(run, monkeypatch, caplog):
-    monkeypatch.setattr(live, "SUBSCRIPTION_READY_MAX", 3)
+    monkeypatch.setattr("aegis_cluster.broker.subscriptions.dispatcher.SUBSCRIPTION_READY_MAX", 3)
 
     async def work(engine):
         await engine.create_topic("jobs")

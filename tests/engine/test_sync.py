@@ -41,10 +41,12 @@ TWINS = [
     "Channel",
     "ConsumerGroup",
     "PersistentSubscription",
+    "Task",
 ]
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
 FOR_OTHER_ROOMS = {"calls", "cluster", "deadline", "is_embedded", "is_exclusive"}
-"""Event stores, connectors and processors need these attributes of an engine."""
+FOR_OTHER_ROOMS |= {"is_cancelled", "note_progress", "send_row"}
+"""Event stores, connectors and processors and tasks need these attributes."""
 
 
 @pytest.mark.parametrize("name", TWINS)

@@ -30,8 +30,10 @@ if TYPE_CHECKING:
 NEVER_SENT = {
     errors.ProcessingFailed, errors.StateDamaged, errors.SubjectErased, errors.TopologyChanged,
     errors.WindowTooLarge, errors.BackupDamaged, errors.IncompatibleSchema, errors.QueryFailed,
+    errors.ResultTimeout, errors.TaskCancelled, errors.TaskExpired, errors.TaskFailed,
+    errors.TaskNotFound,
 }  # fmt: skip
-"""Backups, event stores, processors and models raise these only in the program that uses them."""
+"""Backups, event stores, processors, models and tasks raise these only in their own program."""
 
 
 def tree(kind: type[AegisError] = AegisError) -> Iterator[type[AegisError]]:

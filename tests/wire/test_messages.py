@@ -15,6 +15,7 @@ from aegis_cluster.wire.protocol import Acks, decode_fields, encode_fields
 
 LOG = LogId(7)
 RULES = subscriptions.Rules(30_000, 5, "dead", "pinned", False)
+NO_LIMITS = [0, 0, "", "", 86_400_000]
 SENT: list[tuple[Message, list[Any]]] = [
     (
         groups.Beat("g", "m", "s", False, ("t",), 9_000, "c", 2, {"t": (0, 1)}, 3, 8),
@@ -38,7 +39,15 @@ SENT: list[tuple[Message, list[Any]]] = [
         subscriptions.OpenSubscription(
             "t", "s", "have", "token", RULES, (subscriptions.Start(LOG, 5),), True
         ),
-        ["t", "s", "have", "token", [30_000, 5, "dead", "pinned", False], [[7, 5]], True],
+        [
+            "t",
+            "s",
+            "have",
+            "token",
+            [30_000, 5, "dead", "pinned", False, *NO_LIMITS],
+            [[7, 5]],
+            True,
+        ],
     ),
     (
         subscriptions.PollSubscription("t", "s", "token", "c", "host", 3, 10, (0, 2), "era", 5),
@@ -48,7 +57,7 @@ SENT: list[tuple[Message, list[Any]]] = [
         subscriptions.SettleMessages(
             "t", "s", "token", "c", 1, (subscriptions.Mark("ack", LOG, 5, 8, 1, 0, ""),)
         ),
-        ["t", "s", "token", "c", 1, [["ack", 7, 5, 8, 1, 0, "", "", False]]],
+        ["t", "s", "token", "c", 1, [["ack", 7, 5, 8, 1, 0, "", "", False, ""]]],
     ),
     (records.AskMetadata(3, ["t"]), [3, ["t"], False]),
     (records.CreateTopic("t", 3, None, ["topic"], "token"), ["t", 3, None, ["topic"], "token"]),

@@ -97,7 +97,7 @@ def test_payloads_are_stored_as_plain_bytes_text_or_json(
 def test_equal_text_and_bytes_keys_have_the_same_bytes_but_keep_their_types() -> None:
     assert encode_key("order-1") == (b"order-1", [])
     assert encode_key(b"order-1") == (b"order-1", [(KEY_HEADER, b"b")])
-    assert {PAYLOAD_HEADER, KEY_HEADER, TYPES_HEADER} == RESERVED_HEADERS
+    assert {PAYLOAD_HEADER, KEY_HEADER, TYPES_HEADER, "aegis-task-terms"} == RESERVED_HEADERS
 
 
 loop: list[Any] = []

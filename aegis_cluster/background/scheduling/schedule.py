@@ -7,9 +7,10 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 
 from cronsim import CronSimError
+from msgspec.structs import replace
 
 from aegis_cluster.background.block import Background
 from aegis_cluster.background.scheduling.store import ScheduleStore
@@ -26,6 +27,7 @@ from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.basics.options import (
     Options,
     duration,
+    given,
     one_of,
     option,
     plain_value,
@@ -37,8 +39,11 @@ from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
+from aegis_cluster.client.publish.delayed import When
 from aegis_cluster.client.service import Part, Service
 from aegis_cluster.client.session import Work
+from aegis_cluster.client.tasks.enqueueing import Naming, send_named
+from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedVersion
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
@@ -48,6 +53,7 @@ if TYPE_CHECKING:
     from datetime import tzinfo
 
     from aegis_cluster.basics.quantities import Seconds, Timeout
+    from aegis_cluster.client.session import Session
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.types import Key
@@ -74,6 +80,7 @@ class _ScheduleOptions(Options):
     every: Seconds | None = option(duration(100, LONGEST_MS))
     missed: str = option(one_of("latest", "all", "skip"))
     grace: Seconds = option(duration(1_000, LONGEST_MS))
+    overlap: str = option(one_of("allow", "skip"))
 
 
 class Schedule(Part):
@@ -89,6 +96,10 @@ class Schedule(Part):
     missed: which of the ticks to publish that are more than `grace` late. `"latest"`: the last one,
     unless a newer one is due. `"all"`. `"skip"`: none.
     key, headers: as in `engine.publish`.
+    overlap: `"skip"` leaves out a tick while the task of an earlier one is unfinished.
+    options: those of `engine.enqueue` from `priority` on; `expires` counts from the tick. With any
+    of them, or with `overlap="skip"`, each tick is a task with the ID `TOPIC:NAME@TIME`, in
+    milliseconds since 1970.
 
     Raises `ConfigError`, `Misuse`, `UnsupportedPayload`.
     """
@@ -106,9 +117,13 @@ class Schedule(Part):
         grace: Seconds = "30s",
         key: Key = None,
         headers: Mapping[str, str | bytes] | None = None,
+        overlap: Literal["allow", "skip"] = "allow",
+        **options: Unpack[TaskOptions],
     ) -> None:
         self.topic, self.name = arguments.name(topic), arguments.name(name, "name")
-        checked = _ScheduleOptions(topic, name, cron, every, str(missed), grace or 0)
+        checked = _ScheduleOptions(topic, name, cron, every, str(missed), grace or 0, str(overlap))
+        self._skips = overlap == "skip"
+        self._task = given(TaskConfig, None, options) if options or self._skips else None
         self._timing = Timing(cron, str(timezone), plain_value(checked, "every", 0))
         _check_timing(self._timing)
         self._policy = Policy(missed, plain_value(checked, "grace"))
@@ -140,6 +155,24 @@ class Schedule(Part):
                 raise Misuse(
                     f"{count} schedules of {topic} are named {name!r}; give each its own name."
                 )
+
+    async def enqueue(self, session: Session, tick_ms: int) -> str | None:
+        """Enqueue the task of a tick, unless it exists. Returns the ID of the unfinished task for
+        which it is left out, if any. It is for this package."""
+        name = f"{self.name}@{tick_ms}"
+        unique = f"schedule {self.name}" if self._skips else None
+        row = to_row(self._payload, tick_ms, self._key, self._headers)
+        header, naming = (
+            (self._task or TaskConfig()).header(tick_ms),
+            Naming(When(0), name, unique, True),
+        )
+        task = await send_named(session, self.topic, row, header, naming, session.deadline(None))
+        return None if task.id.endswith(f":{name}") else task.id
+
+    @property
+    def has_tasks(self) -> bool:
+        """Whether its ticks are tasks."""
+        return self._task is not None
 
     def _message(self, tick_ms: int) -> Outgoing:
         message = Message(payload=self._payload, timestamp=from_ms(tick_ms))
@@ -255,15 +288,29 @@ class Ticker(Work):
         )
         self._check_clock(local_ms, time_ms, state)
         if state != stored.state:
+            messages = [] if schedule.has_tasks else list(map(schedule._message, ticks))
+            held = await self._enqueue(ticks) if schedule.has_tasks else {}
+            planned, ticks = state, [tick for tick in ticks if tick not in held]
+            if held:
+                last_ms = max(ticks, default=stored.state and stored.state.last_ms)
+                state = replace(state, last_ms=last_ms, skipped_ms=max(held))
             try:
-                messages = list(map(schedule._message, ticks))
                 await self._store.write(schedule.name, stored, state, messages)
             except WrongExpectedVersion:
                 return self.now_ms() + _standby_ms()
             self._written = state
-            self._report(stored.state, state, ticks)
+            self._report(stored.state, planned, ticks)
+            if held:
+                why = f"because its task {held[max(held)]} is unfinished"
+                self._warn(f"skips the tick of {from_ms(max(held))}, {why}.")
         self.next_ms = state.next_ms
         return local_ms + state.next_ms - time_ms + (0 if state == self._written else _standby_ms())
+
+    async def _enqueue(self, ticks: list[int]) -> dict[int, str]:
+        """Enqueue tasks, which their IDs keep from being doubled. Returns the ticks that are left
+        out, each with the unfinished task."""
+        earlier = [(tick, await self._schedule.enqueue(self._session, tick)) for tick in ticks]
+        return {tick: task for tick, task in earlier if task is not None}
 
     def _report(self, before: ScheduleState | None, state: ScheduleState, ticks: list[int]) -> None:
         if before and state.skipped_ms and state.skipped_ms != before.skipped_ms:
@@ -309,9 +356,9 @@ class Scheduler(Background):
 
     def __init__(self, engine: StreamingEngine, *schedules: Schedule) -> None:
         arguments.engine(engine, "Scheduler")
-        for given in schedules:
+        for schedule in schedules:
             hint = "give each Schedule(…) as an argument of its own"
-            arguments.instance(given, Schedule, "schedule", hint)
+            arguments.instance(schedule, Schedule, "schedule", hint)
         super().__init__(engine, *schedules)
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:

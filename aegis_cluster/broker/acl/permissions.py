@@ -29,6 +29,7 @@ from aegis_cluster.wire.messages import (
     recovery,
     reports,
     subscriptions,
+    tasks,
     tokens,
     transactions,
     users,
@@ -293,6 +294,17 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     ),
     subscriptions.DeleteSubscription: Declared(_queue(DELETE, DESCRIBE), is_audited=True),
     subscriptions.ListSubscriptions: Declared(reply_filter=reply_filters.queues),
+    # ---- tasks; their handlers refuse a log that is not the first of the topic
+    tasks.UseTasks: Declared((_topic(WRITE, "topic"),)),
+    tasks.EnqueueTasks: Declared((_topic(WRITE, "topic"),)),
+    tasks.ChangeValues: Declared((_topic(WRITE, "topic"),)),
+    tasks.BindTasks: Declared((_on(READ, Kind.QUEUE, "queue"), _topic(READ, "topic"))),
+    tasks.AskTasks: Declared((_topic(READ, "topic"),)),
+    tasks.WatchTasks: Declared((_topic(READ, "topic"),), waits=True),
+    tasks.EndTask: Declared(
+        (_topic(WRITE, "topic"), _topic(READ, "topic")), audits=lambda r: r.state == "cancelled"
+    ),
+    tasks.NoteProgress: _CONSUME,
     # ---- transactions
     transactions.BeginProducer: Declared((_id(WRITE),)),
     transactions.JoinTransaction: Declared((_id(WRITE), On(WRITE, Kind.TOPIC, _joined))),

@@ -61,11 +61,11 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> Note:
         raise TopicNotFound(f"There is no topic {name!r:.300}.", topic=name)
     check_takes_messages(topic)
     for schedule in schedules:
-        _check(topic, schedule)
+        check_schedule(topic, schedule)
     return Note(target=topic.identity, topic=name)
 
 
-def _check(topic: TopicInfo, schedule: Schedule) -> None:
+def check_schedule(topic: TopicInfo, schedule: Schedule) -> None:
     if schedule.key is None and topic.settings.compacts:
         raise KeyRequired(
             f"{topic.name} is compacted, so every message needs a key.", topic=topic.name

@@ -33,6 +33,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     target, topic: of the `Schedule` records in the frame; without them it has the commands below.
     dropped: the number of messages that it cancels because their topic is gone.
     arrived: the source, term and index of a shipment; see `arrivals`.
+    has_facts: its records never arrive; see `facts`.
     """
 
     moment: Moment | None = None
@@ -40,6 +41,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     topic: str = ""
     dropped: int = 0
     arrived: tuple[LogId, int, int] | None = None
+    has_facts: bool = False
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.delayed.commands import Cancel, Keep, Send, Sent
-from aegis_cluster.broker.delayed.timetable import CANCELLED, SENDING, within
+from aegis_cluster.broker.delayed.timetable import CANCELLED, FILED, SENDING, within
 from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.delayed import SCHEDULE
@@ -94,6 +94,9 @@ def plan_round(timetable: Timetable, facts: Facts) -> Plan:
             timetable.sort_by(target, len(route.logs))
     # Copies come first, so that the other commands of the frame change them.
     plan.commands += map(Keep, within(timetable.before(facts.horizon), KEEP_BYTES))
+    for target, route in facts.routes.items():
+        if not route.logs and (filed := timetable.with_facts(target)):
+            plan.commands.append(Cancel(filed))
     cancelled = _cancel(timetable, facts, plan)
     _send_due(timetable, facts, plan, _ship(timetable, facts, plan), cancelled)
     return plan
@@ -103,7 +106,8 @@ def _cancel(timetable: Timetable, facts: Facts, plan: Plan) -> set[int]:
     cancelled = set()
     for place, request in enumerate(facts.cancels):
         entry = timetable.get(request.offset)
-        if entry is None or (entry.topic, entry.stored_ms) != (request.topic, request.stored_ms):
+        named = request.topic, request.stored_ms
+        if entry is None or entry.state == FILED or (entry.topic, entry.stored_ms) != named:
             plan.in_time.append(False)
             continue
         plan.in_time.append(entry.state != SENDING)

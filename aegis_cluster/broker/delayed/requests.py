@@ -8,26 +8,28 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.delayed import arrivals, checks
 from aegis_cluster.broker.delayed.arrivals import Shipper
+from aegis_cluster.broker.delayed.commands import Note
 from aegis_cluster.broker.delayed.follower import Follower
 from aegis_cluster.broker.delayed.scheduler import Scheduler
 from aegis_cluster.broker.delayed.shelves import Shelves
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.broker.index_file import IndexUnavailable
 from aegis_cluster.broker.subscriptions.commands import CODEC
-from aegis_cluster.errors import AegisError
+from aegis_cluster.errors import AegisError, DiskFull
 from aegis_cluster.ids import LATER_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.batch import batch_header, decode_columns
 from aegis_cluster.wire.messages import delayed as messages
+from aegis_cluster.wire.messages import tasks
 from aegis_cluster.wire.protocol import take_part
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.commands import Note
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.network.exchange import Exchange
@@ -51,7 +53,7 @@ class DelayRequests(Coordinators[Scheduler]):
         self._machine = machine
         self._subscriptions = subscriptions
         self._shipper = Shipper(env)
-        Shelves(env, subscriptions, self._shipper)
+        self.shelves = Shelves(env, subscriptions, self._shipper)
         self._followers: dict[LogId, Follower] = {}
         self._absent: set[LogId] = set()
         """The logs that have no replica here, and no timetable any more."""
@@ -61,7 +63,11 @@ class DelayRequests(Coordinators[Scheduler]):
                 messages.ListLater: self._list,
                 messages.CountLater: self._count,
             },
-            peer_handlers={messages.Ship: self._receive},
+            peer_handlers={
+                messages.Ship: self._receive,
+                tasks.FileFacts: self._file,
+                tasks.FindFacts: self._find,
+            },
             tick=self._follow,
             report=self._report,
         )
@@ -115,8 +121,13 @@ class DelayRequests(Coordinators[Scheduler]):
 
         def append(note: Note) -> LogIndex:
             if partition.name.topic == LATER_TOPIC:
-                note = replace(note, target=ship.source, topic=SUBSCRIPTIONS_TOPIC)
-                return self.leading(partition).take(batch, batch_header(batch), note).index
+                topic, target = ship.target or (SUBSCRIPTIONS_TOPIC, ship.source)
+                scheduler = self.leading(partition)
+                note = replace(note, target=target, topic=topic)
+                index = scheduler.take(batch, batch_header(batch), note).index
+                if ship.target:  # most tasks are due at once
+                    partition.on_commit(index, scheduler.hurry, lambda _: None)
+                return index
             if partition.name.topic == SUBSCRIPTIONS_TOPIC:
                 returns = [CODEC.decode(value or b"") for value in decode_columns(batch).values]
                 long_delays = self._subscriptions.leading(partition).long_delays
@@ -124,6 +135,27 @@ class DelayRequests(Coordinators[Scheduler]):
             return arrivals.append_to_topic(self._env, partition, batch, note)
 
         arrivals.receive(partition, exchange, ship, append)
+
+    # ---- the facts of tasks
+
+    def _file(self, exchange: Exchange, request: tasks.FileFacts) -> None:
+        partition = self._env.leader(request.log)
+        scheduler, batch = self.leading(partition), bytes(take_part(exchange.parts, 0, "batch"))
+        if self._env.store.space.is_full:  # the reserve is for delivering and cancelling
+            raise DiskFull(f"The disk of the node that leads {partition.name} is full.")
+        scheduler.check_room()
+        note = Note(target=request.target, topic=request.topic, has_facts=True)
+        scheduler.answer_at(scheduler.take(batch, batch_header(batch), note).index, exchange, [])
+
+    def _find(self, exchange: Exchange, request: tasks.FindFacts) -> None:
+        scheduler = self.leading(self._env.leader(request.log))
+        now_ms = scheduler.clock.now().lived_ms
+
+        def find(timetable: Timetable) -> tasks.FiledFacts:
+            found = timetable.facts_of(request.target, request.keys, request.size, now_ms)
+            return tasks.FiledFacts(msgspec.msgpack.encode(found))
+
+        _answer(scheduler, exchange, find)
 
     # ---- queries
 

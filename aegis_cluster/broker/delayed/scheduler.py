@@ -168,6 +168,11 @@ class Scheduler(Coordinator[Any]):
             with suppress(Refused):  # the next tick tries again
                 self.partition.append_position(Note(self.clock.note()).encode())
 
+    def hurry(self) -> None:
+        """Look for due messages without waiting for the next tick."""
+        self._planned = None
+        self._begin_round()
+
     def _count_dropped(self, targets: list[Target]) -> None:
         """Count the messages that have gone with a timetable, and look at the log's space anew."""
         self._planned, self._look_ms = None, 0

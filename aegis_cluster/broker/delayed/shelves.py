@@ -1,4 +1,4 @@
-"""Carries shelved messages from the logs of `__subscriptions` to those of `__later+`.
+"""Carries shelved messages, and tasks with names, from `__subscriptions` to `__later+`.
 
 `broker.subscriptions.shelving` describes their whole way.
 """
@@ -8,11 +8,14 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from msgspec import UNSET
+
 from aegis_cluster import versions
 from aegis_cluster.errors import AegisError, Refused
 from aegis_cluster.ids import LATER_TOPIC
 from aegis_cluster.wire.messages.delayed import Ship
 from aegis_cluster.wire.messages.records import HaveInternalTopic
+from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.arrivals import Shipper
@@ -20,7 +23,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
     from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.descriptions import TopicInfo
 
 EVERY_MS: Final = 100
 CREATE_MS: Final = 1_000
@@ -45,7 +47,7 @@ class Shelves:
             if not coordinator.is_current:
                 continue
             if later is not None:
-                self._send(coordinator, later)
+                self.send(coordinator)
                 with suppress(Refused):  # the next look tries again
                     coordinator.long_delays.shelve()
             elif coordinator.long_delays.crowded():
@@ -57,19 +59,22 @@ class Shelves:
             self._create_ms = env.now_ms + CREATE_MS
             env.call_controller(HaveInternalTopic(LATER_TOPIC), lambda _: None, wait_ms=CREATE_MS)
 
-    def _send(self, coordinator: SubscriptionCoordinator, later: TopicInfo) -> None:
+    def send(self, coordinator: SubscriptionCoordinator) -> None:
         """Send the oldest parcel, and only then the next: their numbers have to arrive in order."""
         source, outbox = coordinator.partition, coordinator.fold.table.outbox
-        if not outbox or source.log_id in self._under_way:
+        later = self._env.table.topics.get(LATER_TOPIC)
+        if not outbox or later is None or source.log_id in self._under_way:
             return
-        term, index, batch = outbox[0]
+        term, index, batch, target = outbox[0]
 
         def done(error: AegisError | None) -> None:
             self._under_way.discard(source.log_id)
             if error is None and coordinator.is_current:
                 with suppress(Refused):  # it is sent again, and recognised
-                    coordinator.long_delays.posted(index, lambda: self._send(coordinator, later))
+                    coordinator.long_delays.posted(index, lambda: self.send(coordinator))
 
         self._under_way.add(source.log_id)
-        log = later.partitions[source.name.partition % len(later.partitions)].log_id
-        self._shipper.send(Ship(log, source.log_id, term, index), batch, done)
+        count = len(later.partitions)
+        number = partition_for(target[0].encode(), count) if target else source.name.partition
+        log = later.partitions[number % count].log_id
+        self._shipper.send(Ship(log, source.log_id, term, index, target or UNSET), batch, done)

@@ -8,19 +8,21 @@ from another log is built again.
     OPEN ──its transaction commits──▶ WAITING ──Send──▶ SENDING ──Sent──▶ (deleted)
       └───── aborts, or Cancel ─────────┴──▶ CANCELLED ──a day after its time──▶ (deleted)
 
+    FILED ──at its time──▶ (deleted); see `facts`
+
 Only the shard's helper thread uses it. All calls raise `IndexDamaged` and `IndexUnavailable`.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.broker.delayed import clock, ordering
+from aegis_cluster.broker.delayed import clock, facts, ordering
 from aegis_cluster.broker.delayed.commands import (
     CODEC,
     Cancel,
@@ -56,8 +58,9 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.messages.delayed import Schedule
+    from aegis_cluster.wire.messages.tasks import Fact
 
-OPEN, WAITING, SENDING, CANCELLED = range(4)
+OPEN, WAITING, SENDING, CANCELLED, FILED = range(5)
 PIECE_BYTES: Final = 128 * KIB
 """The bytes of a log in one read. The helper thread serves readers in between."""
 ENTRY_BYTES: Final = 64
@@ -140,7 +143,9 @@ class Timetable:
 
     def __init__(self, path: str | None) -> None:
         version = versions.TIMETABLES.newest
-        self.file = IndexFile(path, pragmas=_PRAGMAS, tables=_TABLES, version=version)
+        self.file = IndexFile(
+            path, pragmas=_PRAGMAS + facts.TABLES, tables=_TABLES, version=version
+        )
         self._is_deleted: Callable[[LogId], bool] = lambda _: False
         self._touched: set[tuple[LogId, int]] = set()
         """The partitions whose first message may have changed."""
@@ -235,7 +240,7 @@ class Timetable:
         assert target is not None
         assert moment is not None
         records, head = decode_columns(batch), batch_header(batch)
-        state = OPEN if head.is_transactional else WAITING
+        state = FILED if note.has_facts else OPEN if head.is_transactional else WAITING
         entries, timed = [], []
         for offset, value in zip(records.offsets, records.values, strict=True):
             assert value is not None
@@ -280,6 +285,8 @@ class Timetable:
             ],
         )
         self._touched.update((target, entry.spread % count) for _, entry in entries)
+        for _, entry in entries if entries[0][1].state == FILED else ():
+            facts.index(db, entry)
 
     def _end_transaction(self, db: sqlite3.Connection, batch: memoryview) -> None:
         marker = decode_marker(batch)
@@ -314,6 +321,7 @@ class Timetable:
                 db.execute(f"DELETE FROM messages WHERE state = {SENDING} AND log = ?", (log,))
             case Cancel(messages):
                 assert note.moment is not None
+                facts.forget(db, self._filed(messages))
                 self._touch(db, messages)
                 db.executemany(
                     f"UPDATE messages SET state = {CANCELLED}, schedule = x'', due = max(due, ?)"
@@ -336,11 +344,17 @@ class Timetable:
             f" AND due < ? LIMIT {FORGOTTEN_AT_ONCE})",
             (lived_ms - LATER_CANCELLED_KEPT_MS,),
         )
+        if forgotten := facts.due(db, lived_ms):
+            facts.forget(db, self._filed(forgotten))
+            db.executemany("DELETE FROM messages WHERE id = ?", zip(forgotten))
         ahead = {"ahead": wall_ms - lived_ms - clock.ROUNDING_MS}
         late = f"WHERE doubted IS NOT NULL AND due > least AND doubted - due <= :ahead - {OFF_MS}"
         if moved := set(db.execute(f"SELECT target, partition FROM messages {late}", ahead)):
             db.execute(f"UPDATE messages SET due = max(least, doubted - :ahead) {late}", ahead)
             self._touched |= moved
+
+    def _filed(self, messages: list[int]) -> Iterator[Entry]:
+        return self._entries(f"state = {FILED} AND id IN ({','.join(map(str, messages))})")
 
     def _touch(self, db: sqlite3.Connection, messages: list[int]) -> None:
         ids = ",".join(map(str, messages))
@@ -416,6 +430,22 @@ class Timetable:
 
     def get(self, message: int) -> Entry | None:
         return next(self._entries("id = ?", message), None)
+
+    def facts_of(self, target: LogId, keys: Sequence[str], size: int, lived_ms: int) -> list[Fact]:
+        """Return the facts of tasks that are not forgotten by a time. size: see `FindFacts`."""
+
+        def schedule_of(message: int) -> bytes:
+            if (entry := self.get(message)) is None:
+                raise IndexDamaged(f"message {message} is missing")
+            return entry.schedule
+
+        with self.file.opened() as db:
+            return facts.find(db, schedule_of, target, keys, size=size, lived_ms=lived_ms)
+
+    def with_facts(self, target: LogId) -> list[int]:
+        """Return the first messages with facts of a topic."""
+        with self.file.opened() as db:
+            return facts.of_target(db, target)
 
     def before(self, position: int) -> Iterator[Entry]:
         """Yield the messages that need the log before an offset, unless their transaction is open:

@@ -8,6 +8,8 @@ acknowledge them. The coordinator decides which consumer may handle which messag
   replica. `ranges`, `parking`: parts of that state.
 - `queues`: the order in which messages are delivered. `dispatcher`: the current locks and their
   deadlines, which each coordinator keeps in memory. `settling`: handles acknowledgements.
+- `task_dispatcher`, `turns`, `lines`, `allowance`: the same with priorities and limits.
+- `tasks`: the states and results of tasks.
 - `losses`: counts what retention has removed too early. `offers`: the polls of gateways.
 - `shelving`: moves messages with long delays to disk.
 - `live`: loads subscriptions, and serves their consumers. `consumers`: whether they are alive.

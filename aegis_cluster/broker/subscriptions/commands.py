@@ -8,12 +8,15 @@ its logs are different, so offsets can't be confused.
 
 from __future__ import annotations
 
+from collections.abc import MutableSequence
 from typing import Any, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.ids import LogId, ProducerId
+from aegis_cluster.limits import TASK_RESULT_MS_DEFAULT
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.subscriptions import Letter, Period, SubscriptionRequest
+from aegis_cluster.wire.messages.tasks import Fact
 
 ROUND_ROBIN: Final = "round_robin"
 PINNED: Final = "pinned"
@@ -41,6 +44,7 @@ class Rules(NamedTuple):
     dead_letter: the topic for messages that have used up their tries; "" means that they are
     parked.
     ordered: messages with the same key are handled one after the other.
+    limit, rate_limit: for the whole queue; 0 and "" mean none.
     """
 
     ack_timeout_ms: int
@@ -48,11 +52,29 @@ class Rules(NamedTuple):
     dead_letter: str
     strategy: str
     ordered: bool
+    limit: int = 0
+    limit_per_key: int = 0
+    rate_limit: str = ""
+    rate_limit_per_key: str = ""
+    result_ttl_ms: int = TASK_RESULT_MS_DEFAULT
+
+    @property
+    def has_key_limits(self) -> bool:
+        return bool(self.limit_per_key or self.rate_limit_per_key)
+
+    @property
+    def is_limited(self) -> bool:
+        return bool(self.limit or self.rate_limit or self.has_key_limits)
+
+    @property
+    def stored(self) -> tuple[Any, ...]:
+        """Its fields, without those that release 0.4 lacks if they have their defaults."""
+        return self[:5] if self == Rules(*self[:5]) else tuple(self)
 
     @property
     def keyed(self) -> bool:
         """Whether the delivery order depends on keys."""
-        return self.ordered or self.strategy == PINNED
+        return self.ordered or self.strategy == PINNED or self.has_key_limits
 
 
 class Run(NamedTuple):
@@ -67,7 +89,7 @@ class Handed(NamedTuple):
     """A run of messages that is delivered.
 
     keys: a hash of each message's key, or None for one without a key. The whole value is None if
-    keys do not matter.
+    keys do not matter. A task has its whole label here; see `wire.task_header`.
     """
 
     log: LogId
@@ -115,10 +137,16 @@ class Create(Command, frozen=True, tag="create"):
     rules: Rules
     starts: tuple[tuple[LogId, int], ...]
 
+    def stored_fields(self) -> tuple[Any, ...]:
+        return self.key, self.token, self.rules.stored, self.starts
+
 
 class Configure(Command, frozen=True, tag="configure"):
     key: Key
     rules: Rules
+
+    def stored_fields(self) -> tuple[Any, ...]:
+        return self.key, self.rules.stored
 
 
 class Reset(Command, frozen=True, tag="reset"):
@@ -262,15 +290,90 @@ class Return(Command, frozen=True, tag="return"):
 
 
 class Post(Command, frozen=True, tag="post"):
-    """Put a batch for `__later+` into the outbox of this log. A frame has one at most."""
+    """Put a batch for `__later+` into the outbox of this log. A frame has one at most.
+
+    target: the name and first log of the topic whose tasks it has; None for shelved messages.
+    """
 
     batch: bytes
+    target: tuple[str, LogId] | None = None
+    omits_empty_end = True
 
 
 class Posted(Command, frozen=True, tag="posted"):
     """The batch of the frame with this index has arrived."""
 
     index: int
+
+
+class Starts(NamedTuple):
+    """Messages with one key that have started by a time."""
+
+    at_ms: int
+    key: int
+    messages: int
+
+
+def add_starts(recent: MutableSequence[Starts], starts: Starts) -> None:
+    if recent and recent[-1][:2] == starts[:2]:
+        recent[-1] = starts._replace(messages=recent[-1].messages + starts.messages)
+    else:
+        recent.append(starts)
+
+
+class Started(Command, frozen=True, tag="started"):
+    """Count starts for a rate limit, and forget those before a time. Times: see `Later`."""
+
+    key: Key
+    is_by_key: bool
+    starts: tuple[Starts, ...]
+    forget_ms: int
+
+
+HERE, LEAVING, LEFT, ARRIVING, DELETED = range(5)
+
+
+class Stand(Command, frozen=True, tag="stand"):
+    """Say where the ledger of a topic's tasks is; see `tasks.passing`.
+
+    log: the first one of the topic.
+    generation: the number of its moves.
+    holder: the queue to which it is leaving, or has left.
+    """
+
+    key: Key
+    log: LogId
+    generation: int
+    state: int
+    holder: str = ""
+
+
+class Claim(NamedTuple):
+    """An unfinished task with a unique name.
+
+    until_ms: when it cannot begin any more; see `Later`.
+    position: None until it has arrived in its topic.
+    """
+
+    key: str
+    until_ms: int
+    position: tuple[LogId, int] | None = None
+
+
+class Record(Command, frozen=True, tag="record"):
+    """Add to a ledger. claims: replace those of each unique name."""
+
+    key: Key
+    facts: tuple[Fact, ...] = ()
+    claims: tuple[tuple[str, tuple[Claim, ...]], ...] = ()
+    cancelled: tuple[Run, ...] = ()
+
+
+class Filed(Command, frozen=True, tag="filed"):
+    """The facts up to this version are in `__later+`."""
+
+    key: Key
+    through: int
 
 
 REPLAYED: Final = 0
@@ -289,8 +392,10 @@ Change = (
     | Remember
     | Shelve
     | Return
+    | Started
 )
 """The commands for a subscription that exists."""
-SubscriptionCommand = Create | Drop | Post | Posted | Change
+LedgerChange = Stand | Record | Filed
+SubscriptionCommand = Create | Drop | Post | Posted | Change | LedgerChange
 
 CODEC: Final = CommandCodec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)

@@ -51,6 +51,8 @@ class Consumer:
     wait_ms: int = 0
     last: messages.Polled | None = None
     """The answer to the latest poll, for a repeat of it."""
+    stops: int = 0
+    """That of `TaskDispatcher`, at that answer."""
 
     def refuse_poll(self, error: AegisError) -> None:
         """Refuse the poll that waits, if there is one."""

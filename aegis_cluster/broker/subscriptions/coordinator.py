@@ -80,7 +80,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         release: the one at which the cluster is finalized."""
         super().__init__(partition, logs_of, release, now_ms)
         self.forgot_ms -= ACK_TIMEOUT_MS_MAX if consumers_are_dead else 0
-        self._is_deleted = is_deleted
+        self.is_deleted = is_deleted
         self._orphans: set[str] = set()
         """The tokens of the subscriptions whose topics were deleted at the last search."""
         self._orphans_ms = now_ms
@@ -93,7 +93,11 @@ class SubscriptionCoordinator(LiveSubscriptions):
         """Reply [token, rules, periods] of a subscription. Raises `SubscriptionNotFound`."""
         live = self.known(key)
         state = live.state
-        fields = [state.token, list(state.rules), *([state.periods] if state.periods else [])]
+        fields = [
+            state.token,
+            list(state.rules.stored),
+            *([state.periods] if state.periods else []),
+        ]
         live.answer(exchange, fields, own=False)
 
     def create(self, exchange: Exchange, command: Create, *, given: bool) -> None:
@@ -117,7 +121,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             self.refuse_at(live.index, exchange, _other_rules(live.state, command.rules))
             return
         state = live.state
-        live.answer(exchange, [state.token, list(state.rules)], own=live.index > 0)
+        live.answer(exchange, [state.token, list(state.rules.stored)], own=live.index > 0)
 
     def _if_finalized(self, past: Remember | None) -> list[Remember]:
         is_written = versions.may_write(versions.PERIODS, self.release())
@@ -140,8 +144,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
         live = self.known(key)
         if live.state.rules != rules:  # programs send their rules at every start
             live.append([Configure(key, rules)])
-            self._restart_dispatch(live)
-        live.answer(exchange, [live.state.token, list(rules)])
+            self.restart_dispatch(live)
+        live.answer(exchange, [live.state.token, list(rules.stored)])
         live.serve()
 
     def reset(self, exchange: Exchange, request: messages.ResetSubscription) -> None:
@@ -163,7 +167,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         command = Reset(key, request.token, pairs(request.starts), keeps_others)
         past = periods.at_reset(live.state, command, self.partition.time.now())
         live.append([command, *self._if_finalized(past)])
-        self._restart_dispatch(live)
+        self.restart_dispatch(live)
         live.answer(exchange, [])
 
     def drop(self, exchange: Exchange, request: messages.DeleteSubscription) -> None:
@@ -233,7 +237,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
 
     def is_orphan(self, state: Subscription) -> bool:
         """Whether the topic of a subscription was deleted, even if there is a new one."""
-        return bool(state.progress) and all(map(self._is_deleted, state.progress))
+        return bool(state.progress) and all(map(self.is_deleted, state.progress))
 
     # ---- events
 
@@ -242,6 +246,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
         for live in self.live.values():
             for consumer in live.consumers.values():
                 consumer.connection_closed(origin, self.now_ms, was_silent=was_silent)
+        for desk in self.desks.values():
+            desk.watchers.client_gone(origin)
 
     def tick(self, now_ms: int) -> None:
         """Handle expired locks, delays and polls."""
@@ -277,6 +283,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
         for live in self.live.values():
             live.refuse_all(self.partition.not_leader())
         self.live.clear()
+        for desk in self.desks.values():
+            desk.close(self.partition.not_leader())
 
     # ---- internals
 

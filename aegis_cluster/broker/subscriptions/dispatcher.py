@@ -39,6 +39,7 @@ from aegis_cluster.broker.subscriptions.queues import ReadyQueue, queue_for
 from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_PARKED_MAX,
+    SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_UNSETTLED_MAX,
 )
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetter
@@ -85,11 +86,20 @@ class Dispatcher:
 
     now_ms: the time on the coordinator's own clock.
     log_ms: the time on the log's clock, which dates frames.
+    queue: None: the one that the rules ask for.
     """
 
-    def __init__(self, state: Subscription, *, now_ms: int, log_ms: int, locked_until_ms: int):
+    def __init__(
+        self,
+        state: Subscription,
+        *,
+        now_ms: int,
+        log_ms: int,
+        locked_until_ms: int,
+        queue: ReadyQueue | None = None,
+    ) -> None:
         self.state = state
-        self._ready = queue_for(state.rules)
+        self._ready = queue_for(state.rules) if queue is None else queue
         self._scanned: dict[LogId, int] = {}
         self._seen_end: dict[LogId, int] = {}
         self._locks: dict[LogId, dict[int, Lock]] = {}
@@ -141,6 +151,16 @@ class Dispatcher:
         return len(self._ready)
 
     @property
+    def is_full(self) -> bool:
+        """Whether no more messages may be reported."""
+        return self.ready >= SUBSCRIPTION_READY_MAX
+
+    @property
+    def keyed(self) -> bool:
+        """Whether reports need the keys of messages."""
+        return self.state.rules.keyed
+
+    @property
     def delayed(self) -> int:
         return len(self._delayed)
 
@@ -153,6 +173,9 @@ class Dispatcher:
         """The number of further messages that may be delivered. Those that were delivered before
         and are ready again take no room, so that the limit never blocks them."""
         return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._unwritten))
+
+    def lock_of(self, log: LogId, offset: int) -> Lock | None:
+        return self._locks.get(log, {}).get(offset)
 
     def holder_of(self, log: LogId, offset: int) -> str:
         """Return the consumer that holds a message, or `NOBODY`."""
@@ -301,6 +324,7 @@ class Dispatcher:
         opened = progress.open
         while start < end:
             count, not_counted, *_ = opened[start]
+            most = self.max_deliveries_of(opened[start])
             deliveries = progress.deliveries(start)
             is_unanswered = (log, start) in self._unanswered
             stop = start + 1
@@ -312,8 +336,10 @@ class Dispatcher:
                     break
                 if not_counted and progress.deliveries(stop) != deliveries:
                     break
+                if count > 1 and self.max_deliveries_of(delivery) != most:
+                    break
                 stop += 1
-            alone = 1 < self.state.rules.max_deliveries == count - not_counted
+            alone = 1 < most == count - not_counted
             suspect = is_unanswered and (alone or count - not_counted >= SUSPECT_TRIES)
             yield DeliveredRun(log, start, stop, count, deliveries, alone or suspect, True, suspect)
             start = stop
@@ -391,6 +417,12 @@ class Dispatcher:
         if self._unanswered:
             self._unanswered.discard((log, offset))
 
+    def never_started(self, log: LogId, offsets: Iterable[int]) -> None:
+        """Note that no program has got these held messages. Only a rate limit cares."""
+
+    def has_heard(self, log: LogId, offsets: Iterable[int]) -> None:
+        """Note that the consumer of these tasks knows that they are cancelled."""
+
     def failed(
         self,
         log: LogId,
@@ -402,8 +434,9 @@ class Dispatcher:
         log_ms: int,
         error: str = "",
         is_final: bool = False,
-    ) -> Later | Park:
-        """Release a message that was not handled, and return what has to be recorded.
+    ) -> Later | Park | Run:
+        """Release a message that was not handled, and return what has to be recorded: a `Run` if it
+        is settled.
 
         counted: the delivery counts as an attempt. error: the reason, in case it is parked.
         is_final: it gets no further try.
@@ -502,12 +535,12 @@ class Dispatcher:
         """Count time that has passed while the coordinator's own clock stood still."""
         self._delayed = [(due_ms - ms, log, offset) for due_ms, log, offset in self._delayed]
 
-    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park]:
+    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | Run]:
         """Handle expired locks and delays, and return what has to be recorded."""
         while self._delayed and self._delayed[0][0] <= now_ms:
             _, log, offset = heappop(self._delayed)
             self._ready.again(log, offset, self.state.of(log).open[offset].key)
-        changes: list[Later | Park] = []
+        changes: list[Later | Park | Run] = []
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             _, _, log, offsets, lock = heappop(self._deadlines)
             held = self._locks.get(log, {})
@@ -518,13 +551,13 @@ class Dispatcher:
 
     def gone(
         self, consumer: str, now_ms: int, log_ms: int, *, may_live: bool
-    ) -> list[Later | Park]:
+    ) -> list[Later | Park | Run]:
         """Release the messages of a consumer that has ended or can't be reached.
 
         Messages that its program has received stay locked if the subscription is ordered or the
         consumer may be alive, because the program may still be handling them.
         """
-        changes: list[Later | Park] = []
+        changes: list[Later | Park | Run] = []
         keeps = may_live or self.state.rules.ordered
         for log, held in self._locks.items():
             for offset, lock in [entry for entry in held.items() if entry[1].consumer == consumer]:
@@ -534,7 +567,7 @@ class Dispatcher:
 
     def _lost(
         self, log: LogId, offset: int, lock: Lock, now_ms: int, log_ms: int
-    ) -> Iterable[Later | Park]:
+    ) -> Iterable[Later | Park | Run]:
         """Release a message whose lock was lost, and return what has to be recorded."""
         delivery = self.state.of(log).open[offset]
         if lock.unseen:
@@ -554,8 +587,11 @@ class Dispatcher:
 
     # ---- internals
 
+    def max_deliveries_of(self, delivery: Delivery) -> int:
+        return self.state.rules.max_deliveries
+
     def _is_used_up(self, delivery: Delivery) -> bool:
-        limit = self.state.rules.max_deliveries
+        limit = self.max_deliveries_of(delivery)
         return bool(limit) and delivery.tries >= limit
 
     def _give_up(

@@ -15,6 +15,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Create,
     Drop,
     Fail,
+    Filed,
     Handed,
     HandOut,
     Later,
@@ -22,20 +23,30 @@ from aegis_cluster.broker.subscriptions.commands import (
     Poll,
     Post,
     Posted,
+    Record,
+    Reset,
     Run,
     Settle,
     SettleOnCommit,
+    Stand,
+    Started,
+    Starts,
     key_of,
 )
 from aegis_cluster.broker.subscriptions.consumers import Consumer, Consumers
-from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
 from aegis_cluster.broker.subscriptions.readers import Batches, Readers, Report
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import Subscription, SubscriptionFold
+from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
+from aegis_cluster.broker.subscriptions.tasks.desk import Desk, Found
+from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger, in_pages
+from aegis_cluster.broker.subscriptions.tasks.outcomes import Said, outcomes_of
 from aegis_cluster.errors import AegisError, NotReady, Refused
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
-from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, SUBSCRIPTION_READY_MAX
+from aegis_cluster.limits import MIB, SUBSCRIPTION_PARKED_MAX
 from aegis_cluster.wire.messages import subscriptions as messages
+from aegis_cluster.wire.task_header import key_in
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -48,6 +59,10 @@ ROOM_WAIT_MS: Final = 1_000
 """The longest time for which a report waits for room."""
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
+FACTS_OF_A_BATCH: Final = 6 * MIB
+"""More than the results of one request, so that these share a frame with their acknowledgement."""
+STOPS_IN_A_REPLY: Final = 10_000
+NOTHING_SAID: Final = Said()
 OUTDATED: Final = "A newer poll has taken this one's place."
 
 logger = logging.getLogger(__name__)
@@ -70,11 +85,18 @@ class LiveSubscription:
     consumers: Consumers = field(default_factory=Consumers)
     readers: Readers = field(default_factory=Readers)
     batches: Batches = field(default_factory=Batches)
+    desk: Desk | None = None
+    """That of the topic's tasks, if this queue keeps their states."""
+
+    @property
+    def tasks(self) -> TaskDispatcher | None:
+        """The dispatcher, if the queue has tasks or limits."""
+        return self.dispatcher if isinstance(self.dispatcher, TaskDispatcher) else None
 
     @property
     def has_room(self) -> bool:
         """Whether more messages may be reported."""
-        return self.dispatcher.ready < SUBSCRIPTION_READY_MAX
+        return not self.dispatcher.is_full
 
     def is_held(self, log: LogId, offset: int) -> bool:
         return self.dispatcher.holder_of(log, offset) in self.consumers
@@ -91,11 +113,30 @@ class LiveSubscription:
         limits = []
         if self.dispatcher.ready and not self.dispatcher.room:
             limits.append("unsettled")
-        elif is_starved and self.dispatcher.ready >= SUBSCRIPTION_READY_MAX:
+        elif is_starved and self.dispatcher.is_full and not self._is_at_limit:
             limits.append("look_ahead")
         if self.state.parked >= SUBSCRIPTION_PARKED_MAX:
             limits.append("parked")
         return limits
+
+    @property
+    def _is_at_limit(self) -> bool:
+        """Whether an option of the whole queue holds its messages back."""
+        return self.tasks is not None and bool({"limit", "rate_limit"} & {*self.tasks.limits()})
+
+    def is_unfinished(self, log: LogId, offset: int) -> bool:
+        """Whether it is certain that a message waits or runs."""
+        progress = self.state.progress.get(log)
+        if progress is None or progress.is_settled(offset) or offset in progress.failures:
+            return False
+        return self.desk is not None and not self.desk.ledger.is_cancelled(log, offset)
+
+    def attempt_under(self, lock: Lock) -> tuple[str, int]:
+        """Return the process that has a lock, and since when by the log's clock; "" and 0 if that
+        is not known."""
+        consumer = self.consumers.get(lock.consumer)
+        since_ms = 0 if lock.since_ms is None else self.log_ms - self.now_ms + lock.since_ms
+        return "" if consumer is None else consumer.poll.client, since_ms
 
     @property
     def now_ms(self) -> int:
@@ -146,6 +187,7 @@ class LiveSubscription:
         exchange: Exchange,
         request: messages.ReportMessages,
         keys: Sequence[int | None] | None,
+        found: Found | None = None,
     ) -> None:
         """Take in a consumer's report of the messages in a range of a log. Without room for the
         messages, it waits for some, for a short time."""
@@ -162,26 +204,40 @@ class LiveSubscription:
         if known is not None:
             known.heard_ms = self.now_ms
         until_ms = self.now_ms + min(exchange.request.ms_left // 2, ROOM_WAIT_MS)
-        report = Report(exchange, request, keys, partition, until_ms)
+        report = Report(exchange, request, keys, partition, until_ms, found)
         if known is not None and request.end > request.first and not self.has_room:
             self.readers.keep(report)
         else:
             self._take_report(report)
 
     def _take_report(self, report: Report) -> None:
-        exchange, request, keys, partition, _ = report
-        log, keyed = request.log, self.state.rules.keyed
+        exchange, request, keys, partition, _, found = report
+        log, keyed, desk = request.log, self.dispatcher.keyed, self.desk
         # A report from before a change of the rules may lack the keys; the reply asks for them.
-        fits_rules = (keys is not None) == keyed
-        if request.end > request.first and self.has_room and fits_rules:
+        fits = (keys is not None) == keyed
+        if desk is None and keys is not None and request.options:
+            keys = list(map(key_in, keys))
+        elif desk is not None and request.names:
+            fits &= found is not None and found.is_complete(desk)
+        if request.end > request.first and self.has_room and fits:
+            if desk and found and request.first == self.dispatcher.scan_from(log):
+                desk.place(log, request.names, found)
             gaps = self.dispatcher.reported(log, request.first, request.end, request.runs, keys)
             self.skip(gaps, are_lost=request.lost)
             self._answer_polls()
+        elif request.log_end is not None and self.tasks is not None:
+            self.tasks.ends_at(log, request.log_end)
+            self._answer_polls()
         is_reader = self.readers.reader_of(partition) == request.consumer
         scan_from = self.dispatcher.scan_from(log)
-        exchange.reply(messages.Reported(scan_from, is_reader, self.has_room, keyed))
+        exchange.reply(messages.Reported(scan_from, is_reader, self.has_room, keyed, bool(desk)))
 
-    def settle(self, exchange: Exchange, request: messages.SettleMessages) -> None:
+    def settle(
+        self,
+        exchange: Exchange,
+        request: messages.SettleMessages,
+        results: Iterable[tuple[LogId, int, bytes]] = (),
+    ) -> None:
         """Handle acknowledgements and other outcomes of messages. Replies `Settled`."""
         session, number = request.consumer, request.number
         if session in self.consumers:
@@ -205,7 +261,8 @@ class LiveSubscription:
                 tuple(outcome.refused),
                 outcome.lost,
             )
-            self._record_outcome(command, outcome.failures)
+            said = Said(request.marks, {(log, at): result for log, at, result in results})
+            self._record_outcome(command, outcome.failures, said)
         self.answer(exchange, [outcome.refused, outcome.crowded])
         self.serve()
 
@@ -282,10 +339,16 @@ class LiveSubscription:
                 self._take_report(report)
             except Refused as error:
                 report.exchange.refuse(error)
+        if self.desk is not None:
+            self.desk.answer_ends()
 
     def _answer_polls(self) -> None:
         """Answer waiting polls with equal shares of the ready messages, the oldest poll first."""
         waiting = [c for c in self.consumers.values() if c.exchange is not None]
+        tasks = self.tasks
+        if tasks is not None:
+            self._settle_dropped(tasks)
+            tasks.catch_up(self.logs)
         if not waiting:
             return
         waiting.sort(key=lambda consumer: consumer.wait_ms)
@@ -300,8 +363,16 @@ class LiveSubscription:
             has_news = not self.readers.is_known_by(consumer.poll) or (
                 consumer.poll.era not in ("", self.era_of(consumer))
             )
+            if tasks is not None and consumer.stops != tasks.stops:
+                has_news |= bool(tasks.stops_for(consumer.name))
             if handed or letters or has_news:
                 self._reply_poll(consumer, handed, letters)
+        if tasks is not None:
+            self._settle_dropped(tasks)
+
+    def _settle_dropped(self, tasks: TaskDispatcher) -> None:
+        if dropped := tasks.take_dropped():
+            self.append([Settle(self.state.key, done=tuple(dropped))])
 
     def _reply_poll(
         self,
@@ -324,6 +395,10 @@ class LiveSubscription:
             limits=tuple(self.limits(is_starved=bool(consumer.poll.want) and not runs)),
             digest=digest,
         )
+        if self.desk is not None and (tasks := self.tasks) is not None:
+            consumer.stops = tasks.stops
+            consumer.last.has_tasks = True
+            consumer.last.cancelled = tuple(tasks.stops_for(consumer.name)[:STOPS_IN_A_REPLY])
         self.answer(exchange, consumer.last, own=False)
 
     def refuse_all(self, error: AegisError) -> None:
@@ -343,18 +418,22 @@ class LiveSubscription:
             lost = sum(self.state.of(log).unsettled_in(first, end) for log, first, end in skipped)
             self.append([Settle(self.state.key, done=tuple(gaps), lost=lost)])
 
-    def record(self, changes: Sequence[Later | Park]) -> None:
+    def record(self, changes: Sequence[Later | Park | Run]) -> None:
         """Append the outcome of messages that no consumer holds any more."""
-        if changes:
+        if changes or (self.tasks is not None and self.tasks.released):
+            done = tuple([change for change in changes if isinstance(change, Run)])
             later = tuple([change for change in changes if isinstance(change, Later)])
             parked = tuple([change for change in changes if isinstance(change, Park)])
-            self._record_outcome(Settle(self.state.key, later=later, parked=parked))
+            self._record_outcome(Settle(self.state.key, done=done, later=later, parked=parked))
             if parked:
                 text = "The subscription %s has parked %d of its messages. %s"
                 logger.error(text, self.state.key, len(parked), messages.NO_RESULT)
 
-    def _record_outcome(self, command: Settle, failures: Sequence[Fail] = ()) -> None:
+    def _record_outcome(
+        self, command: Settle, failures: Sequence[Fail] = (), said: Said = NOTHING_SAID
+    ) -> None:
         """Append the outcome of messages, in several batches if there are many reasons."""
+        of_tasks, more_failures = self._conclude(command, said)
         if not versions.may_write(versions.DEAD_LETTER_STATES, self.coordinator.release()):
             for failure in failures:  # only this coordinator knows them
                 self.state.apply(failure, 0)
@@ -363,13 +442,47 @@ class LiveSubscription:
         while len(parked) > PARKS_OF_A_BATCH:
             self.append([Settle(command.key, parked=parked[:PARKS_OF_A_BATCH])])
             parked = parked[PARKS_OF_A_BATCH:]
-        self.append([msgspec.structs.replace(command, parked=parked), *failures])
+        command = msgspec.structs.replace(command, parked=parked)
+        self.append([command, *failures, *more_failures, *of_tasks[:1]])
+        for record in of_tasks[1:]:
+            self.append([record])
+
+    def _conclude(self, command: Settle, said: Said) -> tuple[list[Record], list[Fail]]:
+        """Return what follows for tasks from the deliveries that have ended."""
+        desk, tasks = self.desk, self.tasks
+        if desk is None or tasks is None:
+            return [], []
+        released, tasks.released = tasks.released, []
+        facts, finished, failures = outcomes_of(desk.ledger, self, released, command, said)
+        records = [Record(desk.key, desk.numbered(it)) for it in in_pages(facts, FACTS_OF_A_BATCH)]
+        if claims := desk.without(finished):
+            first = records.pop(0).facts if records else ()
+            records.insert(0, Record(desk.key, first, claims))
+        return records, failures
+
+    def _started(self, tasks: TaskDispatcher) -> list[Started]:
+        """Return the starts that the log lacks. They are written no later than their ends."""
+        commands = []
+        for allowance in (tasks.whole, tasks.by_key):
+            if allowance.unwritten and allowance.rate is not None:
+                ahead_ms = self.log_ms - self.now_ms
+                starts = tuple(
+                    Starts(allowance.rounded(at_ms + ahead_ms), *rest)
+                    for at_ms, *rest in allowance.unwritten
+                )
+                allowance.unwritten = []
+                forget_ms = self.coordinator.partition.time.ago(allowance.rate.period_ms)
+                is_by_key = allowance is tasks.by_key
+                commands.append(Started(self.state.key, is_by_key, starts, forget_ms))
+        return commands
 
     def append(self, commands: Sequence[SubscriptionCommand]) -> None:
         """Append commands, and apply them to the uncommitted state.
 
         Raises `NotLeader`. Then that state is discarded, with all decisions that depend on it.
         """
+        if (tasks := self.tasks) is not None:
+            commands = [*self._started(tasks), *commands]
         try:
             placed = self.coordinator.write(commands)
         except AegisError:
@@ -378,8 +491,12 @@ class LiveSubscription:
             raise
         self.index = placed.index
         for command in commands:
-            if not isinstance(command, Create | Drop | Post | Posted):
+            if not isinstance(command, Create | Drop | Post | Posted | Stand | Record | Filed):
                 self.state.apply(command, placed.time_ms)
+        if (desk := self.coordinator.desks.get(self.state.key)) is not None:
+            if any(isinstance(command, Drop | Reset) for command in commands):
+                desk.ledger.forget_claims()
+            desk.appended(commands, placed.index)
 
 
 class LiveSubscriptions(Coordinator[SubscriptionFold]):
@@ -400,6 +517,10 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         self._eras = 0
         self._ending: dict[Key, LogIndex] = {}
         """Discarded subscriptions, with the index to apply before they can be loaded again."""
+        self.desks = {
+            key: Desk(self, ledger.copy(), is_written=True)
+            for key, ledger in self.fold.table.ledgers.items()
+        }
 
     @property
     def now_ms(self) -> int:
@@ -410,7 +531,23 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         """Update the clock before a request."""
         self._clock_ms = max(self._clock_ms, now_ms)
 
-    def _restart_dispatch(self, live: LiveSubscription) -> None:
+    def desk_for(self, key: Key, log: LogId) -> Desk:
+        """Return the desk of a topic's tasks with one queue. log: the first one of the topic."""
+        desk = self.desks.get(key)
+        if desk is None or desk.ledger.stand.log != log:
+            if desk is not None:
+                desk.close(NotReady("The topic was created again."))
+            desk = self.desks[key] = Desk(self, Ledger(key, log), is_written=False)
+        desk.was_asked = True
+        return desk
+
+    def _desk_of(self, state: Subscription) -> Desk | None:
+        desk = self.desks.get(state.key)
+        is_its = desk is not None and desk.ledger.stand.log in state.progress
+        return desk if is_its and desk and desk.is_written and desk.is_here else None
+
+    def restart_dispatch(self, live: LiveSubscription) -> None:
+        live.desk = self._desk_of(live.state)
         live.dispatcher = self._dispatcher_for(live.state, forgot_ms=self.now_ms)
         live.era, live.batches = self._next_era(), Batches()
         live.consumers_changed()
@@ -433,12 +570,23 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
     def _load_live(self, state: Subscription) -> LiveSubscription:
         dispatcher = self._dispatcher_for(state, self.forgot_ms)
         live = self.live[state.key] = LiveSubscription(self, state, dispatcher, self._next_era())
+        live.desk = self._desk_of(state)
         return live
 
     def _dispatcher_for(self, state: Subscription, forgot_ms: int) -> Dispatcher:
         """forgot_ms: unknown consumers may hold the messages that were delivered before."""
         until_ms = max(self.now_ms, forgot_ms + state.rules.ack_timeout_ms)
         log_ms = self._clock_ms + self._delays_by_ms
+        desk = self._desk_of(state)
+        if desk is not None or state.rules.is_limited:
+            return TaskDispatcher(
+                state,
+                None if desk is None else desk.ledger,
+                clock=lambda: self.now_ms,
+                age_of=self.partition.time.age,
+                log_ms=log_ms,
+                locked_until_ms=until_ms,
+            )
         return Dispatcher(state, now_ms=self.now_ms, log_ms=log_ms, locked_until_ms=until_ms)
 
     def _next_era(self) -> str:
@@ -452,3 +600,5 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         if live.index > self.partition.applied:
             self._ending[key] = live.index
         live.refuse_all(NotReady("The coordinator starts over."))
+        if live.desk is not None:
+            live.desk.refuse_ends(NotReady("The coordinator starts over."))

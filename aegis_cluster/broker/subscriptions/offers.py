@@ -87,7 +87,7 @@ def run_queue_of(dispatcher: Dispatcher) -> RunQueue:
     queue = dispatcher.queue
     if not isinstance(queue, RunQueue):
         raise ConfigError(
-            f"Subscription {dispatcher.state.key} is ordered or pinned, which Kafka's share groups"
-            " cannot be. Use another name for the group."
+            f"Subscription {dispatcher.state.key} is ordered, pinned, limited or has tasks, which"
+            " Kafka's share groups cannot serve. Use another name for the group."
         )
     return queue

@@ -170,8 +170,7 @@ class KeyQueues:
         self._queues: dict[QueueId, _KeyQueue] = {}
         self._buckets: dict[int, deque[QueueId]] = {}
         """The queues that can deliver a message, by bucket. No bucket is empty."""
-        self._consumers: tuple[str, ...] = ()
-        self._owners: dict[int, str] = {}
+        self._owners = Owners()
         self._waiting = 0
 
     def __len__(self) -> int:
@@ -204,7 +203,7 @@ class KeyQueues:
 
     def take(self, consumer: str, count: int) -> list[Handed]:
         taken: list[_Waiting] = []
-        heads = [self._head(bucket) for bucket in self._buckets if self._is_for(bucket, consumer)]
+        heads = [self._head(b) for b in self._buckets if self._owners.is_for(b, consumer)]
         heapify(heads)
         while heads and len(taken) < count:
             bucket = heads[0][2]
@@ -219,13 +218,10 @@ class KeyQueues:
                 heappop(heads)
                 del self._buckets[bucket]
         self._waiting -= len(taken)
-        return _runs(sorted(taken))
+        return runs_of(sorted(taken))
 
     def consumers_are(self, names: Iterable[str]) -> None:
-        consumers = tuple(sorted(names))
-        if consumers != self._consumers:
-            self._consumers = consumers
-            self._owners.clear()
+        self._owners.choose(names)
 
     # ---- internals
 
@@ -262,7 +258,21 @@ class KeyQueues:
         else:
             ready.append(queue_id)
 
-    def _is_for(self, bucket: int, consumer: str) -> bool:
+
+class Owners:
+    """The consumer to which each bucket is pinned."""
+
+    def __init__(self) -> None:
+        self._consumers: tuple[str, ...] = ()
+        self._owners: dict[int, str] = {}
+
+    def choose(self, names: Iterable[str]) -> None:
+        consumers = tuple(sorted(names))
+        if consumers != self._consumers:
+            self._consumers = consumers
+            self._owners.clear()
+
+    def is_for(self, bucket: int, consumer: str) -> bool:
         if bucket == ANYBODY or not self._consumers:
             return True
         owner = self._owners.get(bucket)
@@ -288,7 +298,7 @@ def _extend(taken: list[Handed], log: LogId, offset: int) -> None:
         taken[-1] = Handed(log, last.first, offset + 1)
 
 
-def _runs(messages: Sequence[_Waiting]) -> list[Handed]:
+def runs_of(messages: Sequence[_Waiting]) -> list[Handed]:
     """Join neighbouring messages into runs."""
     runs: list[Handed] = []
     start = 0

@@ -42,6 +42,10 @@ class Ranges:
         del self._firsts[0]
         return self._ends.pop(0)
 
+    def keep_last(self, count: int) -> None:
+        """Remove the lowest ranges, if there are more than so many."""
+        del self._firsts[:-count], self._ends[:-count]
+
     @property
     def end(self) -> int:
         """The largest number plus one, or 0 for an empty set."""

@@ -16,6 +16,7 @@ from aegis_cluster.errors import NotReady
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.subscriptions.tasks.desk import Found
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import Offer, PollSubscription, ReportMessages
@@ -30,6 +31,8 @@ class Report(NamedTuple):
     keys: Sequence[int | None] | None
     partition: int
     until_ms: int
+    found: Found | None = None
+    """The facts of the tasks that it names."""
 
 
 def _digest(partitions: tuple[int, ...]) -> int:

@@ -10,16 +10,25 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
+from aegis_cluster.basics.quantities import Rate
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.subscriptions.commands import STRATEGIES, Create, Rules, key_of
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator, pairs
 from aegis_cluster.broker.subscriptions.losses import losses_below
 from aegis_cluster.broker.subscriptions.offers import answer_poll
 from aegis_cluster.broker.subscriptions.table import LogProgress
+from aegis_cluster.broker.subscriptions.tasks.filing import Filing
 from aegis_cluster.errors import NotReady, PeerViolation, SubscriptionNotFound
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId
-from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REPORT_OFFSETS_MAX
+from aegis_cluster.limits import (
+    MIB,
+    SUBSCRIPTION_IN_FLIGHT_MAX,
+    SUBSCRIPTION_REPORT_OFFSETS_MAX,
+    TASK_VALUE_BYTES_MAX,
+)
 from aegis_cluster.wire.messages import subscriptions as messages
+from aegis_cluster.wire.messages.tasks import RESULTS, key_named, read_part
+from aegis_cluster.wire.task_header import DELIVERIES_MAX, OPTIONS_SHIFT
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -27,6 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
     from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.tasks.desk import Found
     from aegis_cluster.wire.descriptions import TopicInfo
 
 KEY_BYTES: Final = 4
@@ -40,6 +50,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         super().__init__(env, SUBSCRIPTIONS_TOPIC)
         self._logs: dict[str, tuple[TopicInfo, dict[LogId, int]]] = {}
         """The results of `_logs_of`, which each report and tick asks for."""
+        self.filing = Filing(env)
         env.parts.register(
             jobs=[(LOGS_KEPT_MS, self._logs.clear)],
             handlers={
@@ -95,6 +106,8 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         rules = None if request.rules is None else Rules(*request.rules)
         if rules is not None and rules.strategy not in STRATEGIES:
             raise PeerViolation(f"There is no strategy {rules.strategy[:40]!r}.")
+        if request.rules is not None and request.rules.needs_tasks:
+            self._check_limits(request.rules)
         match request.mode, rules:
             case "look", _:
                 coordinator.look(exchange, key)
@@ -107,6 +120,15 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 coordinator.configure(exchange, key, present._replace(**changes))
             case _:
                 raise PeerViolation(f"To {request.mode} a subscription takes its options.")
+
+    def _check_limits(self, rules: messages.Rules) -> None:
+        if not versions.may_write(versions.TASKS, self._env.table.release):
+            raise NotReady("This node has not heard yet that the cluster is finalized.")
+        try:
+            for rate in filter(None, (rules.rate_limit, rules.rate_limit_per_key)):
+                Rate.of(rate)
+        except ValueError as error:
+            raise PeerViolation(f"A rate limit is malformed: {error}.") from error
 
     def _poll(self, exchange: Exchange, poll: messages.PollSubscription) -> None:
         if isinstance(poll.offers, tuple):
@@ -124,8 +146,19 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
     def _report(self, exchange: Exchange, request: messages.ReportMessages) -> None:
         count = _messages_in(request)
-        keys = None if request.keys is None else _keys_from(request.keys, count)
-        self._live(request).report(exchange, request, keys)
+        keys = None if request.keys is None else _keys_from(request.keys, request.options, count)
+        live = self._live(request)
+        if live.desk is None or not request.names:
+            live.report(exchange, request, keys)
+            return
+        if not all(request.first <= offset < request.end for offset, _ in request.names):
+            raise PeerViolation("A report names a task that lies outside of it.")
+
+        def report(found: Found) -> None:
+            self._live(request).report(exchange, request, keys, found)
+
+        names = list(dict.fromkeys(key_named(name) for _, name in request.names))
+        self.filing.find(live.desk, names, 0, report, exchange.refuse)
 
     def _settle(self, exchange: Exchange, request: messages.SettleMessages) -> None:
         if any(mark.end < mark.first for mark in request.marks):
@@ -133,7 +166,10 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         count = sum(mark.end - mark.first for mark in request.marks)
         if count > SUBSCRIPTION_IN_FLIGHT_MAX:
             raise PeerViolation("A request settles too many messages.", have=count)
-        self._live(request).settle(exchange, request)
+        if exchange.parts and len(exchange.parts[0]) > TASK_VALUE_BYTES_MAX + MIB // 2:
+            raise PeerViolation("A request has too many bytes of results.")
+        results = read_part(RESULTS, exchange.parts[0]) if exchange.parts else ()
+        self._live(request).settle(exchange, request, results)
 
     # ---- queries
 
@@ -147,6 +183,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         limits = live.limits(is_starved=any(c.exchange and c.poll.want for c in consumers))
         if live.consumers.is_full:
             limits.append("consumers")
+        limits += [] if live.tasks is None else live.tasks.limits()
         delayed = known.delayed + state.shelved
         return messages.SubscriptionState(
             token=state.token,
@@ -159,6 +196,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             limits=tuple(limits),
             running=tuple(_running(live, request.running)) if request.running else (),
             taken_back=sum(ranges.count for ranges in state.taken_back.values()),
+            has_tasks=live.desk is not None,
         )
 
     def _parked(
@@ -235,8 +273,16 @@ def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:
     return count
 
 
-def _keys_from(data: bytes, count: int) -> list[int | None]:
-    if len(data) != KEY_BYTES * count:
+def _keys_from(data: bytes, options: bytes, count: int) -> list[int | None]:
+    """Return the hashes of keys, or the labels if there are options."""
+    if len(data) != KEY_BYTES * count or len(options) not in (0, len(data)):
         raise PeerViolation("a report's keys are as many as its messages", have=len(data))
     hashes = struct.unpack(f"<{count}I", data)
+    if options:
+        upper = struct.unpack(f"<{count}I", options)
+        if max(upper) >> 2 > DELIVERIES_MAX:
+            raise PeerViolation("A report has options that no task can have.")
+        hashes = tuple(
+            [low | high << OPTIONS_SHIFT for low, high in zip(hashes, upper, strict=True)]
+        )
     return [None if hashed == messages.NO_KEY else hashed for hashed in hashes]

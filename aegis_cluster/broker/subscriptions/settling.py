@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.subscriptions.commands import Fail, Failure, Later, Park, Run
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, SUBSCRIPTION_TRACES_MAX
-from aegis_cluster.wire.messages.subscriptions import LOST
+from aegis_cluster.wire.messages.subscriptions import HEARD, LOST
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
@@ -46,6 +46,8 @@ def settle(
     outcome = SettleResult()
     for mark in marks:
         log, held = mark.log, _held(dispatcher, mark, outcome)
+        if mark.kind == RELEASE or (mark.kind == "ack" and mark.reason):
+            dispatcher.never_started(log, held)
         match mark.kind:
             case "ack":
                 for offset in held:
@@ -55,6 +57,8 @@ def settle(
                     outcome.lost += len(held)
             case "extend":
                 dispatcher.extend(consumer, log, held, now_ms)
+                if mark.reason == HEARD:
+                    dispatcher.has_heard(log, held)
             case "park":
                 for offset in held:
                     dispatcher.settled(log, offset)
@@ -136,6 +140,8 @@ def _give_back(
     )
     if isinstance(made, Park):
         outcome.parked.append(made)
+    elif isinstance(made, Run):
+        outcome.done.append(made)
     else:
         outcome.later.append(made)
 

@@ -11,6 +11,7 @@ copy before they are committed, and decides on that copy.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -21,6 +22,7 @@ import msgspec
 from aegis_cluster.broker.command_log import CommandFold
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
+    DELETED,
     REPLAYED,
     Change,
     Configure,
@@ -28,12 +30,15 @@ from aegis_cluster.broker.subscriptions.commands import (
     Drop,
     Fail,
     Failure,
+    Filed,
     Handed,
     HandOut,
     Key,
+    LedgerChange,
     Poll,
     Post,
     Posted,
+    Record,
     Remember,
     Replay,
     Reset,
@@ -43,11 +48,16 @@ from aegis_cluster.broker.subscriptions.commands import (
     Settle,
     SettleOnCommit,
     Shelve,
+    Stand,
+    Started,
+    Starts,
     SubscriptionCommand,
     TakeBack,
+    add_starts,
 )
 from aegis_cluster.broker.subscriptions.parking import Parked, Parking
 from aegis_cluster.broker.subscriptions.ranges import Ranges
+from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT, SUBSCRIPTIONS_DELETED_KEPT
@@ -74,6 +84,8 @@ RETURNED: Final = "returned"
 OUTBOX: Final = "outbox"
 REMEMBERED: Final = "remembered"
 REPLY: Final = "reply"
+STARTS: Final = "starts"
+LEDGER: Final = "ledger"
 SLICE_ROWS = 1_000
 SLICE_FAILURES: Final = 20
 
@@ -84,7 +96,7 @@ class Delivery(NamedTuple):
     count: the number of deliveries, which never falls.
     not_counted: the number of deliveries that do not count as tries.
     at_ms: the earliest time of the next delivery; 0 while a consumer may hold the message.
-    key: a hash of its key, if keys matter.
+    key: a hash of its key, if keys matter; see `Handed`.
     """
 
     count: int  # type: ignore[assignment] # hides tuple.count
@@ -118,6 +130,7 @@ class Parcel(NamedTuple):
     term: int
     index: int  # type: ignore[assignment] # hides tuple.index
     batch: bytes
+    target: tuple[str, LogId] | None = None
 
 
 class Settled(NamedTuple):
@@ -298,6 +311,7 @@ class Subscription:
         "rules",
         "settled",
         "skipped",
+        "starts",
         "taken_back",
         "token",
         "transactions",
@@ -321,6 +335,8 @@ class Subscription:
         self.taken_back: dict[LogId, Ranges] = {}
         """For the logs of dead letters, the offsets that have nothing to replay any more."""
         self.periods: tuple[Period, ...] = ()
+        self.starts: tuple[deque[Starts], deque[Starts]] = (deque(), deque())
+        """The recent ones for the rate limit of the queue, and for that of its keys."""
 
     def copy(self) -> Subscription:
         made = Subscription(self.key, self.token, self.rules)
@@ -328,6 +344,7 @@ class Subscription:
             made.transactions[producer] = Transaction(transaction.epoch, dict(transaction.letters))
         made.progress = {log: progress.copy() for log, progress in self.progress.items()}
         made.periods = self.periods
+        made.starts = (self.starts[0].copy(), self.starts[1].copy())
         made.settled = dict(self.settled)
         made.replies = dict(self.replies)
         made.skipped, made.parked = self.skipped, self.parked
@@ -385,6 +402,10 @@ class Subscription:
         match command:
             case Configure():
                 self.rules = command.rules
+                rates = self.rules.rate_limit, self.rules.rate_limit_per_key
+                for rate, recent in zip(rates, self.starts, strict=True):
+                    if not rate:
+                        recent.clear()
             case Reset():
                 self._reset(command)
             case HandOut():
@@ -406,6 +427,12 @@ class Subscription:
                 self.of(command.log).shelve(command.offsets, self.token)
             case Return() if command.log in self.progress:
                 self.of(command.log).take_return(command, time_ms)
+            case Started():
+                recent = self.starts[command.is_by_key]
+                for starts in command.starts:
+                    add_starts(recent, starts)
+                while recent and recent[0].at_ms < command.forget_ms:
+                    recent.popleft()
             case Remember():
                 self.periods = command.periods
                 for letters in command.replayed:
@@ -512,6 +539,7 @@ class SubscriptionTable:
         self.outbox: list[Parcel] = []
         self.left: dict[Key, Remember] = {}
         """What deleted subscriptions have left, the oldest first."""
+        self.ledgers: dict[Key, Ledger] = {}
 
     def apply(self, command: SubscriptionCommand, time_ms: int) -> None:
         """Apply one committed command. time_ms: the append time of its frame."""
@@ -525,8 +553,11 @@ class SubscriptionTable:
                     del self.left[next(iter(self.left))]
             case Drop():
                 self.subscriptions.pop(command.key, None)
-            case Post():
-                self.outbox.append(Parcel(0, 0, command.batch))  # the fold knows the frame
+                self._forget_claims(command.key)
+            case Stand() | Record() | Filed():
+                self._change_ledger(command)
+            case Post():  # the fold knows the frame
+                self.outbox.append(Parcel(0, 0, command.batch, command.target))
             case Posted():
                 self.outbox = [parcel for parcel in self.outbox if parcel.index > command.index]
             case _:
@@ -535,6 +566,20 @@ class SubscriptionTable:
                     subscription.apply(command, time_ms)
                     if isinstance(command, SettleOnCommit):
                         self._written_by[command.producer] = command.key
+                    elif isinstance(command, Reset):
+                        self._forget_claims(command.key)
+
+    def _change_ledger(self, command: LedgerChange) -> None:
+        if isinstance(command, Stand) and command.key not in self.ledgers:
+            self.ledgers[command.key] = Ledger(command.key, command.log)
+        if (ledger := self.ledgers.get(command.key)) is not None:
+            ledger.apply(command)
+            if ledger.stand.state == DELETED:
+                del self.ledgers[command.key]
+
+    def _forget_claims(self, key: Key) -> None:
+        if key in self.ledgers:
+            self.ledgers[key].forget_claims()
 
     def end_transaction(self, producer: ProducerId, epoch: int, *, committed: bool) -> Key | None:
         """Apply a transaction's marker. epoch: the epoch of the transaction.
@@ -555,13 +600,24 @@ class SubscriptionTable:
         """Yield the table as it is at the time of the call, in pieces for `add`."""
         states = [state.copy() for _, state in sorted(self.subscriptions.items())]
         left = [[REMEMBERED, key, old.periods, old.replayed] for key, old in self.left.items()]
-        return chain([[OUTBOX, *parcel] for parcel in self.outbox], left, _slices(states))
+        outbox = [[OUTBOX, *(parcel if parcel.target else parcel[:3])] for parcel in self.outbox]
+        ledgers = [ledger.copy() for _, ledger in sorted(self.ledgers.items())]
+        commands = (command for it in ledgers for command in chain([it.stand], it.pages()))
+        of_ledgers = ([LEDGER, CODEC.encode(command)] for command in commands)
+        return chain(outbox, left, _slices(states), of_ledgers)
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
         kind, key, *values = piece
         if kind == OUTBOX:
-            self.outbox.append(Parcel(key, *values))
+            index, batch, *target = values
+            self.outbox.append(Parcel(key, index, batch, *map(tuple, target)))
+            return
+        if kind == LEDGER:
+            self._change_ledger(CODEC.decode(key))
+            return
+        if kind == STARTS:
+            self.subscriptions[Key(*key)].starts[values[0]].extend(Starts(*r) for r in values[1])
             return
         if kind == SUBSCRIPTION:
             self.subscriptions[Key(*key)] = _from_fields(Key(*key), values)
@@ -627,7 +683,7 @@ class SubscriptionFold(CommandFold[SubscriptionTable]):
         super().apply(header, batch, data)
         outbox = self.table.outbox
         if outbox and not outbox[-1].index:
-            outbox[-1] = Parcel(header.term, header.index, outbox[-1].batch)
+            outbox[-1] = outbox[-1]._replace(term=header.term, index=header.index)
 
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         for subscription in self.table.subscriptions.values():
@@ -664,6 +720,9 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
         yield [SUBSCRIPTION, subscription.key, *_to_fields(subscription)]
         if subscription.periods:
             yield [REMEMBERED, subscription.key, subscription.periods, ()]
+        for number, recent in enumerate(map(list, subscription.starts)):
+            for start in range(0, len(recent), SLICE_ROWS):
+                yield [STARTS, subscription.key, number, recent[start : start + SLICE_ROWS]]
         for consumer, reply in subscription.replies.items():
             yield [REPLY, subscription.key, consumer, *reply]
         for log, progress in sorted(subscription.progress.items()):
@@ -699,7 +758,7 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
 def _to_fields(subscription: Subscription) -> list[Any]:
     return [
         subscription.token,
-        subscription.rules,
+        subscription.rules.stored,
         [[log, progress.position] for log, progress in sorted(subscription.progress.items())],
         [[session, *settled] for session, settled in subscription.settled.items()],
         *([subscription.skipped] if subscription.skipped else []),

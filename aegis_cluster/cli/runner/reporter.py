@@ -19,6 +19,7 @@ from aegis_cluster.cli.runner.scoreboard import BEAT_S, Queue
 from aegis_cluster.client.session import FUNCTION
 from aegis_cluster.client.subscriptions.failures import texts_of
 from aegis_cluster.client.subscriptions.leftovers import descendants
+from aegis_cluster.client.subscriptions.runner import own_options
 from aegis_cluster.limits import MIB
 
 if TYPE_CHECKING:
@@ -139,7 +140,9 @@ class Reporter:
         if self.status.is_leaving:
             return False
         message = job.message
-        self._slots[job] = self._board.add(self._queues[runner][0], message.partition, message.lock)
+        self._slots[job] = self._board.add(
+            self._queues[runner][0], message.partition, message.lock, own_options(job)
+        )
         self._jobs += 1
         if self._jobs == self.settings.max_jobs:
             self._leave(f"has reached --max-jobs {self._jobs}")
@@ -153,9 +156,9 @@ class Reporter:
 
     def stuck(self, job: Job, error: BaseException) -> None:
         self.has_stuck_jobs = True
-        self._board.mark_stuck(self._slots[job])
+        self._board.mark_stuck(self._slots[job], is_cancelled=job.is_cancelled)
         if len(self.status.tracebacks) < TRACEBACKS_MAX:
-            self.status.tracebacks[str(job)] = texts_of(error)[1]
+            self.status.tracebacks[job.place] = texts_of(error)[1]
             self._board.write_status()
         self._leave("has a stuck job", logging.WARNING)
 

@@ -20,6 +20,7 @@ import msgspec
 
 from aegis_cluster.basics.concurrency.backoff import Backoff  # noqa: TC001 - msgspec reads it
 from aegis_cluster.client.subscriptions.holdings import MessageLock
+from aegis_cluster.client.subscriptions.runner import JobTerms
 from aegis_cluster.host import system
 from aegis_cluster.host.process_tree import ProcessTree  # noqa: TC001 - msgspec reads it
 from aegis_cluster.limits import MIB
@@ -27,12 +28,13 @@ from aegis_cluster.limits import MIB
 BEAT_S: Final = 0.1
 SLOTS_MAX: Final = 2**18
 """The most jobs of one process. Unused slots take no memory."""
-FREE, RUNNING, STUCK = range(3)
+FREE, RUNNING, STUCK, CANCELLED = range(4)
+"""A cancelled job has that state only if it is stuck, too."""
 
 _NUMBER: Final = struct.Struct("Q")
 _HEAD: Final = struct.Struct("II")
 """The size and checksum of a value, which one process may read while the other writes it."""
-_SLOT: Final = struct.Struct("Bqqqqqq")
+_SLOT: Final = struct.Struct("Bqqqqqqqqq")
 _BEATS_AT, _USED_AT, _STATUS_AT, _ORDERS_AT, _SLOTS_AT = 0, 8, 16, 4 * MIB, 5 * MIB
 _BYTES: Final = _SLOTS_AT + SLOTS_MAX * _SLOT.size
 
@@ -65,6 +67,12 @@ class Queue(NamedTuple):
     @property
     def key(self) -> str:
         return f"{self.topic}/{self.name}"
+
+    def replaced(self, most: int, limit_ms: int, delay_ms: int) -> Queue:
+        """Return it with the options of a task, of which a negative one is missing."""
+        usual = JobTerms(self.time_limit_s, self.retries, self.max_deliveries, self.dead_letter)
+        own = usual.replaced(most, *(None if ms < 0 else ms for ms in (limit_ms, delay_ms)))
+        return self._replace(**own._asdict())
 
 
 class Status(msgspec.Struct):
@@ -99,12 +107,14 @@ class Orders(msgspec.Struct, frozen=True):
 
 
 class RunningJob(NamedTuple):
-    """A job as the parent sees it. is_stuck: it goes on although the child has interrupted it."""
+    """A job as the parent sees it. is_stuck: it goes on although the child has interrupted it.
+    queue: with the options of the job, if it is a task."""
 
     queue: Queue
     partition: int
     lock: MessageLock
     is_stuck: bool = False
+    is_cancelled: bool = False
 
     def __str__(self) -> str:
         return f"{self.queue.topic}/{self.partition}/{self.lock.offset}"
@@ -195,18 +205,26 @@ class Scoreboard:
         self.orders = self._orders.read_new() or self.orders
         return self.orders
 
-    def add(self, queue: int, partition: int, lock: MessageLock) -> int:
-        """Note a job, and return its slot."""
+    def add(
+        self,
+        queue: int,
+        partition: int,
+        lock: MessageLock,
+        options: tuple[int, int | None, int | None] = (0, None, None),
+    ) -> int:
+        """Note a job, and return its slot. options: see `JobTerms.replaced`."""
+        most, limit_ms, delay_ms = options
+        own = most, -1 if limit_ms is None else limit_ms, -1 if delay_ms is None else delay_ms
         try:
             slot = self._free.pop()
         except IndexError:
             slot = _SLOTS_AT + self._count_up(_USED_AT) * _SLOT.size
-        _SLOT.pack_into(self._memory, slot, FREE, queue, partition, *lock)
+        _SLOT.pack_into(self._memory, slot, FREE, queue, partition, *own, *lock)
         self._memory[slot] = RUNNING  # last, so that the parent sees no half of a job
         return slot
 
-    def mark_stuck(self, slot: int) -> None:
-        self._memory[slot] = STUCK
+    def mark_stuck(self, slot: int, *, is_cancelled: bool = False) -> None:
+        self._memory[slot] = CANCELLED if is_cancelled else STUCK
 
     def remove(self, slot: int) -> None:
         self._memory[slot] = FREE
@@ -236,8 +254,14 @@ class Scoreboard:
         queues = self.read_status().queues
         slots = self._memory[_SLOTS_AT : _SLOTS_AT + self._number(_USED_AT) * _SLOT.size]
         return [
-            RunningJob(queues[queue], partition, MessageLock(*lock), state == STUCK)
-            for state, queue, partition, *lock in _SLOT.iter_unpack(slots)
+            RunningJob(
+                queues[queue].replaced(most, limit_ms, delay_ms),
+                partition,
+                MessageLock(*lock),
+                state != RUNNING,
+                state == CANCELLED,
+            )
+            for state, queue, partition, most, limit_ms, delay_ms, *lock in _SLOT.iter_unpack(slots)
             if state != FREE and queue in queues
         ]
 

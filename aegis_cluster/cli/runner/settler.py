@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.delays import check_delay
-from aegis_cluster.client.subscriptions.failures import in_one_line
+from aegis_cluster.client.subscriptions.failures import class_of, in_one_line
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded, log_failure, retry_delay_s
 from aegis_cluster.client.subscriptions.settling import EXTEND, Decision, settle_as_nobody
@@ -67,8 +67,9 @@ class Settler:
 
     async def _fail(self, job: RunningJob, trace: str) -> None:
         queue, count = job.queue, job.lock.deliveries
-        why = in_one_line(TimeLimitExceeded.after(queue.time_limit_s))
-        log_failure(job, count, queue, why)
+        why = in_one_line(late := TimeLimitExceeded.after(queue.time_limit_s))
+        if not job.is_cancelled:  # its coordinator ignores the failure
+            log_failure(job, count, queue, why)
         calls = await self._calls(queue)
         deadline = calls.cluster.now() + FAIL_S
         await calls.cluster.topic(queue.topic, deadline)
@@ -78,7 +79,7 @@ class Settler:
             await check_delay(calls, reader, [job.lock], delay_ms, deadline)
         except ConfigError as refusal:  # the topic does not keep the message for so long
             delay_ms = round(refusal.details.get("at_most", 0) * 1000 / 2)
-        failure = Decision("nack", delay_ms, why, trace)
+        failure = Decision("nack", delay_ms, why, trace, error_class=class_of(late))
         await settle_as_nobody(calls, queue.token, failure, [job.lock], FAIL_S)
 
     async def _calls(self, queue: Queue) -> SubscriptionCalls:

@@ -12,7 +12,7 @@ from aegis_cluster.client.subscriptions.lock_keeper import TIMES_IN_A_LOCK
 from aegis_cluster.client.subscriptions.runner import BLOCKED_S
 
 if TYPE_CHECKING:
-    from aegis_cluster.cli.runner.scoreboard import Queue, RunningJob, Status
+    from aegis_cluster.cli.runner.scoreboard import RunningJob, Status
 
 STEP_S_MAX: Final = 1.0
 EXIT_S: Final = 10.0
@@ -31,7 +31,7 @@ class Watchdog:
         self._excused_at = 0.0
         self._beats = 0
         self._begun: dict[RunningJob, float] = {}
-        self._extended: dict[Queue, float] = {}
+        self._extended: dict[str, float] = {}
 
     def look(self, passed_s: float, beats: int, status: Status, jobs: list[RunningJob]) -> None:
         """Take in the scoreboard, this time after the last look."""
@@ -76,9 +76,9 @@ class Watchdog:
         for job in self._begun:
             every_s = job.queue.ack_timeout_s / TIMES_IN_A_LOCK
             is_ours = job.is_stuck or self.silent_s >= every_s
-            if is_ours and self._now - self._extended.get(job.queue, -every_s) >= every_s:
+            if is_ours and self._now - self._extended.get(job.queue.key, -every_s) >= every_s:
                 due.append(job)
-        self._extended.update((job.queue, self._now) for job in due)
+        self._extended.update((job.queue.key, self._now) for job in due)
         return due
 
     def timed_out(self) -> list[RunningJob]:

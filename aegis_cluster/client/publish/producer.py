@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.client.session import Session
     from aegis_cluster.config import StreamingConfig
+    from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.types import Key
 
 
@@ -258,6 +259,11 @@ class Producer(LoopPosting, LegacyMethods):
         accumulator = accumulator or self._accumulator_now()
         row = to_row(message, now_ms(), key, headers, timestamp)
         return await accumulator.send(topic, row, deadline, is_bare and timeout is None)
+
+    async def send_row(self, topic: str, row: Row, deadline: float) -> Pending:
+        """Send an encoded message. It is for this package."""
+        note_output(topic)
+        return await self._accumulator_now().send(topic, row, deadline, False)
 
     def transaction(self, *subscribers: Subscriber) -> Transaction:
         """A block in which `tx.send` and `tx.send_offsets` take effect together, or not at all.

@@ -12,7 +12,7 @@ import struct
 import uuid
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from msgspec.structs import replace
@@ -50,6 +50,9 @@ ConsumerKey = tuple[str, str, str, str]
 PARKED_ROWS: Final = 1_000
 """The largest number of parked messages in one reply."""
 REPLAYED_ROWS: Final = 10_000
+REMEMBERED_KEY_BYTES: Final = 100
+
+_remembered_hash: Final = lru_cache(maxsize=16_384)(key_hash)
 
 
 class SubscriptionCalls:
@@ -73,6 +76,7 @@ class SubscriptionCalls:
         deadline: float,
         *,
         ask_s: float = COORDINATOR_REPLY_S,
+        parts: Sequence[bytes] = (),
     ) -> R:
         """Send a request and return its reply; see `ask_coordinator`."""
         missing = None
@@ -82,7 +86,9 @@ class SubscriptionCalls:
                 topic=self.topic,
                 subscription=self.name,
             )
-        return await ask_coordinator(self.cluster, request, deadline, ask_s=ask_s, missing=missing)
+        return await ask_coordinator(
+            self.cluster, request, deadline, ask_s=ask_s, missing=missing, parts=parts
+        )
 
     @property
     def connection(self) -> object:
@@ -171,7 +177,11 @@ class SubscriptionCalls:
         return count
 
 
+def _hash_of(key: bytes) -> int:
+    return _remembered_hash(key) if len(key) <= REMEMBERED_KEY_BYTES else key_hash(key)
+
+
 def pack_keys(keys: Iterable[bytes | None]) -> bytes:
     """Encode a hash of each key for a report."""
-    hashes = [NO_KEY if key is None else key_hash(key) for key in keys]
+    hashes = [NO_KEY if key is None else _hash_of(key) for key in keys]
     return struct.pack(f"<{len(hashes)}I", *hashes)

@@ -20,7 +20,7 @@ from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, Letter, SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
-from aegis_cluster.wire.payload import true_headers
+from aegis_cluster.wire.payload import TASK_HEADER, true_headers
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.holdings import MessageLock
@@ -120,11 +120,12 @@ def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) 
     if record is None:
         row: Row = (0, None, None, [*where, (letter_headers.LOST, b"1")])
         return _Letter(original, row, lock.offset % count)
-    # A letter may die again, and the error of its first death is not that of this one.
+    # A letter may die again, and the error of its first death is not that of this one. Nor is
+    # the letter of a task a task itself.
     own = [
         header
         for header in record.headers
-        if header[0] not in (letter_headers.ERROR, letter_headers.TRACEBACK)
+        if header[0] not in (letter_headers.ERROR, letter_headers.TRACEBACK, TASK_HEADER)
     ]
     own = true_headers(record.value, own)  # the letter of a damaged message can be read
     row = (record.timestamp_ms, record.key, record.value, [*own, *where])

@@ -12,6 +12,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import (
     BOOLEAN,
     TEXT,
+    Kind,
     Options,
     duration,
     integer,
@@ -20,11 +21,17 @@ from aegis_cluster.basics.options import (
     option,
     plain_value,
 )
+from aegis_cluster.basics.quantities import RATE_ALLOWED, Rate, duration_text
 from aegis_cluster.client.connection.coordinators import ask_all
 from aegis_cluster.client.message import OFFSET, Offset, ReceivedMessage
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.ids import NodeId, TopicPartition
-from aegis_cluster.limits import ACK_TIMEOUT_MS_MAX, ACK_TIMEOUT_MS_MIN, SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.limits import (
+    ACK_TIMEOUT_MS_MAX,
+    ACK_TIMEOUT_MS_MIN,
+    SUBSCRIPTION_IN_FLIGHT_MAX,
+    TASK_KEPT_MS_MAX,
+)
 from aegis_cluster.wire.messages.subscriptions import DescribeSubscription, ListSubscriptions, Rules
 
 if TYPE_CHECKING:
@@ -34,6 +41,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+
+RATE: Final = Kind(RATE_ALLOWED, lambda value: str(Rate.of(value)), is_kept=True)
 
 
 class Strategy(StrEnum):
@@ -72,6 +81,11 @@ class PersistentConfig(Options):
     strategy: see `Strategy`.
     ordered: deliver the messages of a key one after the other, each when the one before is settled.
     Different keys do not wait for each other.
+    limit, limit_per_key: the most messages that all consumers together handle at one time, in the
+    whole queue and with one key.
+    rate_limit, rate_limit_per_key: the most attempts that begin in any span of a period, such as
+    `"100/m"`. Messages without a key count only for the whole queue.
+    result_ttl: how long the results of tasks are kept; None: only who waits already gets them.
     start: where a new subscription begins. If a partition does not have the offset, it
     begins at the nearer end. Raises `ConfigError`.
     """
@@ -85,6 +99,11 @@ class PersistentConfig(Options):
     start: Offset = option(OFFSET, Offset.EARLIEST)
     lost: str = option(one_of("raise", "skip"), "raise")
     on_mismatch: str = option(one_of("raise", "update"), "raise")
+    limit: int | None = option(integer(1, arguments.WHOLE_MAX))
+    limit_per_key: int | None = option(integer(1, arguments.WHOLE_MAX))
+    rate_limit: str | None = option(RATE)
+    rate_limit_per_key: str | None = option(RATE)
+    result_ttl: Seconds | None = option(duration(1, TASK_KEPT_MS_MAX), "1d")
 
     @property
     def ack_timeout_ms(self) -> int:
@@ -100,6 +119,11 @@ class PersistentConfig(Options):
             self.dead_letter or "",
             str(self.strategy),
             self.ordered,
+            self.limit or 0,
+            self.limit_per_key or 0,
+            self.rate_limit or "",
+            self.rate_limit_per_key or "",
+            plain_value(self, "result_ttl", 0),
         )
 
 
@@ -111,6 +135,11 @@ class PersistentChanges(TypedDict, total=False):
     dead_letter: str | None
     strategy: Strategy | Literal["round_robin", "pinned"]
     ordered: bool
+    limit: int | None
+    limit_per_key: int | None
+    rate_limit: str | None
+    rate_limit_per_key: str | None
+    result_ttl: Seconds | None
 
 
 class PersistentOptions(PersistentChanges, total=False):
@@ -173,7 +202,8 @@ class SubscriptionDescription:
     ready: the number of messages that can be delivered at once. lost: the number of messages that
     retention has removed while they were unsettled or parked, since the last `reset`; `skipped` of
     them no longer count in `lag` or `parked`. limits: the names of those that hold messages back:
-    `"unsettled"`, `"look_ahead"`, `"parked"`, `"consumers"`.
+    `"unsettled"`, `"look_ahead"`, `"parked"`, `"consumers"`, or that of an option such as
+    `"rate_limit"`. has_tasks: it keeps the states of its topic's tasks.
     """
 
     topic: str
@@ -192,6 +222,7 @@ class SubscriptionDescription:
     lost: int = 0
     skipped: int = 0
     limits: tuple[str, ...] = ()
+    has_tasks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +273,7 @@ async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDes
         lost=lost,
         skipped=state.skipped,
         limits=state.limits,
+        has_tasks=state.has_tasks,
     )
 
 
@@ -265,4 +297,9 @@ def config_from(rules: Rules) -> PersistentConfig:
         dead_letter=rules.dead_letter or None,
         strategy=Strategy(rules.strategy),
         ordered=rules.ordered,
+        limit=rules.limit or None,
+        limit_per_key=rules.limit_per_key or None,
+        rate_limit=rules.rate_limit or None,
+        rate_limit_per_key=rules.rate_limit_per_key or None,
+        result_ttl=duration_text(rules.result_ttl_ms) if rules.result_ttl_ms else None,
     )

@@ -6,7 +6,11 @@ import traceback
 from typing import Final
 
 from aegis_cluster.errors import Misuse
-from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX, SUBSCRIPTION_TRACE_CHARS_MAX
+from aegis_cluster.limits import (
+    GROUP_NAME_CHARS_MAX,
+    SUBSCRIPTION_REASON_CHARS_MAX,
+    SUBSCRIPTION_TRACE_CHARS_MAX,
+)
 
 _GAP: Final = "\n  … left out …\n"
 
@@ -22,6 +26,13 @@ def texts_of(reason: str | BaseException) -> tuple[str, str]:
         half = (SUBSCRIPTION_TRACE_CHARS_MAX - len(_GAP)) // 2
         trace = trace[:half] + _GAP + trace[-half:]
     return in_one_line(reason)[:SUBSCRIPTION_REASON_CHARS_MAX], trace
+
+
+def class_of(reason: object) -> str:
+    """The path of an exception's class; "" for a text."""
+    kind = type(reason)
+    path = f"{kind.__module__}.{kind.__qualname__}" if isinstance(reason, BaseException) else ""
+    return _storable(path)[-GROUP_NAME_CHARS_MAX:]
 
 
 def in_one_line(error: BaseException) -> str:

@@ -82,6 +82,8 @@ class Holdings:
 
     def __init__(self, at_most: int, lock_s: float) -> None:
         self.lock_s = lock_s
+        self.ahead_s = MOMENT_S
+        """As many messages are fetched ahead as the program settles in this time, or a moment."""
         self._at_most = at_most
         self._portions: deque[Portion] = deque()
         self.waiting = 0
@@ -111,7 +113,7 @@ class Holdings:
     def wanted(self, asked: int, now: float) -> int:
         """The number of messages to request from the coordinator. asked: the number that the
         program waits for."""
-        ahead = self._ahead(now)
+        ahead = int(self._ahead(now) * min(1.0, self.ahead_s / self.moment_s))
         want = max(0, min(self.free, asked + ahead - self.waiting))
         # While the program does not wait, avoid many small requests.
         return want if asked or want > ahead // 4 else 0
@@ -134,6 +136,9 @@ class Holdings:
     def is_suspect_next(self) -> bool:
         return bool(self._portions) and self._portions[0].suspect
 
+    def waiting_locks(self) -> list[MessageLock]:
+        return [lock for portion in self._portions for lock in portion.locks[portion.taken :]]
+
     def is_stale(self, now: float) -> bool:
         """Whether messages wait for too long, because the program does not ask for them."""
         return bool(self._portions) and self.late_at(self._portions[0].since) < now
@@ -145,7 +150,7 @@ class Holdings:
 
     def give_up(self) -> list[MessageLock]:
         """Remove and return all waiting messages, to give them back."""
-        locks = [lock for portion in self._portions for lock in portion.locks[portion.taken :]]
+        locks = self.waiting_locks()
         self._portions.clear()
         self.waiting = 0
         return locks

@@ -67,7 +67,7 @@ def call_in_hooks(handler: Callable[[Any], object], message: object) -> object:
     return None  # a hook has suppressed the exception
 
 
-async def await_in_hooks(handler: Callable[[Any], Awaitable[object]], message: object) -> None:
+async def await_in_hooks(handler: Callable[[Any], Awaitable[object]], message: object) -> object:
     """Await an async handler within all hooks."""
     async with AsyncExitStack() as stack:
         for hook in tuple(HOOKS):
@@ -76,8 +76,10 @@ async def await_in_hooks(handler: Callable[[Any], Awaitable[object]], message: o
                 await stack.enter_async_context(manager)
             else:
                 stack.enter_context(_plain_manager(hook, manager))
-        await handler(message)
+        result = await handler(message)
         check_awaited()
+        return result
+    return None  # a hook has suppressed the exception
 
 
 def _plain_manager(hook: Hook, manager: object) -> AbstractContextManager[Any]:

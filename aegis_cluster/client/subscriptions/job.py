@@ -27,10 +27,12 @@ class Job:
         "begun",
         "call",
         "due",
+        "is_cancelled",
         "is_late",
         "is_settled",
         "message",
         "older_threads",
+        "result",
         "task",
         "unawaited",
     )
@@ -45,12 +47,19 @@ class Job:
         self.due = math.inf
         """The end of its time limit or, once it is late, of its grace."""
         self.is_late = False
+        """Whether it was interrupted at its time limit, or by a cancellation."""
+        self.is_cancelled = False
+        self.result: object = None
         self.is_settled = False
         """Whether the handler has settled it."""
         self.unawaited = ""
         """The name of an async function that the handler has called without `await`."""
 
     def __str__(self) -> str:
+        return self.place if self.message.task is None else str(self.message.task.id)
+
+    @property
+    def place(self) -> str:
         return f"{self.message.topic}/{self.message.partition}/{self.message.offset}"
 
     @property

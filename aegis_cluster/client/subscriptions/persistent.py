@@ -42,28 +42,32 @@ from aegis_cluster.client.subscriptions.descriptions import (
     differing,
     listed,
 )
-from aegis_cluster.client.subscriptions.failures import in_one_line, texts_of
+from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, texts_of
 from aegis_cluster.client.subscriptions.handlers import check_handler, is_async
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
-from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, most_at_once
+from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, Result, most_at_once
+from aegis_cluster.client.tasks.ledger import require_tasks
+from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
+    LockLost,
     Misuse,
     SubscriptionNotFound,
     TopicNotFound,
 )
 from aegis_cluster.host import process_end, python_internals
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, NACK_DELAY_MS_MAX
+from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, NACK_DELAY_MS_MAX, TASK_PROGRESS_BYTES_MAX
 from aegis_cluster.security.acl.model import Operation
 from aegis_cluster.wire.messages.reports import Subject
 from aegis_cluster.wire.messages.subscriptions import DeleteSubscription, ResetSubscription, Start
+from aegis_cluster.wire.messages.tasks import NoteProgress
 from aegis_cluster.wire.payload import true_headers
 
 if TYPE_CHECKING:
@@ -73,6 +77,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
+    from aegis_cluster.client.subscriptions.task_runs import TaskRun
     from aegis_cluster.wire.messages.subscriptions import Opened, Parked
     from aegis_cluster.wire.records import Record
 
@@ -100,7 +105,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     `ack_timeout` has passed, or because the message was settled before.
     """
 
-    __slots__ = ("lock", "subscription")
+    __slots__ = ("lock", "subscription", "task")
 
     def __init__(
         self, record: ReceivedMessage, lease: MessageLock, subscription: PersistentSubscription
@@ -110,6 +115,20 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         """The lock that this consumer holds. It is for this package."""
         self.subscription = subscription
         """The subscription that has delivered it."""
+        self.task: TaskRun | None = record.task if isinstance(record, LeasedMessage) else None
+        """What is known of it if it is a task. It is for this package."""
+
+    @property
+    def task_id(self) -> str | None:
+        """The ID of the task, for `engine.task`; None for a message that was not enqueued."""
+        return None if self.task is None else self.task.id
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the task was cancelled since its delivery. Its result is dropped then."""
+        if self.task is None:
+            return False
+        return self.task.is_cancelled or self.subscription.is_cancelled(self)
 
     @property
     def delivery_count(self) -> int:
@@ -118,17 +137,23 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         return self.lock.deliveries
 
     @property
-    def _is_last_attempt(self) -> bool:
+    def is_last_attempt(self) -> bool:
         """Whether a failure of this attempt makes it a dead letter, or parks it. After a change of
         `max_deliveries`, or the replay of a message that was given up early, it may be wrong."""
         consumer = self.subscription._consumer
         most = consumer.opened.rules.max_deliveries if consumer else 0
+        most = (self.task and self.task.header.max_deliveries) or most
         return bool(most) and self.delivery_count % most == 0
 
-    async def ack(self, *, timeout: Timeout = None) -> None:
-        """Mark the message as handled, so that it is never delivered again."""
+    async def ack(self, *, result: object = None, timeout: Timeout = None) -> None:
+        """Mark the message as handled, so that it is never delivered again.
+
+        result: that of a task, which is stored with the acknowledgement.
+        """
+        has_result = result is not None and self.task is not None
+        results = [(*self.lock[:2], encode_value(result))] if has_result else ()
         # The acknowledgement is sent even if the caller is cancelled.
-        await asyncio.shield(self.subscription._settled(ACK, [self.lock], timeout))
+        await asyncio.shield(self.subscription._settled(ACK, [self.lock], timeout, results))
 
     async def nack(
         self,
@@ -155,6 +180,11 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         """Extend the lock, so that it ends one `ack_timeout` from now."""
         await self.subscription.extend(self, timeout=timeout)
 
+    async def progress(self, value: object, *, timeout: Timeout = None) -> None:
+        """Store how far a task has come, as any payload of up to 256 KiB. For another message, this
+        does nothing. Raises `LockLost`, `UnsupportedPayload`, `MessageTooLarge`."""
+        await self.subscription.note_progress(self, value, timeout)
+
 
 class _MessageInThread(LeasedMessage):
     """What a plain handler gets: its calls block, except on the event loop."""
@@ -179,6 +209,7 @@ class _MessageInThread(LeasedMessage):
     nack = _blocking(LeasedMessage.nack)
     park = _blocking(LeasedMessage.park)
     extend = _blocking(LeasedMessage.extend)
+    progress = _blocking(LeasedMessage.progress)
 
 
 class PersistentSubscription(Generic[ModelT]):
@@ -342,6 +373,7 @@ class PersistentSubscription(Generic[ModelT]):
             make=self._make,
             typed=self._typed,
             write_dead_letters=write_dead_letters,
+            time_at=self._session.time_at,
         )
         self._failure.clear()
         consumer.on_failure = self._broke_down
@@ -363,7 +395,7 @@ class PersistentSubscription(Generic[ModelT]):
                 start = offset_in(offsets, config.start, high)
                 # Partitions differ in length, so that some may not have this offset.
                 starts.append(Start(info.partitions[number].log_id, min(max(low, start), high)))
-        await self._prepare_dead_letters(config, deadline)
+        await self._prepare(config, deadline)
         opened = await self.calls.open("have", deadline, config.rules, tuple(starts))
         if not (others := differing(opened.rules, config, self._named)):
             return opened
@@ -378,8 +410,10 @@ class PersistentSubscription(Generic[ModelT]):
         log.warning("%s They are updated.", why)
         return await self.calls.update(opened, config.rules, [RULE_OF[n] for n in others], deadline)
 
-    async def _prepare_dead_letters(self, config: PersistentConfig, deadline: float) -> None:
-        """Create the topic for dead letters if it does not exist."""
+    async def _prepare(self, config: PersistentConfig, deadline: float) -> None:
+        """Check that the cluster can store the options, and create the topic for dead letters."""
+        if config.rules.needs_tasks:
+            await require_tasks(self._session.cluster, deadline, "The limits of queues")
         if config.dead_letter is None:
             return
         cluster = self._session.cluster
@@ -511,7 +545,9 @@ class PersistentSubscription(Generic[ModelT]):
             await check_delay(
                 self._consumer.calls, self._consumer.reader, locks, delay_ms, deadline
             )
-        await self._settle(Decision("nack", delay_ms, error, trace, not retry), messages, timeout)
+        await self._settle(
+            Decision("nack", delay_ms, error, trace, not retry, class_of(reason)), messages, timeout
+        )
 
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.park`. Raises `Throttled` when too many are parked."""
@@ -521,6 +557,22 @@ class PersistentSubscription(Generic[ModelT]):
     async def extend(self, messages: Several, *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.extend`."""
         await self._settle(EXTEND, messages, timeout)
+
+    async def note_progress(self, message: LeasedMessage, value: object, timeout: Timeout) -> None:
+        """See `LeasedMessage.progress`. It is for this package."""
+        parts = [encode_value(value, "progress", TASK_PROGRESS_BYTES_MAX)]
+        if message.task is None:
+            return
+        if self._consumer is None:
+            raise Misuse("The subscription is not open, so it cannot store a progress.")
+        request = NoteProgress(*self._consumer.key[:3], *message.lock[:3])
+        deadline = self._session.deadline(timeout)
+        if not (await self._consumer.calls.ask(request, deadline, parts=parts)).is_held:
+            raise LockLost(f"The task {message.task.id} is settled, or its lock has ended.")
+
+    def is_cancelled(self, message: LeasedMessage) -> bool:
+        """See `LeasedMessage.is_cancelled`. It is for this package."""
+        return self._consumer is not None and message.lock in self._consumer.cancelled
 
     def _put_back(self, messages: Iterable[LeasedMessage]) -> None:
         """Take back messages that the program has not seen, and deliver them first."""
@@ -548,7 +600,11 @@ class PersistentSubscription(Generic[ModelT]):
             future.result()
 
     def _settled(
-        self, decision: Decision, locks: Sequence[MessageLock], timeout: Timeout
+        self,
+        decision: Decision,
+        locks: Sequence[MessageLock],
+        timeout: Timeout,
+        results: Sequence[Result] = (),
     ) -> asyncio.Future[None]:
         consumer = self._consumer
         if consumer is None:
@@ -557,7 +613,9 @@ class PersistentSubscription(Generic[ModelT]):
             self._failure.dismiss()  # this call raises it
         elif decision != EXTEND:
             self.runner.settled(locks)
-        return consumer.settling.settle(decision, locks, self._session.deadline(timeout))
+        return consumer.settling.settle(
+            decision, locks, self._session.deadline(timeout), results=results
+        )
 
     # ---- administration
 
@@ -674,7 +732,7 @@ class PersistentSubscription(Generic[ModelT]):
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)
         opened = await self.calls.open("look", deadline)
-        await self._prepare_dead_letters(wanted, deadline)
+        await self._prepare(wanted, deadline)
         await self.calls.update(opened, wanted.rules, [RULE_OF[n] for n in named], deadline)
         self._config = config or replace(self._config or self._default, **changes)
         self._named = list(dict.fromkeys(self._named + named))

@@ -11,16 +11,19 @@ This consumer also sees when retention moves the start of a log, and then asks w
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.calls import pack_keys
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS
-from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.client.subscriptions.task_runs import Binding, headers_in
+from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.limits import SUBSCRIPTION_REPORT_OFFSETS_MAX
+from aegis_cluster.limits import SUBSCRIPTION_REPORT_OFFSETS_MAX, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.subscriptions import DescribeSubscription, ReportMessages
 
 if TYPE_CHECKING:
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import RecordColumns
+    from aegis_cluster.wire.task_header import TaskHeader
 
 PATIENCE_S: Final = 60.0
 """Reading ahead starts over if the coordinator does not answer for this time."""
@@ -62,6 +66,9 @@ class AheadReader:
         self._reader = reader
         self._key = key
         self._keyed = keyed
+        self._has_tasks = False
+        """Whether the queue keeps the states of the topic's tasks."""
+        self._binding = Binding(calls)
         self._notices = notices
         self._loop = asyncio.get_running_loop()
         self._fetcher: Fetcher
@@ -128,7 +135,18 @@ class AheadReader:
             next_offset, _ = await self._report(partition, 0, 0, [], b"")
             self._fetcher.add(info, {partition: next_offset})
             self._reported[partition] = next_offset
+        if missing and self._has_tasks:
+            await self._report_ends([number for number in missing if number in self._reported])
         return info
+
+    async def _report_ends(self, partitions: Sequence[int]) -> None:
+        """Say how far the coordinator has to know the backlog, so that priorities count from the
+        first delivery on."""
+        with suppress(AegisError):  # it waits only for some seconds
+            cluster, deadline = self._calls.cluster, self._loop.time() + FETCH_S
+            ends = await list_offsets(cluster, self._calls.topic, deadline)
+            for number in partitions:
+                await self._report(number, 0, 0, [], b"", log_end=ends[number].last_stable_offset)
 
     def _give_up(self, partitions: set[int]) -> None:
         for partition in partitions:
@@ -205,18 +223,30 @@ class AheadReader:
         first = self._reported[partition]
         offsets = [offset for batch in batches for offset in batch.offsets]
         keys = [key for batch in batches for key in batch.keys]
+        tasks = headers_in(batches)
+        if tasks and not self._has_tasks:
+            await self._binding.bind(self._deadline(), has_seen_tasks=True)
+        has_names = any(task and task.terms.name for task in set(tasks))
+        at_once = TASKS_AT_ONCE_MAX // 2 if has_names else SUBSCRIPTION_REPORT_OFFSETS_MAX
         start = 0
         while True:
-            part = offsets[start : start + SUBSCRIPTION_REPORT_OFFSETS_MAX]
+            part = offsets[start : start + at_once]
             is_last = start + len(part) >= len(offsets)
             stop = end if is_last else part[-1] + 1
             packed = pack_keys(keys[start : start + len(part)]) if self._keyed else None
-            behind, room = await self._report(partition, first, stop, _runs(part), packed)
+            of_part = list(zip(part, tasks[start : start + len(part)], strict=False))
+            behind, room = await self._report(
+                partition, first, stop, _runs(part), packed, tasks=of_part
+            )
             if behind != stop and (room or behind != first):
                 return behind  # another consumer has reported, or the coordinator now needs keys
             if behind != stop:
                 await asyncio.sleep(ROOM_S)
                 await self._look_back()
+                if not self._has_tasks:
+                    with suppress(AegisError):  # plain messages must not depend on another log
+                        until = self._loop.time() + FETCH_S
+                        await self._binding.bind(until, has_seen_tasks=False)
                 continue
             if is_last:
                 return behind
@@ -232,9 +262,12 @@ class AheadReader:
         keys: bytes | None,
         *,
         lost: bool = False,
+        tasks: Sequence[tuple[int, TaskHeader | None]] = (),
+        log_end: int | None = None,
     ) -> tuple[int, bool]:
         """Send one report. Returns the offset at which the next one has to start, and whether the
-        coordinator accepts more."""
+        coordinator accepts more. tasks: the offset and header of each message, if any has one."""
+        options = [0 if task is None else task.options for _, task in tasks]
         report = ReportMessages(
             *self._key,
             self._logs[partition],
@@ -243,9 +276,13 @@ class AheadReader:
             runs,
             keys if self._keyed else None,
             lost,
+            struct.pack(f"<{len(options)}I", *options),
+            tuple([(at, task.terms.name) for at, task in tasks if task and task.terms.name]),
+            log_end,
         )
         reply = await self._calls.ask(report, self._deadline())
         self._keyed = reply.keyed
+        self._has_tasks = reply.has_tasks
         return reply.next_offset, reply.room
 
     def _deadline(self) -> float:

@@ -75,6 +75,7 @@ class RecordReader:
     def __init__(self, cluster: ClusterClient, topic: str) -> None:
         self._cluster = cluster
         self._topic = topic
+        self.fetch_bytes = FETCH_BYTES
         self._kept: defaultdict[LogId, dict[int, Kept]] = defaultdict(dict)
         """Cached batches by log and offset, for a fast search: there may be a hundred thousand with
         one message each."""
@@ -154,7 +155,7 @@ class RecordReader:
             raise RequestTimeout(f"A new partition of {topic} is not known here yet.")
 
         async def ask(leader: ShardAddress, now: LogId, until: float) -> tuple[list[Kept], int]:
-            item = FetchItem(log, RecordOffset(offset), FETCH_BYTES)
+            item = FetchItem(log, RecordOffset(offset), self.fetch_bytes)
             if now != log:
                 raise cluster.topic_gone(topic)
             try:

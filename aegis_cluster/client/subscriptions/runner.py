@@ -16,12 +16,12 @@ import inspect
 import logging
 import math
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks, meanwhile, watch
@@ -36,7 +36,8 @@ from aegis_cluster.client.subscriptions.isolation import Isolation
 from aegis_cluster.client.subscriptions.job import JOB, Job, check_awaited, watch_unawaited_calls
 from aegis_cluster.client.subscriptions.leftovers import Leftovers, frames_of, kill_awaited_programs
 from aegis_cluster.client.subscriptions.lock_keeper import keep_locks
-from aegis_cluster.client.subscriptions.settling import ACK, EXTEND
+from aegis_cluster.client.subscriptions.settling import ACK, EXPIRE, EXTEND, RESULTS_BYTES, Result
+from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.errors import AegisError, ConfigError, LockLost, Unavailable
 from aegis_cluster.limits import NACK_DELAY_MS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
     from aegis_cluster.client.subscriptions.settling import Decision
     from aegis_cluster.wire.messages.subscriptions import Opened
+    from aegis_cluster.wire.task_header import TaskHeader
 
 GRACE_S: Final = 1.0
 """The time that a handler has to end after it was interrupted. Then it counts as stuck."""
@@ -96,6 +98,31 @@ class Limits(Protocol):
 
     @property
     def dead_letter(self) -> str: ...
+
+
+class JobTerms(NamedTuple):
+    """The options of a worker and its queue that a task may replace, as `Limits`."""
+
+    time_limit_s: float
+    retries: Backoff
+    max_deliveries: int
+    dead_letter: str
+
+    def replaced(self, max_deliveries: int, limit_ms: int | None, delay_ms: int | None) -> JobTerms:
+        """Return them with the options of a task, of which 0 or None leaves one as it is."""
+        retries = self.retries
+        if delay_ms is not None:
+            retries = Backoff(delay_ms / 1000, max(delay_ms / 1000, retries.longest_s))
+        limit_s = self.time_limit_s if limit_ms is None else limit_ms / 1000
+        return JobTerms(limit_s, retries, max_deliveries or self.max_deliveries, self.dead_letter)
+
+
+def own_options(job: Job) -> tuple[int, int | None, int | None]:
+    """Return the arguments of `JobTerms.replaced` for a job."""
+    if job.message.task is None:
+        return 0, None, None
+    header: TaskHeader = job.message.task.header
+    return header.max_deliveries, header.terms.time_limit_ms, header.terms.retry_delay_ms
 
 
 def log_failure(
@@ -176,6 +203,8 @@ class Runner:
         """The jobs that go on after their grace, and whether each is still locked."""
         self._done: list[MessageLock] = []
         """The locks to acknowledge together in the next turn of the event loop."""
+        self._results: list[Result] = []
+        self._results_bytes = 0
         self._changed = asyncio.Event()
         """Set when a handler has ended, or a job is settled."""
         self._stopping = asyncio.Event()
@@ -192,6 +221,7 @@ class Runner:
         """Handle messages until `stop`, `abort` or an error of the subscription."""
         self._consumer = consumer
         consumer.owes_letters, consumer.on_undecodable = True, self._engine.job_failed
+        consumer.on_cancelled = self._cancel
         watch_unawaited_calls()
         if self._watcher is not None:
             self._watcher.started(self, subscription)
@@ -378,16 +408,24 @@ class Runner:
                 del self._running[job]
                 self._give_back(job)
                 return
+            limit_s = self.time_limit_s
+            if (task := job.message.task) is not None:
+                if job.is_cancelled or self._consumer.has_expired(task):
+                    self._leave_out(job)
+                    return
+                limit_s = (
+                    limit_s if task.header.terms.time_limit_ms is None else self._terms(job)[0]
+                )
             JOB.set(job)
             job.begun = self._loop.time()
-            job.due = job.begun + self.time_limit_s
+            job.due = job.begun + limit_s
             self._alarm.ring_by(job.due)
             if self._threads is not None:
                 error = await self._in_thread(job, self._threads)
             elif HOOKS:
-                await await_in_hooks(self._handler, job.message)
+                job.result = await await_in_hooks(self._handler, job.message)
             else:
-                await self._handler(job.message)
+                job.result = await self._handler(job.message)
             if job.unawaited and error is None:
                 check_awaited()
         except KeyboardInterrupt:
@@ -430,8 +468,39 @@ class Runner:
         result, error = await threads.submit(job.call.run)
         job.call = None
         if result is not None and inspect.isawaitable(result):  # `lambda job: send(job, mailer)`
-            await await_in_hooks(lambda _: result, job.message)
+            awaited = result
+            result = await await_in_hooks(lambda _: awaited, job.message)
+        job.result = result
         return error
+
+    def _terms(self, job: Job) -> JobTerms:
+        rules = self.opened.rules
+        usual = JobTerms(self.time_limit_s, self.retries, rules.max_deliveries, rules.dead_letter)
+        return usual.replaced(*own_options(job))
+
+    def _leave_out(self, job: Job) -> None:
+        """End a task that was cancelled, or has expired, before its handler has begun."""
+        del self._running[job], job.task
+        self._tell_end(job)
+        locks = [job.message.lock]
+        self._settle(EXPIRE, locks).add_done_callback(lambda _: self._forget(locks))
+        self._changed.set()
+
+    def _cancel(self, positions: Collection[tuple[int, int]]) -> list[MessageLock]:
+        """Interrupt the handlers of cancelled tasks, and return the locks of all that are here."""
+        jobs = [
+            job for job in (*self._held.values(), *self._stuck) if job.message.lock[:2] in positions
+        ]
+        for job in jobs:
+            job.is_cancelled = True
+            if job.message.task is not None:
+                job.message.task.is_cancelled = True
+            if job in self._running and job.begun and not job.is_late:
+                job.is_late = True
+                job.due = self._loop.time() + GRACE_S
+                self._alarm.ring_by(job.due)
+                _interrupt(job)
+        return [job.message.lock for job in jobs]
 
     def _end(self, job: Job, error: BaseException | None) -> None:
         """Settle a job by the outcome of its handler."""
@@ -439,18 +508,40 @@ class Runner:
         self._changed.set()
         self._tell_end(job)
         job.due = math.inf
-        if job.is_late:
-            self._settling.start(self._fail(job, self._late(error)))
+        if job.is_cancelled:
+            log.info("The task %s was cancelled, and its handler has ended.", job)
+            self._acknowledge_soon(job)
+        elif job.is_late:
+            self._settling.start(self._fail(job, self._late(job, error)))
         elif error is not None and self._is_aborted:
             self._give_back(job)
         elif error is not None:
             self._settling.start(self._fail(job, error))
         elif job.is_settled:
             self._forget([job.message.lock])
+        elif job.result is None or job.message.task is None:
+            self._acknowledge_soon(job)
         else:
-            if not self._done:
-                self._loop.call_soon(self._acknowledge)
-            self._done.append(job.message.lock)
+            self._acknowledge_with_result(job)
+
+    def _acknowledge_soon(self, job: Job) -> None:
+        if not self._done:
+            self._loop.call_soon(self._acknowledge)
+        self._done.append(job.message.lock)
+
+    def _acknowledge_with_result(self, job: Job) -> None:
+        try:
+            result = encode_value(job.result)
+        except Exception as error:  # noqa: BLE001 - a model's own code may run
+            # Its work is done, and must not be repeated.
+            self._settling.start(self._fail(job, error, is_final=True))
+            return
+        if self._results_bytes + len(result) > RESULTS_BYTES:
+            self._acknowledge()
+        lock: MessageLock = job.message.lock
+        self._results.append((lock.log, lock.offset, result))
+        self._results_bytes += len(result)
+        self._acknowledge_soon(job)
 
     def _tell_end(self, job: Job) -> None:
         if self._watcher is not None:
@@ -458,29 +549,35 @@ class Runner:
 
     # ---- settling
 
-    def _settle(self, decision: Decision, locks: list[MessageLock]) -> asyncio.Future[None]:
+    def _settle(
+        self, decision: Decision, locks: list[MessageLock], results: Sequence[Result] = ()
+    ) -> asyncio.Future[None]:
         deadline = self._loop.time() + self._engine.request_timeout
-        return self._consumer.settling.settle(decision, locks, deadline)
+        return self._consumer.settling.settle(decision, locks, deadline, results=results)
 
     def _acknowledge(self) -> None:
         locks, self._done = self._done, []
+        results, self._results = self._results, []
+        self._results_bytes = 0
         if locks:
-            self._settle(ACK, locks).add_done_callback(partial(self._acknowledged, locks))
+            self._settle(ACK, locks, results).add_done_callback(partial(self._acknowledged, locks))
 
     def _acknowledged(self, locks: list[MessageLock], result: asyncio.Future[None]) -> None:
         self._forget(locks)
         if (error := result.exception()) is not None:
             log.warning("A job of %s was done, but may run again. %s", self._label, error)
 
-    async def _fail(self, job: Job, error: BaseException) -> None:
-        message, most = job.message, self._consumer.opened.rules.max_deliveries
+    async def _fail(self, job: Job, error: BaseException, *, is_final: bool = False) -> None:
+        message, terms = job.message, self._terms(job)
         count, why = message.delivery_count, in_one_line(error)
-        log_failure(job, count, self.opened.rules, why, error)
+        log_failure(
+            job, count, terms._replace(max_deliveries=count) if is_final else terms, why, error
+        )
         self._engine.job_failed(str(job), error)
-        delay_s = retry_delay_s(self.retries, count, most)
+        delay_s = 0 if is_final else retry_delay_s(terms.retries, count, terms.max_deliveries)
         try:
             try:
-                await message.nack(delay_s, reason=error)
+                await message.nack(delay_s, reason=error, retry=not is_final)
             except ConfigError as refusal:  # the topic does not keep the message for so long
                 await message.nack(refusal.details.get("at_most", 0) // 2, reason=error)
         except AegisError as refusal:
@@ -510,15 +607,16 @@ class Runner:
                 _interrupt(job)
         self._alarm.ring_by(min((job.due for job in self._running), default=math.inf))
 
-    def _late(self, cause: BaseException | None) -> TimeLimitExceeded:
+    def _late(self, job: Job, cause: BaseException | None) -> TimeLimitExceeded:
         """The error of a late job. cause: what has ended the handler, and shows where."""
-        error = TimeLimitExceeded.after(self.time_limit_s)
+        error = TimeLimitExceeded.after(self._terms(job).time_limit_s)
+        error = TimeLimitExceeded("The task was cancelled.") if job.is_cancelled else error
         return error.with_traceback(None if cause is None else cause.__traceback__)
 
     def _leave_behind(self, job: Job) -> None:
         """Go on without a job that does not end. It fails once it, or its process, has ended."""
         del self._running[job]
-        job.due, error = math.inf, self._late(None)
+        job.due, error = math.inf, self._late(job, None)
         if job.call is not None:
             error.add_note(f"It could not be interrupted here:\n{job.call.stack().rstrip()}")
             _interrupt(job)  # it may wait for a program by now, at the end of `with Popen`
@@ -528,8 +626,8 @@ class Runner:
             tracing.tracer.end_job(job, error)
         self._stuck[job] = self._watcher is not None or self._has_successor(job)
         if self._stuck[job]:
-            text = "The job %s does not end after its time_limit, and stays locked until it does."
-            log.warning(text, job, exc_info=error)
+            text = "The job %s does not end after its %s, and stays locked until it does."
+            log.warning(text, job, _cause_of(job), exc_info=error)
             self._forget([job.message.lock])
         else:
             self._changed.set()
@@ -541,8 +639,11 @@ class Runner:
 
     def _has_successor(self, job: Job) -> bool:
         """Whether the failure of a job would let a retry begin, or the next job of its key."""
-        rules = self.opened.rules
-        return rules.ordered or job.message.delivery_count != rules.max_deliveries
+        rules, is_last = (
+            self.opened.rules,
+            job.message.delivery_count == self._terms(job).max_deliveries,
+        )
+        return rules.ordered or rules.is_limited or job.is_cancelled or not is_last
 
     def _stuck_locks(self) -> list[MessageLock]:
         return [job.message.lock for job, is_locked in self._stuck.copy().items() if is_locked]
@@ -571,7 +672,11 @@ class Runner:
     def _stuck_in_words(self) -> str:
         first, *others = self._stuck
         more = f", like {len(others)} more" if others else ""
-        return f"The handler of the job {first} does not end after its time_limit{more}."
+        return f"The handler of the job {first} does not end after its {_cause_of(first)}{more}."
+
+
+def _cause_of(job: Job) -> str:
+    return "cancellation" if job.is_cancelled else "time_limit"
 
 
 def _interrupt(job: Job) -> None:

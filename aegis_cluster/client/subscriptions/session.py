@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import uuid
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -24,26 +24,30 @@ from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.connection.retries import RESTART
-from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, Portion
+from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.subscriptions.holdings import MOMENT_S, Holdings, MessageLock, Portion
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
 from aegis_cluster.client.subscriptions.replay import meant_for
 from aegis_cluster.client.subscriptions.settling import (
-    ACK,
+    EXPIRE,
     EXTEND,
     FINAL,
     PATIENCE_S,
     RELEASE,
+    REPLACED,
     SKIP,
+    STOPPING,
     Decision,
     Settling,
     marks,
     settle_as_nobody,
 )
+from aegis_cluster.client.subscriptions.task_runs import TaskRun
 from aegis_cluster.errors import AegisError, CorruptRecord, LockLost, OutcomeUnknown
 from aegis_cluster.host import task_process
-from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REASON_CHARS_MAX
+from aegis_cluster.limits import KIB, SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.messages.subscriptions import (
     LeaveSubscription,
     PollSubscription,
@@ -77,6 +81,10 @@ FAILOVER_S: Final = 15.0
 GIVEN_BACK_LOOK_S: Final = 0.01
 LETTERS_S: Final = 5.0
 """How long a consumer that closes goes on to write dead letters."""
+TASKS_AHEAD_S: Final = 0.025
+"""Tasks are fetched ahead only for this time, because an urgent one cannot pass them."""
+TASKS_FETCH_BYTES: Final = 16 * KIB
+"""Keys take turns, so the next task is seldom near the last one."""
 
 
 class Unwritten(NamedTuple):
@@ -104,8 +112,11 @@ class SubscriptionSession:
             [SubscriptionSession, list[Unwritten]], Coroutine[Any, Any, None]
         ],
         typed: Typed | None = None,
+        time_at: Callable[[int], int] = lambda real_ms: real_ms,
     ) -> None:
-        """make: creates a message from its partition, lock and record."""
+        """make: creates a message from its partition, lock and record.
+        time_at: see `Session.time_at`."""
+        self._time_at = time_at
         self.calls = calls
         self.opened = opened
         self.key: ConsumerKey = (*calls.key, opened.token, uuid.uuid4().hex)
@@ -155,6 +166,11 @@ class SubscriptionSession:
         """Set when the consumer may be able to take more messages."""
         self.on_undecodable: Callable[[str, BaseException], None] = lambda *_: None
         self.on_failure: Callable[[AegisError], None] = lambda _: None
+        self.on_cancelled: Callable[[Collection[tuple[int, int]]], list[MessageLock]] = lambda _: []
+        """Interrupts the handlers of the tasks at these positions, and returns their locks."""
+        self.cancelled: set[MessageLock] = set()
+        """The cancelled tasks that the program has."""
+        self._has_tasks = False
         self._tasks = Tasks(self._broke_down)
         self._polling: asyncio.Task[None] | None = None
         self._looking: asyncio.Task[None] | None = None
@@ -478,6 +494,12 @@ class SubscriptionSession:
             # shorter.
             self._held.move_all()
             self.settle_soon(RELEASE, self._held.give_up())
+            self._has_tasks = reply.has_tasks
+            self._held.ahead_s = TASKS_AHEAD_S if reply.has_tasks else MOMENT_S
+            if reply.rules.is_limited:  # a message that waits here would use up a limit
+                self._held.ahead_s = 0.0
+            if reply.has_tasks or reply.rules.is_limited:
+                self.reader.fetch_bytes = TASKS_FETCH_BYTES
         is_same = reply.digest != 0 and reply.digest == self._digest
         self._digest = reply.digest
         reading = self._ahead_reader.partitions if is_same else reply.reading
@@ -488,6 +510,8 @@ class SubscriptionSession:
         since = now if now - self._polled_at < POLL_S else self._polled_at
         self._runs += [(run, since) for run in reply.runs]
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
+        if reply.cancelled:
+            self._stop(set(reply.cancelled))
         if reply.dead_letters:
             self.owes_letters = True
             letters = [
@@ -495,6 +519,37 @@ class SubscriptionSession:
                 for log, offset, count, deliveries, error, trace in reply.dead_letters
             ]
             self._writing = self._tasks.start(self._read_dead_letters(letters))
+
+    def _stop(self, cancelled: Collection[tuple[int, int]]) -> None:
+        """Give back the cancelled tasks that the program has not got, and interrupt the others."""
+        unread = (lock for run, _ in self._runs for lock in _locks(run))
+        if any(lock[:2] in cancelled for lock in (*self._held.waiting_locks(), *unread)):
+            self.settle_soon(RELEASE, self._unseen())
+        in_hand = set(self._held.in_hand)
+        stopped = {lock for lock in in_hand if lock[:2] in cancelled}
+        self.cancelled = self.cancelled & in_hand | stopped
+        self.settle_soon(STOPPING, sorted({*stopped, *self.on_cancelled(cancelled)}))
+
+    def has_expired(self, task: TaskRun) -> bool:
+        expires_ms = task.header.terms.expires_ms
+        return expires_ms is not None and expires_ms <= self._time_at(now_ms())
+
+    def _with_tasks(
+        self, records: Sequence[Record], locks: Sequence[MessageLock], messages: Sequence[Any]
+    ) -> tuple[list[MessageLock], list[Any]]:
+        """Let messages know their tasks. Returns those that have not expired, with their locks."""
+        by_offset = {record.offset: record for record in records}
+        kept, left, expired = [], [], []
+        for lock, message in zip(locks, messages, strict=True):
+            message.task = task = TaskRun.of(self.calls.topic, lock.log, by_offset[lock.offset])
+            if task is not None and self.has_expired(task):
+                expired.append(lock)
+            else:
+                kept.append(lock)
+                left.append(message)
+        self._held.settled(expired, self._loop.time())  # so that more are fetched at once
+        self.settle_soon(EXPIRE, expired)
+        return kept, left
 
     async def _read(self, run: Run, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""
@@ -522,6 +577,8 @@ class SubscriptionSession:
             messages = list(map(self._make, repeat(partition), locks, records))
         except CorruptRecord:
             locks, messages = self._decodable(partition, locks, records)
+        if self._has_tasks:
+            locks, messages = self._with_tasks(records, locks, messages)
         announced = 0 if run.unseen else len(locks)
         since = max(since, self._delayed_at)
         self._held.add(Portion(since, locks, messages, run.alone, announced, suspect=run.suspect))
@@ -531,7 +588,7 @@ class SubscriptionSession:
             self.lose([lock for lock in gone if lock.offset < start])
             # Compaction has replaced the others by later records, which are delivered. Or they
             # are replays of other subscriptions.
-            self.settle_soon(ACK, [lock for lock in gone if lock.offset >= start])
+            self.settle_soon(REPLACED, [lock for lock in gone if lock.offset >= start])
 
     def _decodable(
         self, partition: int, locks: Sequence[MessageLock], records: Sequence[Record]

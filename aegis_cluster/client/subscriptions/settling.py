@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
+
 from aegis_cluster.basics.concurrency.tasks import Alarm
 from aegis_cluster.errors import (
     AegisError,
@@ -29,8 +31,15 @@ from aegis_cluster.errors import (
     TopicNotFound,
 )
 from aegis_cluster.ids import LogId
-from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX
-from aegis_cluster.wire.messages.subscriptions import LOST, Mark, SettleMessages
+from aegis_cluster.limits import MIB, SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.wire.messages.subscriptions import (
+    GONE,
+    HEARD,
+    LOST,
+    TOO_LATE,
+    Mark,
+    SettleMessages,
+)
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -47,6 +56,11 @@ PATIENCE_S: Final = 60.0
 LINES_BYTES: Final = REQUEST_CONTROL_BYTES_MAX // 2
 LINE_BYTES: Final = 50
 """The largest size of a line in a request, without its reason."""
+RESULTS_BYTES: Final = MIB
+"""The results of tasks in one request, unless one alone is larger."""
+
+Result = tuple[LogId, int, bytes]
+"""The log and offset of a task, and what its handler has returned."""
 
 log = logging.getLogger(__name__)
 
@@ -54,19 +68,24 @@ log = logging.getLogger(__name__)
 class Decision(NamedTuple):
     """What to do with messages. kind: `"ack"`, `"nack"`, `"park"`, `"extend"`, or `"release"` for
     messages that the program has not got. delay_ms: deliver them again after this time. reason: why
-    they are parked, or have failed. trace: the traceback of that. is_final: no further try."""
+    they are parked, or have failed. trace: the traceback of that. is_final: no further try.
+    error_class: the path of the exception's class."""
 
     kind: str
     delay_ms: int = 0
     reason: str = ""
     trace: str = ""
     is_final: bool = False
+    error_class: str = ""
 
 
 ACK: Final = Decision("ack")
 EXTEND: Final = Decision("extend")
 RELEASE: Final = Decision("release")
 SKIP: Final = Decision("ack", reason=LOST)
+REPLACED: Final = Decision("ack", reason=GONE)
+EXPIRE: Final = Decision("ack", reason=TOO_LATE)
+STOPPING: Final = Decision("extend", reason=HEARD)
 
 FINAL: Final = (SubscriptionNotFound, TopicNotFound, Forbidden)
 """The errors that end a consumer."""
@@ -82,6 +101,7 @@ class Wanted:
     deadline: float
     future: asyncio.Future[None]
     own: bool = False
+    results: Sequence[Result] = ()
 
 
 class Settling:
@@ -121,6 +141,7 @@ class Settling:
         deadline: float,
         *,
         own: bool = False,
+        results: Sequence[Result] = (),
     ) -> asyncio.Future[None]:
         """Settle messages. The returned future ends when the result is durable. Its error is
         `LockLost` if the lock of any message has ended, `Throttled` if too many messages are parked
@@ -129,7 +150,7 @@ class Settling:
         if self._failure is not None:
             future.set_exception(self._failure)
             return future
-        self._gathered.append(Wanted(decision, locks, deadline, future, own))
+        self._gathered.append(Wanted(decision, locks, deadline, future, own, results))
         self._alarm.ring_by(deadline)
         self._news.set()
         return future
@@ -196,8 +217,10 @@ class Settling:
             self._number += 1
         decided = marks((wanted.decision, wanted.locks) for wanted in self._under_way)
         request = SettleMessages(*self._key, self._number, decided)
+        results = [result for wanted in self._under_way for result in wanted.results]
+        parts = [msgspec.msgpack.encode(results)] if results else []
         try:
-            reply = await self._calls.ask(request, self._loop.time() + PATIENCE_S)
+            reply = await self._calls.ask(request, self._loop.time() + PATIENCE_S, parts=parts)
         except AegisError as error:
             for wanted in self._taken():
                 self._on_settled(wanted, set())
@@ -225,6 +248,8 @@ class Settling:
         while self._gathered:
             wanted = self._gathered[0]
             full += len(wanted.locks) / most_at_once(wanted.decision)
+            if wanted.results:
+                full += sum([len(result[2]) for result in wanted.results]) / RESULTS_BYTES
             # The reply lists refused messages without their locks. So a message that is settled
             # twice needs two requests, and each caller gets its own result.
             named = {lock[:2] for lock in wanted.locks}
@@ -273,7 +298,7 @@ async def settle_as_nobody(
 
 def most_at_once(decision: Decision) -> int:
     """The number of messages that one request may settle if each needs a line of its own."""
-    chars = len(decision.reason) + len(decision.trace)
+    chars = len(decision.reason) + len(decision.trace) + len(decision.error_class)
     return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // (LINE_BYTES + 4 * chars))
 
 
@@ -285,12 +310,12 @@ def marks(decided: Iterable[tuple[Decision, Iterable[MessageLock]]]) -> tuple[Ma
     before: Decision | None = None
     for decision, locks in decided:
         is_alike = decision == before
-        kind, delay_ms, reason, trace, is_final = decision
+        kind, *rest = decision
         for log, offset, count, _ in locks:
             if is_alike and last.end == offset and last.log == log and last.count == count:
                 last.end = offset + 1
             else:
-                last = Mark(kind, log, offset, offset + 1, count, delay_ms, reason, trace, is_final)
+                last = Mark(kind, log, offset, offset + 1, count, *rest)  # type: ignore[arg-type]
                 encoded.append(last)
                 before, is_alike = decision, True
     return tuple(encoded)

@@ -100,7 +100,7 @@ class Executor:
             self._fail(record, error, is_final=False)
             raise
         except BaseException as error:
-            self._fail(record, error, is_final=job._is_last_attempt)
+            self._fail(record, error, is_final=job.is_last_attempt)
             _wait_for_databases()
             raise
         try:

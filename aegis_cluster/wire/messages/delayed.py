@@ -2,7 +2,7 @@
 
 from typing import Annotated, ClassVar, Final
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from aegis_cluster import versions
 from aegis_cluster.ids import LATER_TOPIC
@@ -132,6 +132,7 @@ class Ship(Request[Nothing]):
     """Between shards: append the batch in the raw part to `log`, unless it is there already.
 
     source, term, index: the frame that has decided it. Those of one source rise.
+    target: the name and first log of the topic for which a batch for `__later+` has tasks.
     """
 
     api = Api.LATER_SHIP
@@ -139,3 +140,4 @@ class Ship(Request[Nothing]):
     source: Log
     term: Number
     index: Number
+    target: tuple[TopicName, Log] | UnsetType = UNSET

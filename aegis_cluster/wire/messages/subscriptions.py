@@ -14,6 +14,9 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_REASON_CHARS_MAX,
     SUBSCRIPTION_REPORT_OFFSETS_MAX,
     SUBSCRIPTION_TRACE_CHARS_MAX,
+    TASK_KEPT_MS_MAX,
+    TASK_RESULT_MS_DEFAULT,
+    TASKS_AT_ONCE_MAX,
 )
 from aegis_cluster.wire.messages.base import (
     ListRequest,
@@ -29,6 +32,7 @@ from aegis_cluster.wire.messages.base import (
     TopicName,
 )
 from aegis_cluster.wire.protocol import Api
+from aegis_cluster.wire.task_header import NO_KEY as NO_KEY
 
 R = TypeVar("R", bound=Message)
 
@@ -58,7 +62,7 @@ class Rules(Message):
     """Settings that all consumers of a subscription share.
 
     max_deliveries: 0 for no limit. dead_letter: a topic, or empty. strategy: `round_robin` or
-    `pinned`.
+    `pinned`. The limits are 0 or "" if there are none; see `versions.TASKS`.
     """
 
     ack_timeout_ms: Annotated[int, Meta(ge=ACK_TIMEOUT_MS_MIN, le=ACK_TIMEOUT_MS_MAX)]
@@ -66,6 +70,20 @@ class Rules(Message):
     dead_letter: TopicName
     strategy: Text
     ordered: bool
+    limit: Number = 0
+    limit_per_key: Number = 0
+    rate_limit: Token = ""
+    rate_limit_per_key: Token = ""
+    result_ttl_ms: Annotated[int, Meta(ge=0, le=TASK_KEPT_MS_MAX)] = TASK_RESULT_MS_DEFAULT
+
+    @property
+    def is_limited(self) -> bool:
+        return bool(self.limit or self.limit_per_key or self.rate_limit or self.rate_limit_per_key)
+
+    @property
+    def needs_tasks(self) -> bool:
+        """Whether it has a rule that releases before `versions.TASKS` lack."""
+        return self.is_limited or self.result_ttl_ms != TASK_RESULT_MS_DEFAULT
 
     @property
     def keyed(self) -> bool:
@@ -106,7 +124,7 @@ class OpenSubscription(SubscriptionRequest[Opened]):
 
     mode: `look` fails if it is missing, `have` creates it, `update` changes its rules. given:
     refuse an existing subscription that has other rules. changed: the rules that `update` changes;
-    by default all.
+    by default all that release 0.4 has.
     """
 
     api = Api.SUBSCRIPTION_OPEN
@@ -119,7 +137,8 @@ class OpenSubscription(SubscriptionRequest[Opened]):
 
     def sets(self, rule: str) -> bool:
         """Whether the request's value of this rule may be stored."""
-        return self.mode != "update" or self.changed is UNSET or rule in self.changed
+        changed = Rules.__struct_fields__[:5] if self.changed is UNSET else self.changed
+        return self.mode != "update" or rule in changed
 
 
 class Range(Message):
@@ -176,6 +195,8 @@ class Polled(Message):
     coordinator or the rules change. limits: the names of those that hold messages back.
     digest: stands for `reading`, which is left empty if the poll had this digest; 0: there is none.
     scans: for each offer of the poll, where the next one begins, and whether it is needed now.
+    has_tasks: the queue keeps the states of its topic's tasks. cancelled: tasks that the consumer
+    must not begin, or has to interrupt; it confirms that with `HEARD`.
     """
 
     reading: tuple[Number, ...]
@@ -186,6 +207,8 @@ class Polled(Message):
     limits: tuple[Token, ...] = ()
     digest: Number = 0
     scans: tuple[tuple[Number, bool], ...] = ()
+    has_tasks: bool = False
+    cancelled: tuple[tuple[Log, Number], ...] = ()
 
 
 class Offer(Message):
@@ -238,13 +261,14 @@ class Reported(Message):
 
     next_offset: where the next report begins. is_reader: whether this consumer should continue to
     read ahead. room: whether the coordinator accepts more. keyed: whether it needs the keys of
-    messages.
+    messages. has_tasks: see `Polled`.
     """
 
     next_offset: Number
     is_reader: bool
     room: bool
     keyed: bool
+    has_tasks: bool = False
 
 
 class ReportMessages(ConsumerRequest[Reported]):
@@ -252,6 +276,8 @@ class ReportMessages(ConsumerRequest[Reported]):
 
     keys: a hash of 4 bytes for each message's key, if the coordinator needs them. lost: retention
     has removed all below `end`; skip these offsets, and earlier messages that are delayed.
+    options: 4 bytes for each message, if any is a task; see `task_header`. names: the offsets of
+    the tasks that have one. log_end: where the log ends, in a report without messages.
     """
 
     api = Api.SUBSCRIPTION_REPORT
@@ -262,10 +288,14 @@ class ReportMessages(ConsumerRequest[Reported]):
     runs: list[tuple[Number, Number]]
     keys: bytes | None
     lost: bool = False
+    options: bytes = b""
+    names: Annotated[
+        tuple[tuple[Number, Annotated[Name, Meta(min_length=1)]], ...],
+        Meta(max_length=TASKS_AT_ONCE_MAX),
+    ] = ()
+    log_end: Number | None = None
 
 
-NO_KEY: Final = 0xFFFFFFFF
-"""Marks a message without a key in a report. Hashes of keys only have 31 bits."""
 NO_RESULT: Final = (
     "The last attempt ended without a result: its worker died, or held it for longer than"
     " ack_timeout."
@@ -273,13 +303,19 @@ NO_RESULT: Final = (
 """The error of a dead letter whose consumer has not settled it."""
 LOST: Final = "lost"
 """The reason of an `ack` for messages that retention has removed."""
+GONE: Final = "gone"
+"""The same for those that compaction has replaced."""
+TOO_LATE: Final = "expired"
+"""The same for tasks that have expired."""
+HEARD: Final = "cancelled"
+"""The reason of an `extend` for cancelled tasks that are being interrupted."""
 
 
 class Mark(Message):
     """The outcome of the messages with offsets in [first, end).
 
     count: see `Run`. reason: why they are parked, or have failed. trace: the traceback of that.
-    is_final: they get no further try.
+    is_final: they get no further try. error_class: the path of the exception's class.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A(ack|nack|release|extend|park)\Z")]
@@ -291,6 +327,7 @@ class Mark(Message):
     reason: Annotated[str, Meta(max_length=SUBSCRIPTION_REASON_CHARS_MAX)]
     trace: Annotated[str, Meta(max_length=SUBSCRIPTION_TRACE_CHARS_MAX)] = ""
     is_final: bool = False
+    error_class: Name = ""
 
 
 class Settled(Message):
@@ -307,7 +344,8 @@ class Settled(Message):
 class SettleMessages(ConsumerRequest[Settled]):
     """Acknowledge, return or park messages.
 
-    number: rises with each request of a consumer; a repeated request has the same number.
+    number: rises with each request of a consumer; a repeated request has the same number. A raw
+    part has the results of tasks; see `tasks.RESULTS`.
     """
 
     api = Api.SUBSCRIPTION_SETTLE
@@ -398,7 +436,7 @@ class SubscriptionState(Message):
 
     coordinator: number of its node. skipped: lost messages that consumers have settled. limits: see
     `Polled`. running: the oldest first. taken_back: grows with each replay of dead letters. Nodes
-    before release 0.4 send neither.
+    before release 0.4 send neither. has_tasks: see `Polled`.
     """
 
     token: Text
@@ -411,6 +449,7 @@ class SubscriptionState(Message):
     limits: tuple[Token, ...] = ()
     running: tuple[RunningMessage, ...] | None = None
     taken_back: Number | None = None
+    has_tasks: bool = False
 
 
 class DescribeSubscription(SubscriptionRequest[SubscriptionState]):

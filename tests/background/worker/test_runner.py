@@ -64,13 +64,13 @@ class Queue:
         return taken
 
     def message(self, number):
-        async def nack(delay_s, *, reason):
+        async def nack(delay_s, *, reason, retry=True):
             self.note("nack", [number], delay_s, type(reason).__name__)
 
-        name = {"topic": "jobs", "partition": 0, "offset": number, "_lock": number}
+        name = {"topic": "jobs", "partition": 0, "offset": number, "lock": number, "task": None}
         return SimpleNamespace(**name, delivery_count=self.scripts[number].tries, nack=nack)
 
-    def settle(self, decision, locks, deadline):
+    def settle(self, decision, locks, deadline, results):
         result = asyncio.Future()
         assert deadline == pytest.approx(result.get_loop().time() + 30, abs=0.01)
         try:
@@ -207,7 +207,8 @@ def test_a_second_cancel_gives_the_jobs_back_at_once():
 @pytest.mark.parametrize("end", [KeyboardInterrupt, GeneratorExit])
 def test_the_end_of_the_program_is_no_failure_of_a_job(end):
     async def main():
-        worker, job = Runner(Mock(), asyncio.sleep, RunConfig(), None), runner.Job(0)
+        worker, job = Runner(Mock(), asyncio.sleep, RunConfig(), None), runner.Job(Mock(task=None))
+        worker._handler = lambda _: asyncio.sleep(0)
         job.task, work = "another task", worker._work(job, False)
         work.send(None)
         with pytest.raises(end):

@@ -188,7 +188,7 @@ class Model:
         command = Create(KEY, TOKEN, self.rules, ((LOG, 0),))
         self.coordinator.create(exchange, command, given=True)
         self.partition.commit()
-        assert exchange.answer == [TOKEN, list(self.rules)]
+        assert exchange.answer == [TOKEN, list(self.rules.stored)]
 
     def _begin(self, *, consumers_are_dead: bool = False) -> None:
         self.coordinator = SubscriptionCoordinator(

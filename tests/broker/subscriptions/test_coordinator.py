@@ -751,7 +751,7 @@ def test_an_update_to_the_same_rules_changes_nothing() -> None:
     model = filled(count=1)
     assert taken(model, "a") == {0: 1}
     model.coordinator.configure(exchange := Exchange(), KEY, PLAIN)
-    assert exchange.answer == [TOKEN, list(PLAIN)]
+    assert exchange.answer == [TOKEN, list(PLAIN.stored)]
     model.coordinator.client_gone("a")
     model.pass_time(400)
     assert taken(model, "b") == {0: 2}

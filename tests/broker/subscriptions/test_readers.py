@@ -16,7 +16,7 @@ from tests.broker.subscriptions.test_coordinator import filled
 @pytest.fixture
 def full(monkeypatch):
     """A subscription without room, and a consumer that has taken nothing."""
-    monkeypatch.setattr(live, "SUBSCRIPTION_READY_MAX", 2)
+    monkeypatch.setattr("aegis_cluster.broker.subscriptions.dispatcher.SUBSCRIPTION_READY_MAX", 2)
     model = filled(count=2)
     model.poll("a", want=0)
     return model
@@ -51,7 +51,7 @@ def test_a_report_that_waits_is_referred_to_the_next_coordinator(full):
 @pytest.mark.parametrize("is_right", [True, False])
 def test_a_poll_with_the_digest_is_not_told_its_partitions_again(is_right):
     model = filled(count=0)
-    reading, *_, digest, _ = model.poll("a", want=0).answer
+    reading, *_, digest = model.poll("a", want=0).answer[:7]
     assert reading == [0]
     exchange = Exchange(SimpleNamespace(key="a"), SimpleNamespace(ms_left=200))
     poll = messages.PollSubscription(*KEY, TOKEN, "a", "client", 9, 0, (), "")

@@ -1,0 +1,327 @@
+"""The dispatcher of a queue that has tasks or limits. Other queues pay nothing for either.
+
+The rules it protects: a message that waits for a limit stays here, so it uses neither an attempt
+nor a worker. A cancelled task is never delivered, and uses no limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from heapq import heapify
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from aegis_cluster.broker.subscriptions.allowance import Allowance
+from aegis_cluster.broker.subscriptions.commands import Handed, Later, Park, Run, Starts
+from aegis_cluster.broker.subscriptions.dispatcher import NOBODY, Dispatcher, Lock
+from aegis_cluster.broker.subscriptions.turns import TurnQueue
+from aegis_cluster.limits import (
+    SUBSCRIPTION_READY_MAX,
+    SUBSCRIPTION_STARTS_MAX,
+    TASK_UNFILED_BYTES_MAX,
+)
+from aegis_cluster.wire.task_header import HIGH, LOW, key_in, max_deliveries_in
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.subscriptions.lines import Waiting
+    from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
+    from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.messages.subscriptions import Run as DeliveredRun
+    from aegis_cluster.wire.messages.tasks import Position
+
+CATCH_UP_MS: Final = 5_000
+"""The longest time for which lower priorities wait until the backlog has been read."""
+DOUBT_MS: Final = 6_000
+"""A worker begins no message so long after its delivery, even if it hears nothing."""
+WHOLE: Final = 0
+"""The key under which the limits of the whole queue are counted."""
+
+
+class Released(NamedTuple):
+    """A delivery that has ended. lock: None if an earlier coordinator has seen that."""
+
+    log: LogId
+    offset: int
+    lock: Lock | None
+
+
+class TaskDispatcher(Dispatcher):
+    """Delivers in turns, within the limits.
+
+    ledger: None if the queue only has limits.
+    clock: returns the coordinator's time.
+    age_of: returns the age of a time on the log's clock.
+    """
+
+    def __init__(
+        self,
+        state: Subscription,
+        ledger: Ledger | None,
+        *,
+        clock: Callable[[], int],
+        age_of: Callable[[int], int],
+        log_ms: int,
+        locked_until_ms: int,
+    ) -> None:
+        rules, now_ms = state.rules, clock()
+        self.ledger = ledger
+        self._clock = clock
+        self.whole = Allowance(rules.limit, rules.rate_limit)
+        self.by_key = Allowance(rules.limit_per_key, rules.rate_limit_per_key)
+        for allowance, earlier in zip((self.whole, self.by_key), state.starts, strict=True):
+            allowance.load(Starts(now_ms - age_of(at_ms), *rest) for at_ms, *rest in earlier)
+        self._is_limited = rules.is_limited
+        self._counted: dict[Position, int | None] = {}
+        """The held messages with their keys, if there are limits."""
+        self._unstarted: set[Position] = set()
+        """Those of them whose start was not announced yet."""
+        self._behind: dict[Position, int | None] = {}
+        """The tasks that wait for the one before them with their unique name, with their labels."""
+        self._dropped: list[Run] = []
+        self.released: list[Released] = []
+        """For `tasks.outcomes`, which empties it."""
+        self.stopping: dict[Position, None] = {}
+        """The cancelled tasks whose consumers do not know that yet."""
+        self.stops = 0
+        """Rises with each of them."""
+        self._doubted: dict[Position, int] = {}
+        """The tasks whose locks were lost, with the time until which they may still begin."""
+        self._ends: dict[LogId, int] = {}
+        self._catch_up_ms = 0 if ledger is None else now_ms + CATCH_UP_MS
+        self._turns = TurnQueue(rules, self._has_room_for, self._admits)
+        self._turns.lowest = LOW if ledger is None else HIGH
+        super().__init__(
+            state, now_ms=now_ms, log_ms=log_ms, locked_until_ms=locked_until_ms, queue=self._turns
+        )
+
+    def _take_up(self, log: LogId, offset: int, now_ms: int, log_ms: int, until_ms: int) -> None:
+        super()._take_up(log, offset, now_ms, log_ms, until_ms)
+        progress = self.state.of(log)
+        self._doubt((log, offset), now_ms)
+        if self.lock_of(log, offset) is not None:
+            self._count((log, offset, progress.open[offset].key))
+            if self._is_cancelled(log, offset):
+                self.stopping[log, offset] = None
+        elif self.needs_letter(log, offset) and offset not in progress.failures and self.ledger:
+            self.released.append(Released(log, offset, None))
+
+    # ---- the backlog
+
+    @property
+    def keyed(self) -> bool:
+        return self.ledger is not None or super().keyed
+
+    @property
+    def is_full(self) -> bool:
+        """Priorities and the limits of keys need to know the whole backlog."""
+        is_deep = self.ledger is not None or self.state.rules.has_key_limits
+        return self._turns.is_full or (not is_deep and self.ready >= SUBSCRIPTION_READY_MAX)
+
+    def ends_at(self, log: LogId, offset: int) -> None:
+        """Note where a log ended when a consumer began to read it."""
+        self._ends.setdefault(log, offset)
+
+    def catch_up(self, logs: Iterable[LogId]) -> None:
+        """Let all priorities be delivered once no more urgent task can hide in the backlog."""
+        if self._turns.lowest != LOW and (
+            self._clock() >= self._catch_up_ms
+            or self.is_full
+            or all(log in self._ends and self.scan_from(log) >= self._ends[log] for log in logs)
+        ):
+            self._turns.lowest = LOW
+
+    @property
+    def has_many_delayed(self) -> bool:
+        """A shelved task would count as finished."""
+        return self.ledger is None and super().has_many_delayed
+
+    def limits(self) -> list[str]:
+        """Return the names of the options that hold messages back now."""
+        rules = self.state.rules
+        if not self.ready:
+            return []
+        if self.whole.room(WHOLE) <= 0:
+            return ["rate_limit" if self.whole.is_rate_used(WHOLE) else "limit"]
+        if len(self.by_key.recent) >= SUBSCRIPTION_STARTS_MAX:
+            return ["rate_limit_per_key"]
+        names = () if self._turns.has_turns else ("limit_per_key", "rate_limit_per_key")
+        return [name for name in names if getattr(rules, name)]
+
+    # ---- delivery
+
+    def take(self, consumer: str, count: int) -> list[Handed]:
+        if self.ledger is not None and self.ledger.size >= TASK_UNFILED_BYTES_MAX:
+            return []
+        starts = SUBSCRIPTION_STARTS_MAX - len(self.by_key.recent)
+        return super().take(consumer, max(0, min(count, self.whole.room(WHOLE), starts)))
+
+    def _has_room_for(self, key: int) -> bool:
+        return self.by_key.room(key) > 0
+
+    def _admits(self, message: Waiting) -> bool:
+        log, offset, label = message
+        ledger = self.ledger
+        if ledger is not None and (ledger.cancelled or ledger.claims):
+            if self.state.of(log).is_settled(offset):
+                return False
+            if ledger.is_cancelled(log, offset):
+                self._drop(log, offset)
+                return False
+            if ledger.is_behind_another(log, offset):
+                self._behind[log, offset] = label
+                return False
+        self._count(message)
+        return True
+
+    def _count(self, message: Waiting) -> None:
+        if self._is_limited:
+            key = self._counted[message[:2]] = key_in(message[2])
+            self._unstarted.add(message[:2])
+            for allowance, its in self._allowances(key):
+                allowance.take(its)
+
+    def _allowances(self, key: int | None) -> Sequence[tuple[Allowance, int]]:
+        return [(self.whole, WHOLE), *([] if key is None else [(self.by_key, key)])]
+
+    def hold(
+        self, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int
+    ) -> list[DeliveredRun]:
+        """Under a rate limit, the consumer announces each start as if it had read ahead."""
+        handed = super().hold(consumer, runs, asked, now_ms)
+        has_rate = self.whole.rate or self.by_key.rate
+        return [replace(run, unseen=True) for run in handed] if has_rate else handed
+
+    def max_deliveries_of(self, delivery: Delivery) -> int:
+        return max_deliveries_in(delivery.key) or self.state.rules.max_deliveries
+
+    def let_follow(self, position: Position) -> None:
+        """Note that the task before this one has finished."""
+        if position in self._behind:
+            log, offset = position
+            self._turns.add(log, offset, offset + 1, [self._behind.pop(position)])
+
+    # ---- starts and ends
+
+    def extend(self, consumer: str, log: LogId, offsets: Iterable[int], now_ms: int) -> None:
+        offsets = list(offsets)
+        super().extend(consumer, log, offsets, now_ms)
+        for offset in offsets if self._unstarted else ():
+            self._note_start((log, offset), has_started=True)
+
+    def never_started(self, log: LogId, offsets: Iterable[int]) -> None:
+        for offset in offsets if self._unstarted else ():
+            self._note_start((log, offset), has_started=False)
+
+    def _note_start(self, position: Position, *, has_started: bool) -> None:
+        if position in self._unstarted:
+            self._unstarted.remove(position)
+            for allowance, key in self._allowances(self._counted[position]):
+                if has_started:
+                    allowance.started(key, self._clock())
+                else:
+                    allowance.never_started(key)
+
+    def _unlock(self, log: LogId, offset: int) -> None:
+        lock = self._locks[log][offset]
+        super()._unlock(log, offset)
+        if self.ledger is not None and not lock.dead_letter:
+            self.released.append(Released(log, offset, lock))
+            self.stopping.pop((log, offset), None)
+        if (log, offset) in self._counted:
+            self._note_start((log, offset), has_started=True)
+            key = self._counted.pop((log, offset))
+            for allowance, its in self._allowances(key):
+                allowance.release(its)
+            if key is not None:
+                self._turns.wake(key)
+
+    def failed(
+        self,
+        log: LogId,
+        offset: int,
+        *,
+        counted: bool,
+        delay_ms: int,
+        now_ms: int,
+        log_ms: int,
+        error: str = "",
+        is_final: bool = False,
+    ) -> Later | Park | Run:
+        if self._is_cancelled(log, offset):
+            self.settled(log, offset)
+            return Run(log, offset, offset + 1)
+        times = {"delay_ms": delay_ms, "now_ms": now_ms, "log_ms": log_ms}
+        return super().failed(log, offset, counted=counted, error=error, is_final=is_final, **times)
+
+    def _lost(
+        self, log: LogId, offset: int, lock: Lock, now_ms: int, log_ms: int
+    ) -> Iterable[Later | Park | Run]:
+        self._doubt((log, offset), now_ms)
+        if self._is_cancelled(log, offset) and not lock.dead_letter:
+            self.settled(log, offset)
+            return [Run(log, offset, offset + 1)]
+        return super()._lost(log, offset, lock, now_ms, log_ms)
+
+    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | Run]:
+        self.whole.expire(now_ms)
+        for position in list(takewhile(lambda at: self._doubted[at] <= now_ms, self._doubted)):
+            del self._doubted[position]
+        for key in self.by_key.expire(now_ms):
+            self._turns.wake(key)
+        return super().expire(now_ms, log_ms)
+
+    def shorten_delays(self, ms: int) -> None:
+        super().shorten_delays(ms)
+        self.whole.age_by(ms)
+        self.by_key.age_by(ms)
+
+    # ---- cancelling
+
+    def _is_cancelled(self, log: LogId, offset: int) -> bool:
+        return self.ledger is not None and self.ledger.is_cancelled(log, offset)
+
+    def cancel(self, log: LogId, offset: int) -> None:
+        """Note that the ledger has cancelled an unfinished task."""
+        progress = self.state.of(log)
+        if self.lock_of(log, offset) is not None:
+            self.stopping[log, offset] = None
+            self.stops += 1
+        elif offset not in progress.open:  # its lane skips it
+            self._behind.pop((log, offset), None)
+            self._drop(log, offset)
+        elif any(due[1:] == (log, offset) for due in self._delayed):
+            self._delayed = [due for due in self._delayed if due[1:] != (log, offset)]
+            heapify(self._delayed)
+            self._turns.free(log, offset, progress.open[offset].key)
+            self._drop(log, offset)
+        else:
+            self._drop(log, offset)
+
+    def _drop(self, log: LogId, offset: int) -> None:
+        self._unanswered.discard((log, offset))
+        self._dropped.append(Run(log, offset, offset + 1))
+
+    def take_dropped(self) -> list[Run]:
+        """Return the cancelled tasks that no consumer holds, which have to be settled."""
+        dropped, self._dropped = self._dropped, []
+        return dropped
+
+    def _doubt(self, position: Position, now_ms: int) -> None:
+        if self.ledger is not None:
+            self._doubted.pop(position, None)
+            self._doubted[position] = now_ms + DOUBT_MS
+
+    def doubt_ms(self, position: Position, now_ms: int) -> int:
+        """Return for how long a consumer that has lost a task may still begin it."""
+        return max(0, self._doubted.get(position, 0) - now_ms)
+
+    def stops_for(self, consumer: str) -> list[Position]:
+        """Return the cancelled tasks that this consumer may have."""
+        return [at for at in self.stopping if self.holder_of(*at) in (consumer, NOBODY)]
+
+    def has_heard(self, log: LogId, offsets: Iterable[int]) -> None:
+        for offset in offsets:
+            self.stopping.pop((log, offset), None)

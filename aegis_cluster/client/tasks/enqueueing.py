@@ -1,0 +1,198 @@
+"""Sends tasks to their topics.
+
+Most are plain messages with a header, and their position is their ID. One whose ID has to exist
+before it has a position goes through the coordinator, which stores its name, and sends it on as a
+delayed message.
+"""
+
+from __future__ import annotations
+
+import math
+import uuid
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from aegis_cluster.basics import arguments
+from aegis_cluster.basics.options import given, refusal, text
+from aegis_cluster.client.message import now_ms, to_ms, to_row
+from aegis_cluster.client.outputs import note_output
+from aegis_cluster.client.publish.columns import check_message, row_bytes
+from aegis_cluster.client.publish.delayed import UNDATED, When
+from aegis_cluster.client.publish.many import all_or_partly
+from aegis_cluster.client.tasks.ids import id_at, id_named, is_position
+from aegis_cluster.client.tasks.ledger import ledger_of, used_ledger
+from aegis_cluster.client.tasks.options import TaskConfig
+from aegis_cluster.client.tasks.task import Task
+from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, Misuse, TopicNotFound
+from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT, TASK_VALUE_BYTES_MAX
+from aegis_cluster.wire.batch import check_row
+from aegis_cluster.wire.kafka_configs import stamps_append_time
+from aegis_cluster.wire.messages.delayed import SCHEDULE, Schedule
+from aegis_cluster.wire.messages.tasks import NamedTask
+from aegis_cluster.wire.payload import TASK_HEADER
+from aegis_cluster.wire.task_header import NAME_CHARS_MAX, TaskHeader
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.client.message import Receipt
+    from aegis_cluster.client.publish.pending import Pending
+    from aegis_cluster.client.publish.producer import Producer
+    from aegis_cluster.client.session import Session
+    from aegis_cluster.wire.batch import Row
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.types import Key
+
+BATCH_SIZE: Final = "16KB"
+"""Workers read single tasks from all over a backlog, and each with its whole batch."""
+NAME: Final = text(NAME_CHARS_MAX)
+USUAL: Final = TaskHeader()
+KNOWN_MS: Final = 366 * 86_400_000
+"""How long a name is known if its topic keeps messages for ever."""
+
+
+class Naming(NamedTuple):
+    """Why a task has a name. is_sole: see `NamedTask`."""
+
+    when: When
+    name: str | None = None
+    unique: str | None = None
+    is_sole: bool = False
+
+    @classmethod
+    def of(
+        cls, name: str | None, unique: str | None, delay: Seconds | None, at: datetime | None
+    ) -> Naming | None:
+        """Return None for a task that needs no name. Raises `ConfigError`, `Misuse`."""
+        is_delayed = delay is not None or at is not None
+        if name is None and unique is None and not is_delayed:
+            return None
+        for option, value in (("id", name), ("unique", unique)):
+            try:
+                if value is not None:
+                    NAME.parse(value)
+            except ValueError as error:
+                raise refusal(option, value, NAME.allowed) from error
+        if name is not None and is_position(name):
+            raise refusal("id", name, "text that does not look like the position of a task")
+        return cls(When.of(delay, at) if is_delayed else When(0), name, unique)
+
+
+def paired(messages: Iterable[Any], keys: Iterable[Key] | None) -> list[tuple[Any, Key]]:
+    """Return each message with its key. Raises `Misuse`."""
+    listed = list(arguments.many(messages, "messages", "give a list; enqueue() takes one"))
+    its = (
+        [None] * len(listed) if keys is None else list(arguments.many(keys, "keys", "give a list"))
+    )
+    if len(its) != len(listed):
+        raise Misuse(f"There are {len(listed)} messages and {len(its)} keys; give one for each.")
+    return list(zip(listed, its, strict=True))
+
+
+async def enqueue(
+    session: Session,
+    producer: Producer,
+    topic: str,
+    tasks: Sequence[tuple[Any, Key]],
+    headers: Mapping[str, str | bytes] | None,
+    naming: Naming | None,
+    options: Mapping[str, Any],
+    deadline: float,
+) -> list[Task]:
+    """See `engine.enqueue`. tasks: their messages and keys; only one with a `naming`."""
+    time_ms = now_ms()
+    header = given(TaskConfig, None, options).header(session.time_at(time_ms)) if options else USUAL
+    if naming is not None:
+        row = to_row(tasks[0][0], UNDATED, tasks[0][1], headers)
+        return [await send_named(session, topic, row, header, naming, deadline)]
+    added = (TASK_HEADER, header.encode())
+    rows = [_with(to_row(message, time_ms, key, headers), added) for message, key in tasks]
+    if (known := session.ledgers.get(topic)) is None or not known.is_used:
+        await used_ledger(session, topic, deadline)
+    if len(rows) == 1:
+        receipts = [await (await producer.send_row(topic, rows[0], deadline)).receipt()]
+    else:
+        receipts = await _publish(producer, topic, rows, deadline)
+    info, expires_ms = session.cluster.metadata.topic(topic), header.terms.expires_ms
+    await ledger_of(session, topic, deadline)  # the topic may have been created again
+    return [
+        Task(session, _id_of(info, row[0], receipt), is_new=True, expires_ms=expires_ms)
+        for row, receipt in zip(rows, receipts, strict=True)
+    ]
+
+
+def _with(row: Row, header: tuple[str, bytes]) -> Row:
+    return row[0], row[1], row[2], [*row[3], header]
+
+
+async def _publish(
+    producer: Producer, topic: str, rows: list[Row], deadline: float
+) -> list[Receipt]:
+    """Raises `PartlyPublished`."""
+    sent: list[Pending | AegisError] = []
+    for row in rows:
+        try:
+            sent.append(await producer.send_row(topic, row, deadline))
+        except AegisError as error:
+            sent.append(error)
+    outcomes: list[Receipt | BaseException] = []
+    for pending in sent:
+        try:
+            outcomes.append(pending if isinstance(pending, AegisError) else await pending.receipt())
+        except AegisError as error:
+            outcomes.append(error)
+    return all_or_partly(outcomes)
+
+
+def _id_of(info: TopicInfo, time_ms: int, receipt: Receipt) -> str:
+    if stamps_append_time(info.settings):
+        time_ms = to_ms(receipt.timestamp)
+    return id_at(info.name, info.partitions[receipt.partition].log_id, receipt.offset, time_ms)
+
+
+async def send_named(
+    session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
+) -> Task:
+    """Store a task at its coordinator. row: made at the time `UNDATED`."""
+    note_output(topic)
+    name = naming.name or uuid.uuid4().hex[:24]
+    header = header._replace(terms=replace(header.terms, name=name))
+    row = _with(row, (TASK_HEADER, header.encode()))
+    try:
+        stored, is_new = await _store(session, topic, row, header, naming, deadline)
+    except (TopicNotFound, KeyRequired, MessageTooLarge):  # it may be new, or have been altered
+        await session.cluster.refresh([topic], deadline)
+        stored, is_new = await _store(session, topic, row, header, naming, deadline)
+    if is_new or (stored == name and naming.name is None):  # the first reply may have been lost
+        return Task(session, id_named(topic, name), is_new=True, expires_ms=header.terms.expires_ms)
+    return Task(session, id_named(topic, stored))
+
+
+async def _store(
+    session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
+) -> tuple[str, bool]:
+    calls = await used_ledger(session, topic, deadline)
+    metadata, when = session.cluster.metadata, naming.when
+    info = metadata.topic(topic)
+    timestamp_ms, key, value, headers = row
+    dated_ms = None if timestamp_ms == UNDATED else timestamp_ms
+    check_row(0, dated_ms or 0, headers)
+    check_message(info, row_bytes(row), has_key=key is not None)
+    times = when.delay_ms, when.at_ms, dated_ms
+    schedule = SCHEDULE.encode(Schedule(calls.log, *times, key, value, list(headers)))
+    if len(schedule) > TASK_VALUE_BYTES_MAX:
+        raise MessageTooLarge(
+            f"A task with a delay, an ID or a unique name may have {TASK_VALUE_BYTES_MAX:,} bytes,"
+            f" and this one has {len(schedule):,}."
+        )
+    kept_ms = info.settings.retention_ms if info.settings.deletes else None
+    lost_ms = when.delay_ms + (kept_ms or KNOWN_MS)
+    expires_ms = header.terms.expires_ms
+    left_ms = math.inf if expires_ms is None else expires_ms - session.time_at(now_ms())
+    lapses_ms = int(max(0, min(lost_ms, left_ms, TASK_KEPT_MS_MAX)))
+    keep_ms = min(lost_ms + TASK_RESULT_MS_DEFAULT, TASK_KEPT_MS_MAX)
+    task = NamedTask(header.terms.name, naming.unique or "", naming.is_sole, lapses_ms, keep_ms)
+    return await calls.enqueue(task, schedule, deadline)

@@ -1,0 +1,194 @@
+"""Calls to the coordinator that has the ledger of a topic's tasks; see `wire.messages.tasks`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from aegis_cluster import versions
+from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.client.connection import coordinators
+from aegis_cluster.client.tasks.batcher import Batcher
+from aegis_cluster.client.tasks.watcher import Watcher
+from aegis_cluster.errors import (
+    Misuse,
+    OutcomeUnknown,
+    RequestTimeout,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
+from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.wire.messages.base import Message
+from aegis_cluster.wire.messages.tasks import (
+    AskTasks,
+    BindTasks,
+    ChangeValues,
+    EnqueueTasks,
+    LedgerRequest,
+    NamedTask,
+    TaskView,
+    UseTasks,
+    ValueChange,
+    Watched,
+    WatchTasks,
+)
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.session import Session
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+R = TypeVar("R", bound=Message)
+
+WATCH_S: Final = 30.0
+"""The longest duration of a request that waits. The coordinator answers after half of it."""
+ROW_BYTES: Final = 50
+"""About the size of a task in a request, without its names and data."""
+
+
+async def require_tasks(cluster: ClusterClient, deadline: float, what: str = "Tasks") -> None:
+    """Raise `UnsupportedVersion` while a node may run a release without them."""
+    if not versions.may_write(versions.TASKS, cluster.metadata.release):
+        await cluster.refresh([], deadline)
+    if not await cluster.may_write(versions.TASKS, deadline):
+        raise versions.not_finalized(what, cluster.metadata.release)
+
+
+class LedgerCalls:
+    """The calls about one topic. A later topic of the same name needs another object."""
+
+    def __init__(self, cluster: ClusterClient, info: TopicInfo) -> None:
+        self.cluster = cluster
+        self.topic = info.name
+        self.log = info.identity
+        self.is_used = False
+        """Whether the ledger is known to exist."""
+        self._holder = ""
+        self._tasks = Tasks()
+        self._views = Batcher(self._describe, RequestTimeout, self._tasks)
+        self._named = Batcher(self._enqueue, OutcomeUnknown, self._tasks)
+        self._values = Batcher(self._change, OutcomeUnknown, self._tasks)
+        self._uses = Batcher(self._use, RequestTimeout, self._tasks)
+
+    @cached_property
+    def watcher(self) -> Watcher:
+        return Watcher(self._watch, self._tasks)
+
+    async def ask(
+        self, kind: type[LedgerRequest[R]], *fields: Any, deadline: float, **options: Any
+    ) -> R:
+        """Send a request with these further fields to wherever the ledger is."""
+        while True:
+            request = kind(self.topic, self._holder, self.log, *fields)
+            try:
+                return await coordinators.ask_coordinator(
+                    self.cluster, request, deadline, **options
+                )
+            except SubscriptionNotFound as moved:
+                self._holder = moved.details["holder"]
+            except TopicNotFound:
+                await self.cluster.refresh([self.topic], deadline)  # for the next call
+                raise
+
+    async def close(self) -> None:
+        error = Misuse("The engine was closed while this call waited for a task.")
+        for part in (self._views, self._named, self._values, self._uses, self.watcher):
+            part.end(error)
+        await self._tasks.close()
+
+    # ---- calls
+
+    async def use(self, deadline: float) -> None:
+        """Create the ledger, unless it exists. Raises `UnsupportedVersion`."""
+        if not self.is_used:
+            await self._uses.call(None, 0, deadline)
+
+    async def bind(self, queue: str, deadline: float, *, creates: bool) -> str:
+        """Give the ledger to a queue, unless another has it. Returns the one that has it now."""
+        if creates:
+            await coordinators.internal_topic(self.cluster, deadline, LATER_TOPIC)
+        return (await self.ask(BindTasks, queue, creates, deadline=deadline)).name
+
+    async def view(self, key: str, deadline: float) -> TaskView:
+        """Describe a task, with all its facts."""
+        view = await self._views.call(key, ROW_BYTES + 4 * len(key), deadline)
+        if any(fact.data is None for fact in view.facts):  # others have filled the reply
+            (view,) = await self._describe([key], deadline)
+        return view
+
+    async def enqueue(self, task: NamedTask, schedule: bytes, deadline: float) -> tuple[str, bool]:
+        size = ROW_BYTES + 4 * len(task.name + task.unique) + len(schedule)
+        return await self._named.call((task, schedule), size, deadline)
+
+    async def change(self, change: ValueChange, data: bytes, deadline: float) -> int:
+        size = 2 * ROW_BYTES + 4 * len(change.key) + len(data)
+        return await self._values.call((change, data), size, deadline)
+
+    # ---- requests
+
+    async def _use(self, callers: list[None], deadline: float) -> list[None]:
+        await require_tasks(self.cluster, deadline)
+        await coordinators.internal_topic(self.cluster, deadline, LATER_TOPIC)
+        if not self.is_used:
+            await self.ask(UseTasks, deadline=deadline)
+        self.is_used = True
+        return callers
+
+    async def _describe(self, keys: list[str], deadline: float) -> Sequence[TaskView]:
+        return (await self.ask(AskTasks, tuple(keys), deadline=deadline)).views
+
+    async def _enqueue(
+        self, rows: list[tuple[NamedTask, bytes]], deadline: float
+    ) -> Sequence[tuple[str, bool]]:
+        tasks, schedules = zip(*rows, strict=True)
+        parts = [msgspec.msgpack.encode(schedules)]
+        return (await self.ask(EnqueueTasks, tasks, deadline=deadline, parts=parts)).tasks
+
+    async def _change(
+        self, rows: list[tuple[ValueChange, bytes]], deadline: float
+    ) -> Sequence[int]:
+        changes, values = zip(*rows, strict=True)
+        parts = [msgspec.msgpack.encode(values)]
+        return (await self.ask(ChangeValues, changes, deadline=deadline, parts=parts)).numbers
+
+    async def _watch(self, *fields: Any) -> Watched:
+        deadline = self.cluster.now() + 2 * WATCH_S
+        return await self.ask(WatchTasks, *fields, deadline=deadline, ask_s=WATCH_S)
+
+
+async def ledger_of(session: Session, topic: str, deadline: float) -> LedgerCalls:
+    """Return the calls that all tasks of a topic share in this engine. Raises `TopicNotFound`."""
+    cluster = session.cluster
+    info = cluster.metadata.topics.get(topic) or await cluster.topic(topic, deadline)
+    calls: LedgerCalls | None = session.ledgers.get(topic)
+    if calls is None or calls.log != info.identity:
+        if calls is not None:
+            calls.watcher.end(cluster.topic_gone(topic))
+        calls = session.ledgers[topic] = LedgerCalls(cluster, info)
+    return calls
+
+
+async def used_ledger(session: Session, topic: str, deadline: float) -> LedgerCalls:
+    """The same for calls that write. Raises `UnsupportedVersion`, too."""
+    calls = await ledger_of(session, topic, deadline)
+    try:
+        await calls.use(deadline)
+    except TopicNotFound:  # it may have been created again
+        calls = await ledger_of(session, topic, deadline)
+        await calls.use(deadline)
+    return calls
+
+
+async def read_ledger(session: Session, topic: str, deadline: float) -> LedgerCalls | None:
+    """The same for calls that only read; None if the topic can have no tasks."""
+    cluster = session.cluster
+    if not versions.may_write(versions.TASKS, cluster.metadata.release):
+        await cluster.refresh([], deadline)
+    try:
+        calls = await ledger_of(session, topic, deadline)
+    except TopicNotFound:
+        return None
+    return calls if versions.may_write(versions.TASKS, cluster.metadata.release) else None

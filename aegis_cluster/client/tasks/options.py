@@ -1,0 +1,68 @@
+"""The options of a task."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, Literal, TypeAlias, TypedDict
+
+from aegis_cluster.basics.options import (
+    Kind,
+    Options,
+    duration,
+    integer,
+    one_of,
+    option,
+    plain_value,
+)
+from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors resolve the keys
+from aegis_cluster.client.message import to_ms
+from aegis_cluster.limits import LATER_DELAY_MS_MAX, NACK_DELAY_MS_MAX
+from aegis_cluster.wire.task_header import DELIVERIES_MAX, PRIORITIES, TaskHeader, Terms
+
+Priority: TypeAlias = Literal["high", "normal", "low"]
+
+_SPAN: Final = duration(1, LATER_DELAY_MS_MAX)
+
+
+def _expiry(value: object) -> object:
+    if not isinstance(value, datetime):
+        return _SPAN.parse(value)
+    if value.utcoffset() is None:
+        raise ValueError(value)
+    return value
+
+
+@dataclass(frozen=True, slots=True)
+class TaskConfig(Options):
+    """The options that travel with a task; see `engine.enqueue`."""
+
+    priority: str | None = option(one_of(*PRIORITIES))
+    expires: Seconds | datetime | None = option(
+        Kind(f"a datetime with a time zone, or {_SPAN.allowed}", _expiry)
+    )
+    max_deliveries: int | None = option(integer(1, DELIVERIES_MAX))
+    time_limit: Seconds | None = option(duration(1, NACK_DELAY_MS_MAX))
+    retry_delay: Seconds | None = option(duration(0, NACK_DELAY_MS_MAX))
+
+    def header(self, from_ms: int) -> TaskHeader:
+        """from_ms: the time of day from which a duration in `expires` counts."""
+        expires = plain_value(self, "expires")
+        if expires is not None:
+            expires = max(0, to_ms(expires)) if isinstance(expires, datetime) else from_ms + expires
+            expires = min(expires, 2**47)
+        limit_ms, delay_ms = plain_value(self, "time_limit"), plain_value(self, "retry_delay")
+        terms = Terms("", expires, limit_ms, delay_ms)
+        return TaskHeader(
+            PRIORITIES.index(self.priority or "normal"), self.max_deliveries or 0, terms
+        )
+
+
+class TaskOptions(TypedDict, total=False):
+    """Keywords of `engine.enqueue` that travel with the task."""
+
+    priority: Priority | None
+    expires: Seconds | datetime | None
+    max_deliveries: int | None
+    time_limit: Seconds | None
+    retry_delay: Seconds | None

@@ -1,0 +1,278 @@
+"""Describes a task, from its coordinator's view and from its message."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, cast
+
+import msgspec
+
+from aegis_cluster.client.message import from_ms, from_record, now_ms
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
+from aegis_cluster.client.tasks.results import decode_value
+from aegis_cluster.errors import CorruptRecord, Forbidden
+from aegis_cluster.wire.messages.delayed import SCHEDULE
+from aegis_cluster.wire.messages.tasks import (
+    ATTEMPT,
+    ENQUEUED,
+    EXPIRED,
+    FAILED,
+    FINAL_STATES,
+    OUTCOME,
+    PLACE,
+    PLACED,
+    PROGRESS,
+    RETRYING,
+    RUNNING,
+    SUCCEEDED,
+    UNKNOWN,
+    WAITING,
+    EndTask,
+    Fact,
+    Failure,
+    TaskView,
+    position_in,
+)
+from aegis_cluster.wire.records import Record
+from aegis_cluster.wire.task_header import PRIORITIES, TaskHeader, header_in
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from aegis_cluster.client.session import Session
+    from aegis_cluster.client.tasks.ids import TaskId
+    from aegis_cluster.client.tasks.ledger import LedgerCalls
+    from aegis_cluster.wire.messages.delayed import Schedule
+    from aegis_cluster.wire.messages.tasks import Position
+
+TaskState: TypeAlias = Literal[
+    "delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled", "expired",
+    "unknown",
+]  # fmt: skip
+
+DELAYED: Final = "delayed"
+TOO_LATE: Final = "It was not begun before its expiry."
+FORGOTTEN: Final = "Its result is no longer kept, or its message was removed before it ran."
+READ_BYTES: Final = 1
+"""A fetch returns at least one whole batch."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskAttempt:
+    """One attempt at a task.
+
+    worker: the host and process; "" if a failover has hidden it.
+    ended_at: None while it runs.
+    error: in one line, such as "KeyError: 'price'"; "" if it has not failed.
+    error_class: the path of the exception's class; "" if there was none, as after a crash.
+    """
+
+    number: int
+    worker: str
+    started_at: datetime | None
+    ended_at: datetime | None = None
+    error: str = ""
+    traceback: str = ""
+    error_class: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskStatus:
+    """A task at one moment.
+
+    state: `"expired"` means that it was not begun in time, or that its result is no longer kept.
+    `"unknown"` means that there is no such task.
+    progress: the last value that a handler has reported.
+    error, traceback: of the last attempt that has failed, unless the task has succeeded.
+    payload, key, headers: those of its message, for as long as the topic keeps that.
+    history: the attempts, at most the last hundred.
+    """
+
+    id: str
+    state: TaskState
+    attempts: int = 0
+    progress: Any = None
+    result: Any = None
+    error: str | None = None
+    traceback: str | None = None
+    payload: Any = None
+    key: str | bytes | None = None
+    headers: Mapping[str, str | bytes] = field(default_factory=dict)
+    priority: str = "normal"
+    enqueued_at: datetime | None = None
+    due_at: datetime | None = None
+    expires_at: datetime | None = None
+    started_at: datetime | None = None
+    finished_at: datetime | None = None
+    history: tuple[TaskAttempt, ...] = ()
+
+    @property
+    def is_final(self) -> bool:
+        """Whether waiting for it is over."""
+        return self.state in FINAL_STATES
+
+
+class Sighting(NamedTuple):
+    """What is known of a task.
+
+    view: that of its position, once it has one.
+    record: its message; None if that is gone.
+    enqueued: the fact of a task with a name.
+    """
+
+    view: TaskView
+    record: Record | None = None
+    enqueued: Fact | None = None
+
+    @property
+    def header(self) -> TaskHeader:
+        return (self.record and header_in(self.record.headers)) or TaskHeader()
+
+    @property
+    def due_ms(self) -> int | None:
+        """None for a task without a delay."""
+        if self.enqueued is None:
+            return None
+        schedule: Schedule = SCHEDULE.decode(self.enqueued.data or b"")
+        return (
+            schedule.at_ms
+            or (schedule.delay_ms and self.enqueued.time_ms + schedule.delay_ms)
+            or None
+        )
+
+
+def place_of(view: TaskView) -> str:
+    """Return the key under which a task with the state `PLACED` goes on."""
+    return cast("bytes", cast("Fact", view.fact(PLACE)).data).decode()
+
+
+async def sight(
+    calls: LedgerCalls, task: TaskId, deadline: float, record: Record | None = None
+) -> Sighting:
+    """Find out all about a task. record: its message, if the caller has read that."""
+    view = await calls.view(task.key, deadline)
+    enqueued = view.fact(ENQUEUED)
+    if enqueued is not None and record is None:
+        stored: Schedule = SCHEDULE.decode(enqueued.data or b"")
+        named = Record(0, enqueued.time_ms, stored.key, stored.value, stored.headers)
+    else:
+        named = None
+    if view.state == PLACED:
+        view = await calls.view(place_of(view), deadline)
+    position = position_in(view.key)
+    if position is None or record is not None or (named and view.state != WAITING):
+        return Sighting(view, record or named, enqueued)
+    is_stored, record = await _read(calls, position, deadline, is_sure=view.state != WAITING)
+    is_other = record and not (task.matches(record.timestamp_ms) and header_in(record.headers))
+    if is_other or not is_stored:
+        return Sighting(TaskView(view.key, UNKNOWN))
+    if record is None and view.state == WAITING:
+        view.state = EXPIRED
+    return Sighting(view, record or named, enqueued)
+
+
+async def _read(
+    calls: LedgerCalls, position: Position, deadline: float, *, is_sure: bool
+) -> tuple[bool, Record | None]:
+    """Return whether a position ever had a message, and the message if it is still there."""
+    cluster, (log, offset) = calls.cluster, position
+    if number_of(cluster.metadata.topic(calls.topic), log) is None:
+        await cluster.refresh([calls.topic], deadline)
+    partition = number_of(cluster.metadata.topic(calls.topic), log)
+    if partition is None:
+        return False, None
+    if not is_sure:
+        ends = await list_offsets(cluster, calls.topic, deadline)
+        if offset >= ends[partition].high_watermark:
+            return False, None
+    reader = RecordReader(cluster, calls.topic)
+    reader.fetch_bytes = READ_BYTES
+    records = await reader.read(log, offset, offset + 1, deadline)
+    return True, records[0] if records else None
+
+
+async def with_expiry(
+    session: Session, calls: LedgerCalls, sighting: Sighting, deadline: float
+) -> Sighting:
+    """Let a task expire that waits beyond its time. Otherwise only its worker would notice."""
+    expires_ms, view = sighting.header.terms.expires_ms, sighting.view
+    is_late = expires_ms is not None and expires_ms <= session.time_at(now_ms())
+    if is_late and view.state in (WAITING, RETRYING):
+        with suppress(Forbidden):  # a reader sees what the worker will find
+            ended = (await calls.ask(EndTask, view.key, EXPIRED, deadline=deadline)).view
+            key = place_of(ended) if ended.state == PLACED else view.key
+            if key != view.key:
+                await calls.ask(EndTask, key, EXPIRED, deadline=deadline)
+            return sighting._replace(view=await calls.view(key, deadline))
+    return sighting
+
+
+def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
+    """time_ms: the present time of day. Raises `CorruptRecord` for a malformed result."""
+    view, record, enqueued = sighting
+    if view.state == UNKNOWN:
+        return TaskStatus(task_id, "unknown")
+    header, due_ms = sighting.header, sighting.due_ms
+    outcome = view.fact(OUTCOME) if view.state in FINAL_STATES else None
+    progress = view.fact(PROGRESS) if outcome or view.state != EXPIRED else None
+    history = _history(view, outcome)
+    failed = next((it for it in reversed(history) if it.error and view.state != SUCCEEDED), None)
+    is_delayed = view.state == WAITING and position_in(view.key) is None and (due_ms or 0) > time_ms
+    enqueued_ms = enqueued.time_ms if enqueued else record and record.timestamp_ms
+    return TaskStatus(
+        task_id,
+        cast("TaskState", DELAYED if is_delayed else view.state),
+        attempts=view.attempts,
+        progress=progress and decode_value(progress.data),
+        result=decode_value(outcome.data) if outcome and view.state == SUCCEEDED else None,
+        error=why_expired(view) if view.state == EXPIRED else failed.error if failed else None,
+        traceback=failed.traceback if failed else None,
+        **_content(record),
+        priority=PRIORITIES[header.priority],
+        enqueued_at=_time(enqueued_ms),
+        due_at=_time(due_ms),
+        expires_at=_time(header.terms.expires_ms),
+        started_at=history[0].started_at if history else None,
+        finished_at=from_ms(outcome.time_ms) if outcome else None,
+        history=history,
+    )
+
+
+def why_expired(view: TaskView) -> str:
+    return FORGOTTEN if view.fact(OUTCOME) is None else TOO_LATE
+
+
+def failure_in(fact: Fact | None) -> Failure:
+    if fact is None or not fact.data:
+        return Failure("It was given up, and its error is no longer kept.")
+    return msgspec.msgpack.decode(fact.data, type=Failure)
+
+
+def _history(view: TaskView, outcome: Fact | None) -> tuple[TaskAttempt, ...]:
+    attempts = {}
+    last = [outcome] if outcome and (outcome.state in (SUCCEEDED, FAILED) or outcome.worker) else []
+    for fact in [*(fact for fact in view.facts if fact.slot >= ATTEMPT), *last]:
+        failure = failure_in(fact) if fact.state in ("", FAILED) else ()
+        times = _time(fact.started_ms), _time(fact.time_ms)
+        if fact.state != EXPIRED:
+            attempts[fact.attempt] = TaskAttempt(fact.attempt, fact.worker, *times, *failure)
+    if view.state == RUNNING:
+        attempts[view.attempts] = TaskAttempt(view.attempts, view.worker, _time(view.started_ms))
+    return tuple(attempts[number] for number in sorted(attempts))
+
+
+def _content(record: Record | None) -> dict[str, Any]:
+    if record is None:
+        return {}
+    try:
+        message = from_record("", 0, record)
+    except CorruptRecord:  # which may be why it has failed
+        return {"payload": record.value, "key": record.key}
+    return {"payload": message.payload, "key": message.key, "headers": message.headers}
+
+
+def _time(time_ms: int | None) -> datetime | None:
+    return from_ms(time_ms) if time_ms else None

@@ -1,0 +1,133 @@
+"""Values that a program stores and awaits under its own IDs, such as the results of Celery's tasks.
+
+They are facts in the ledger of a topic, so they are batched, kept and watched as results are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import TYPE_CHECKING, Literal
+
+from aegis_cluster.basics import arguments
+from aegis_cluster.basics.options import refusal, text
+from aegis_cluster.client.tasks.ledger import LedgerCalls, read_ledger, used_ledger
+from aegis_cluster.errors import MessageTooLarge, ResultTimeout, TopicNotFound
+from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_VALUE_BYTES_MAX
+from aegis_cluster.wire.messages.tasks import COUNT, OUTCOME, Fact, TaskView, ValueChange
+from aegis_cluster.wire.task_header import NAME_CHARS_MAX
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds, Timeout
+    from aegis_cluster.client.session import Session
+
+
+class Values:
+    """The values of one topic, whose ACLs apply to them. Each ttl may be None, for ten years."""
+
+    def __init__(self, session: Session, topic: str) -> None:
+        self._session = session
+        self._topic = arguments.name(topic)
+
+    async def store(
+        self,
+        id: str,
+        data: bytes,
+        *,
+        ttl: Seconds | None,
+        is_final: bool = True,
+        is_sealed: bool = False,
+    ) -> None:
+        """Replace a value durably. Raises `MessageTooLarge`.
+
+        is_final: `wait` returns it.
+        is_sealed: it is final, and no later `store` changes it until it is deleted or expires.
+        """
+        if len(data) > TASK_VALUE_BYTES_MAX:
+            why = f"A value of {len(data):,} bytes is over the limit of {TASK_VALUE_BYTES_MAX:,}."
+            raise MessageTooLarge(why, have=len(data), at_most=TASK_VALUE_BYTES_MAX)
+        await self._change(
+            "sealed" if is_sealed else "final" if is_final else "open", id, ttl, data
+        )
+
+    async def load(self, id: str) -> bytes | None:
+        fact = _value_in(await self._view(id))
+        return None if fact is None else fact.data
+
+    async def wait(
+        self, id: str, timeout: Timeout = None, *, unlike: bytes | Literal[False] | None = False
+    ) -> bytes:
+        """Wait for a final value, and return it. Raises `ResultTimeout`.
+
+        timeout: None: wait without limit.
+        unlike: wait for any value that is not this one instead. Quick changes may be skipped.
+        """
+        key, seen = _key(id), 0
+        try:
+            async with asyncio.timeout(None if timeout is None else arguments.seconds(timeout)):
+                while True:
+                    calls = await self._calls()
+                    view = await calls.watcher.wait(key, seen)
+                    if any(fact.data is None for fact in view.facts):
+                        view = await self._view(id)
+                    seen = max(
+                        [seen, *(fact.version for fact in view.facts if fact.slot == OUTCOME)]
+                    )
+                    fact = _value_in(view)
+                    if fact and (fact.state != "open" if unlike is False else fact.data != unlike):
+                        return fact.data or b""
+        except TimeoutError:
+            raise ResultTimeout(f"There is no value for {id} within {timeout}.") from None
+
+    async def delete(self, id: str) -> None:
+        """Remove the value and the count of an ID."""
+        await self._change("delete", id, 0)
+
+    async def count(self, id: str, member: str, *, ttl: Seconds | None) -> int:
+        """Add a member to a count, and return its number: 1 for the first one. A member that was
+        added before gets the same number again."""
+        both = repr((id, member)).encode()
+        return await self._change(
+            "count", id, ttl, member=hashlib.blake2b(both, digest_size=16).hexdigest()
+        )
+
+    async def counted(self, id: str) -> int:
+        """Return the number of members of a count."""
+        fact = (await self._view(id)).fact(COUNT)
+        return 0 if fact is None else fact.attempt
+
+    async def _calls(self) -> LedgerCalls:
+        deadline = self._session.deadline(None)
+        calls = await read_ledger(self._session, self._topic, deadline)
+        return calls or await used_ledger(self._session, self._topic, deadline)  # it says why
+
+    async def _view(self, id: str) -> TaskView:
+        return await (await self._calls()).view(_key(id), self._session.deadline(None))
+
+    async def _change(
+        self, kind: str, id: str, ttl: Seconds | None, data: bytes = b"", member: str = ""
+    ) -> int:
+        keep_ms = TASK_KEPT_MS_MAX if ttl is None else round(arguments.seconds(ttl, "ttl") * 1000)
+        change = ValueChange(kind, _key(id), max(0, keep_ms), member)
+        session, deadline = self._session, self._session.deadline(None)
+        try:
+            return await (await used_ledger(session, self._topic, deadline)).change(
+                change, data, deadline
+            )
+        except TopicNotFound:  # it may have been created again
+            return await (await used_ledger(session, self._topic, deadline)).change(
+                change, data, deadline
+            )
+
+
+def _key(id: str) -> str:
+    kind = text(NAME_CHARS_MAX)
+    try:
+        return f"${kind.parse(id)}"
+    except ValueError as error:
+        raise refusal("id", id, kind.allowed) from error
+
+
+def _value_in(view: TaskView) -> Fact | None:
+    fact = view.fact(OUTCOME)
+    return None if fact is None or fact.state == "delete" else fact
