@@ -90,7 +90,7 @@ def main(
 ) -> None:
     """Measure these rows. Their systems run at once and take turns; each row is saved at its end.
 
-    `peers`, the default, means all rows with other systems, and `main` those of the table of ratios.
+    `peers`, the default, means all rows with other systems, and `main` the chief ones.
     `growth` compares the cluster with itself, and `scenarios` runs those of `aegis bench`.
     """
     machine = describe_machine() | {"commit": measured_commit()}

@@ -90,13 +90,14 @@ class IndexFile:
     def delete(self) -> None:
         """Delete the file. Raises `IndexUnavailable` if that fails."""
         self.close()
-        for suffix in ("", "-wal", "-shm", "-journal") if self._path else ():
-            try:
-                os.unlink(f"{self._path}{suffix}")
-            except FileNotFoundError:
-                continue
-            except OSError as error:
-                raise IndexUnavailable(str(error)) from error
+        if self._path:
+            for suffix in ("", "-wal", "-shm", "-journal"):
+                try:
+                    os.unlink(f"{self._path}{suffix}")
+                except FileNotFoundError:
+                    continue
+                except OSError as error:
+                    raise IndexUnavailable(str(error)) from error
 
     def close(self) -> None:
         """Close the file. The next call opens it again."""

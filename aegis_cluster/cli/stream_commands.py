@@ -112,7 +112,10 @@ def describe(make: Any, mermaid: bool) -> None:
       aegis stream describe metrics:processor --mermaid
     """
     lines = make(None).describe("mermaid" if mermaid else "text").split("\n")
-    (write if mermaid else say)(*lines)
+    if mermaid:
+        write(*lines)
+    else:
+        say(*lines)
 
 
 @stream.command()

@@ -481,8 +481,8 @@ class Steps(Entered[Inner]):
         return self
 
     def __next__(self) -> Any:
-        for item in self._taken(1, lambda: one_of(self._inner)):
-            return item
+        if items := self._taken(1, lambda: one_of(self._inner)):
+            return items[0]
         raise StopIteration
 
 

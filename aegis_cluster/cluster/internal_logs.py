@@ -92,22 +92,23 @@ def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
     nodes = len(table.holders())
     size = size_for(table, nodes)
     widest = min(nodes, _widest(table))
-    for topic in [table.topics[name] for name in sorted(table.own_topics)] if nodes else ():
-        counts = {len(partition.replicas) for partition in topic.partitions}
-        if topic.name in INTERNAL_TOPICS:
-            wanted = size
-        elif not follows_size(table):
-            continue
-        elif max(counts) > nodes:
-            wanted = size
-        elif topic.role.replicas == "cluster":
-            wanted = max(size, *counts)
-        else:  # a processor's are written to all the time, so they get no more than they need
-            if widest > max(counts):
-                yield topic, widest
-            continue
-        if counts != {wanted} and (counts, wanted) != ({1}, 2):
-            yield topic, wanted
+    if nodes:
+        for topic in [table.topics[name] for name in sorted(table.own_topics)]:
+            counts = {len(partition.replicas) for partition in topic.partitions}
+            if topic.name in INTERNAL_TOPICS:
+                wanted = size
+            elif not follows_size(table):
+                continue
+            elif max(counts) > nodes:
+                wanted = size
+            elif topic.role.replicas == "cluster":
+                wanted = max(size, *counts)
+            else:  # a processor's are written to all the time, so they get no more than they need
+                if widest > max(counts):
+                    yield topic, widest
+                continue
+            if counts != {wanted} and (counts, wanted) != ({1}, 2):
+                yield topic, wanted
 
 
 def resized(table: MetadataTable, down: Collection[NodeId] = ()) -> AlterTopic | None:

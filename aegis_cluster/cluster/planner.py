@@ -152,7 +152,10 @@ class _Layout:
         self._topic_of[log_id].holds[node] += change
         self._empties[node] += 0 if self._weights[log_id] else change
         held = self._held.setdefault(node, set())
-        (held.add if change > 0 else held.discard)(log_id)
+        if change > 0:
+            held.add(log_id)
+        else:
+            held.discard(log_id)
 
     def _count_leader(self, log_id: LogId, change: int) -> None:
         node = self.replicas[log_id][0].node
@@ -240,9 +243,10 @@ class _Layout:
             for log_id in sorted(logs, key=lambda log_id: (-self._weights[log_id], log_id)):
                 if why := self._leave(log_id, node, may_shrink=may_shrink):
                     blocked[log_id] = why
-        for topic in self._topics if self._even else ():
-            if moved := [log_id for log_id in topic.logs if self._moved[log_id]]:
-                self._spread_leaders(topic, moved)
+        if self._even:
+            for topic in self._topics:
+                if moved := [log_id for log_id in topic.logs if self._moved[log_id]]:
+                    self._spread_leaders(topic, moved)
         return blocked
 
     def _leave(self, log_id: LogId, node: NodeId, *, may_shrink: bool) -> str:

@@ -130,8 +130,8 @@ class EventConsumer:
     async def __anext__(self) -> LeasedEvent:
         """Wait for the next event. The iteration ends when the consumer or the engine is closed."""
         while True:
-            for event in await self._wanted([await anext(self.subscription)]):
-                return event
+            if events := await self._wanted([await anext(self.subscription)]):
+                return events[0]
 
     async def poll(self, max_events: int = 500, timeout: Timeout = 1.0) -> list[LeasedEvent]:
         """Wait for the next event, and return it with those that are available, at most

@@ -387,9 +387,10 @@ class PostgresTarget(OwnTarget):
         self._execute("SELECT set_config('search_path', %s, true)", search_path)
 
     def _check_writes(self) -> None:
-        for (table,) in self._execute(WRITTEN).fetchall() if self._others else ():
-            if table in self._others:
-                raise _outside(f"it changes {self._others[table]}")
+        if self._others:
+            for (table,) in self._execute(WRITTEN).fetchall():
+                if table in self._others:
+                    raise _outside(f"it changes {self._others[table]}")
 
     # ---- the connection
 

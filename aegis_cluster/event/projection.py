@@ -602,11 +602,12 @@ class ProjectionRunner(Part, Work):
                 is_next = await self._apply_as_allowed(events, begin, end)
             except _Again:
                 continue
-            for failed in self._failed.values() if is_next else ():
-                self.skipped += 1
-                text = f"Projection {self._projection.name!r} skips {failed}: {failed.error}"
-                self._warning.warn("skips", text)
-                self._store.engine.session.reporter.error(self._subject, text)
+            if is_next:
+                for failed in self._failed.values():
+                    self.skipped += 1
+                    text = f"Projection {self._projection.name!r} skips {failed}: {failed.error}"
+                    self._warning.warn("skips", text)
+                    self._store.engine.session.reporter.error(self._subject, text)
             if is_next and self._failed:
                 await outlast(self._send_dead_letters)
             return is_next
@@ -683,12 +684,13 @@ class ProjectionRunner(Part, Work):
             return None
         blamed: Event | None = None
         with suppress(_Again), self._target.transaction() as db:
-            for event in events if self._is_at(begin) else ():
-                self._apply_alone(event, db)
-                if not self._postgres.breaks_constraint():
-                    blamed = None
-                elif blamed is None:
-                    blamed = event
+            if self._is_at(begin):
+                for event in events:
+                    self._apply_alone(event, db)
+                    if not self._postgres.breaks_constraint():
+                        blamed = None
+                    elif blamed is None:
+                        blamed = event
             raise _Again  # which undoes them
         return blamed
 

@@ -182,9 +182,10 @@ class Brokers:
             for node in filter(self._is_gone, others):
                 self._gone_since.setdefault(node, self._cluster.now())
         unregistered = {node for node, info in others.items() if info.listeners is None}
-        for endpoint in (self.endpoint, *map(endpoints.__getitem__, up)) if unregistered else ():
-            if await self._read_view(endpoint):
-                break
+        if unregistered:
+            for endpoint in (self.endpoint, *map(endpoints.__getitem__, up)):
+                if await self._read_view(endpoint):
+                    break
         self._made_from = None
         unknown = unregistered - self._announced.keys()
         return bool(metadata.nodes) and all(map(self.is_down, unknown))

@@ -264,11 +264,14 @@ class Leaders:
         for info in topics:
             for partition in info.partitions:
                 is_led = partition.log_id in leads
-                for number in () if is_led else metadata.nodes_of(info, partition.partition):
-                    node = metadata.nodes.get(number)
-                    if node is not None and not self._gateway.brokers.is_down(node.node):
-                        endpoint = metadata.routes.control(node, node.shard_of(partition.log_id))
-                        wanted[endpoint][partition.log_id] = info.name
+                if not is_led:
+                    for number in metadata.nodes_of(info, partition.partition):
+                        node = metadata.nodes.get(number)
+                        if node is not None and not self._gateway.brokers.is_down(node.node):
+                            endpoint = metadata.routes.control(
+                                node, node.shard_of(partition.log_id)
+                            )
+                            wanted[endpoint][partition.log_id] = info.name
         return wanted
 
     async def _ask(self, endpoint: str, request: AskMetadata) -> Metadata | None:

@@ -78,11 +78,13 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
         rows = (row for topic in topics for row in topic.partitions)
         if gateway.brokers.is_cut_off and any(row.leader_id < 0 for row in rows):
             _send_away(caller, "This node reaches no majority")
-    for topic in topics if caller.version < _NAMELESS_SINCE else ():
-        topic.name = topic.name or ""
-    for topic in topics if request.include_topic_authorized_operations else ():
-        if topic.name and topic.error_code != _REFUSED:
-            topic.topic_authorized_operations = access.operations(Kind.TOPIC, topic.name)
+    if caller.version < _NAMELESS_SINCE:
+        for topic in topics:
+            topic.name = topic.name or ""
+    if request.include_topic_authorized_operations:
+        for topic in topics:
+            if topic.name and topic.error_code != _REFUSED:
+                topic.topic_authorized_operations = access.operations(Kind.TOPIC, topic.name)
     return MetadataResponse(
         brokers=[MetadataResponseBroker(*broker, _rack(gateway, broker[0])) for broker in brokers],
         cluster_id=gateway.cluster.metadata.cluster_id,

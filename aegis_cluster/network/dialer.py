@@ -220,12 +220,13 @@ class Dialer(Generic[S]):
     def changes(self, now: float) -> Iterator[bool]:
         """Yield whether the link is connected, for every change. After a lost connection, the owner
         has to `dial`."""
-        for event in () if self.socket is None else self.socket.events(now):
-            if event == LOST:
-                yield False
-                return
-            if event == CONNECTED:
-                self.connected()
-                yield True
-            else:
-                self.refused(event, now)
+        if self.socket is not None:
+            for event in self.socket.events(now):
+                if event == LOST:
+                    yield False
+                    return
+                if event == CONNECTED:
+                    self.connected()
+                    yield True
+                else:
+                    self.refused(event, now)

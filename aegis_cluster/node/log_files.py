@@ -95,9 +95,10 @@ def _of_path(path: Path) -> Target:
             f" `{IDENTITY_NAME}` file and is not called TOPIC-PARTITION-gGROUP."
         )
     node_dir = _node_dir_above(path)
-    for replica in _replicas(node_dir) if node_dir is not None else ():
-        if Path(replica.home.directory) == path:
-            return Target(node_dir, replica)
+    if node_dir is not None:
+        for replica in _replicas(node_dir):
+            if Path(replica.home.directory) == path:
+                return Target(node_dir, replica)
     return Target(node_dir, lone_replica(entry, str(path)))
 
 

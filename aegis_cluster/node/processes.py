@@ -146,7 +146,10 @@ def suspend(mark: ProcessMark, *, is_paused: bool) -> None:
     if (process := find(mark)) is not None:
         for member in _with_children(process):
             with contextlib.suppress(psutil.NoSuchProcess):
-                (member.suspend if is_paused else member.resume)()
+                if is_paused:
+                    member.suspend()
+                else:
+                    member.resume()
 
 
 @contextlib.contextmanager

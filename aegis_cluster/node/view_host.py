@@ -181,8 +181,9 @@ class ViewHost:
         poller = zmq.Poller()
         line = self._line.fileno()
         poller.register(line, zmq.POLLIN | zmq.POLLOUT if self._line.has_unsent else zmq.POLLIN)
-        for source in view.sockets if view else ():
-            poller.register(source, zmq.POLLIN)
+        if view:
+            for source in view.sockets:
+                poller.register(source, zmq.POLLIN)
         wait_s = (view and view.wait_s) or _PAUSE_S
         return any(source == line for source, _ in poller.poll(math.ceil(wait_s * 1_000)))
 

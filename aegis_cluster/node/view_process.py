@@ -89,7 +89,10 @@ class ViewProcess(SideProcess):
             for number, line in list(self._lines.items()):
                 line.flush()
                 for packet in line.receive():
-                    self._answered(packet) if number == _VIEW else self._asked(number, packet)
+                    if number == _VIEW:
+                        self._answered(packet)
+                    else:
+                        self._asked(number, packet)
                 if not line.is_open:
                     self._lines.pop(number).close()
 

@@ -89,8 +89,8 @@ class EventConsumer(Entered[event.EventConsumer]):
         return self
 
     def __next__(self) -> LeasedEvent:
-        for taken in self._portal.run(one_of(self._inner)):
-            return LeasedEvent.on(self._portal, taken)
+        if taken := self._portal.run(one_of(self._inner)):
+            return LeasedEvent.on(self._portal, taken[0])
         raise StopIteration
 
 

@@ -137,6 +137,6 @@ class PersistentSubscription(Entered[persistent.PersistentSubscription], Generic
         return self
 
     def __next__(self) -> LeasedMessage[ModelT]:
-        for taken in self._portal.run(one_of(self._inner)):
-            return LeasedMessage(self._portal, taken)
+        if taken := self._portal.run(one_of(self._inner)):
+            return LeasedMessage(self._portal, taken[0])
         raise StopIteration

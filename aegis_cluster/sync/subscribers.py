@@ -172,8 +172,8 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
         return self
 
     def __next__(self) -> ReceivedMessage[ModelT]:
-        for taken in self._taken(lambda: one_of(self._inner)):
-            return taken
+        if taken := self._taken(lambda: one_of(self._inner)):
+            return taken[0]
         raise StopIteration
 
     def __exit__(self, *raised: Any) -> None:

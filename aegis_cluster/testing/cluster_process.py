@@ -128,7 +128,10 @@ class Nodes:
         if mark is None:
             raise Misuse(f"Broker {node_id} does not run; `start()` starts it.")
         processes.suspend(mark, is_paused=is_paused)
-        (self._paused.add if is_paused else self._paused.discard)(node_id)
+        if is_paused:
+            self._paused.add(node_id)
+        else:
+            self._paused.discard(node_id)
 
     def _majority(self) -> list[LocalNode]:
         """The nodes that run and are not paused, unless they are too few to serve. Only the first
@@ -148,9 +151,10 @@ class Nodes:
 
 def _leader_in(status: Mapping[str, Any], topic: str, partition: int) -> str | None:
     for described in status["topics"]:
-        for row in described["partitions"] if described["name"] == topic else ():
-            if row["partition"] == partition:
-                return row["leader"]  # type: ignore[no-any-return]
+        if described["name"] == topic:
+            for row in described["partitions"]:
+                if row["partition"] == partition:
+                    return row["leader"]  # type: ignore[no-any-return]
     raise TopicNotFound(f"There is no partition {partition!r} of a topic {topic!r}.")
 
 

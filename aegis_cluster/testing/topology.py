@@ -377,6 +377,7 @@ def _is_async(node: Node) -> bool:
     """Whether one of a node's functions is declared with `async def`."""
     functions = [getattr(node.spec, field.name) for field in fields(node.spec)]
     for given in functions:  # it grows by what is nested
-        functions += given if isinstance(given, tuple) else ()
+        if isinstance(given, tuple):
+            functions += given
     is_waiting = isinstance(node.spec, PooledMap | WriteRows)
     return is_waiting or any(iscoroutinefunction(f) or isasyncgenfunction(f) for f in functions)

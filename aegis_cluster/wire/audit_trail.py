@@ -76,18 +76,19 @@ class _Queue:
             self._taken = 0
         most = min(most, self._per_s - self._taken)
         entries: list[Entry] = []
-        for event, seen in list(self.seen.items()) if most > 0 else ():
-            if seen.due_ms > now_ms:
-                continue
-            if seen.times and len(entries) == most:
-                break
-            del self.seen[event]
-            if seen.times:
-                entries.append(Entry(event, seen.times, max(0, now_ms - seen.first_ms)))
-            if seen.times and self._repeat_ms:
-                self.seen[event] = _Seen(0, now_ms, now_ms + self._repeat_ms)
-            elif (count := self._by_user.pop(event.user)) > 1:
-                self._by_user[event.user] = count - 1
+        if most > 0:
+            for event, seen in list(self.seen.items()):
+                if seen.due_ms > now_ms:
+                    continue
+                if seen.times and len(entries) == most:
+                    break
+                del self.seen[event]
+                if seen.times:
+                    entries.append(Entry(event, seen.times, max(0, now_ms - seen.first_ms)))
+                if seen.times and self._repeat_ms:
+                    self.seen[event] = _Seen(0, now_ms, now_ms + self._repeat_ms)
+                elif (count := self._by_user.pop(event.user)) > 1:
+                    self._by_user[event.user] = count - 1
         self._taken += len(entries)
         return entries
 

@@ -143,10 +143,11 @@ def find_events(annotation: Bytes, stream: str) -> tuple[int, int, int] | None:
     other streams. Raises `CorruptRecord`."""
     before = 0
     try:
-        for row in _map_of(annotation).get(EVENTS_KEY, []) if len(annotation) else []:
-            if row[0] == stream:
-                return row[1], len(row[2]) // EVENT_ID_BYTES, before // EVENT_ID_BYTES
-            before += len(row[2])
+        if len(annotation):
+            for row in _map_of(annotation).get(EVENTS_KEY, []):
+                if row[0] == stream:
+                    return row[1], len(row[2]) // EVENT_ID_BYTES, before // EVENT_ID_BYTES
+                before += len(row[2])
     except (TypeError, LookupError) as error:
         raise CorruptRecord(f"An event store's frame has no annotation of ours: {error}") from error
     return None

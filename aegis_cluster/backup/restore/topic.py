@@ -129,8 +129,9 @@ class TopicRestore:
         saved = self._saved
         endings = Endings(saved.table.next_producer_id)
         decisions = saved.table.topics.get(TRANSACTIONS_TOPIC)
-        for placed in decisions.partitions if decisions else ():
-            endings.end(await asyncio.to_thread(saved.replay(placed.log_id).run))
+        if decisions:
+            for placed in decisions.partitions:
+                endings.end(await asyncio.to_thread(saved.replay(placed.log_id).run))
         kept = []
         for placed in self._source.partitions:
             log = saved.replay(placed.log_id)

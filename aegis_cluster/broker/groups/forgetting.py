@@ -74,8 +74,9 @@ def to_forget(
     logs: those in which it has offsets.
     """
     topics = {name for name, log in group.logs.items() if is_gone(log)}
-    for member in group.members.values() if topics else ():
-        topics.difference_update(member.topics, (partition.topic for partition in member.held))
+    if topics:
+        for member in group.members.values():
+            topics.difference_update(member.topics, (partition.topic for partition in member.held))
     if group.members:
         topics -= group.partitions.keys()  # their assignment has yet to change
     gone = sorted(filter(is_gone, logs))

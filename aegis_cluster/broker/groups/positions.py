@@ -118,7 +118,8 @@ def unpack(packed: bytes) -> Rows:
         )
         for topic, partition, offset, log, time_ms, session, number in fields
     }
-    for topic, partition, *note in later[0] if later else ():
-        key = shared_partition(topic, partition)
-        rows[key] = rows[key]._replace(note=Note(*note))
+    if later:
+        for topic, partition, *note in later[0]:
+            key = shared_partition(topic, partition)
+            rows[key] = rows[key]._replace(note=Note(*note))
     return rows

@@ -174,8 +174,9 @@ class Compaction:
             self._watched.discard(log_id)
         was_full = self._is_full
         self._is_full = self._env.store.space.is_full
-        for state in self._states.values() if self._is_full and not was_full else ():
-            state.not_before_ms = 0  # a pass that lacked room gets more now; see `_room`
+        if self._is_full and not was_full:
+            for state in self._states.values():
+                state.not_before_ms = 0  # a pass that lacked room gets more now; see `_room`
         for partition in self._rotation.due(everyone=self._is_full, also=self._watched):
             rests = self._resting.get(partition.log_id) == partition.applied
             if not rests and self._settings(partition) is not None:

@@ -203,12 +203,13 @@ class Disks:
     def report(self) -> list[dict[str, Any]]:
         """Return the problems for a status answer: our full disk, and followers with full disks."""
         lacking: dict[NodeId, list[str]] = {}
-        for partition in self._env.partitions.values() if self._holds_back else ():
-            for member, progress in partition.replica.progress.items():
-                if progress.held or (
-                    partition.admission.others_are_full and self.is_full(member, partition)
-                ):
-                    lacking.setdefault(member.node, []).append(str(partition.name))
+        if self._holds_back:
+            for partition in self._env.partitions.values():
+                for member, progress in partition.replica.progress.items():
+                    if progress.held or (
+                        partition.admission.others_are_full and self.is_full(member, partition)
+                    ):
+                        lacking.setdefault(member.node, []).append(str(partition.name))
         problems = [("disk", self._why_full())] if self._env.store.space.is_full else []
         if self.is_stuck_here:
             problems.append(("stuck disk", self._why_stuck()))

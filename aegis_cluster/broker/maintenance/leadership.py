@@ -219,8 +219,9 @@ class Leadership:
             else:
                 exchange.reply([len(left)])
         self._stepping_down = waiting
-        for partition in left if waiting else ():
-            partition.step_aside(why=STOPPING)
+        if waiting:
+            for partition in left:
+                partition.step_aside(why=STOPPING)
 
     def _led_with_others(self) -> list[Partition]:
         return [

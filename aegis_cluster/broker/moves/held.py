@@ -84,14 +84,15 @@ class Holdings:
         """
         env = self._env
         names = defaultdict(list)
-        for log_id, partition in env.partitions.items() if nodes else ():
-            replica = partition.replica
-            is_former = log_id == METADATA_LOG or is_elsewhere(env, log_id)
-            if partition.leads or not (is_former or replica.damaged):
-                committed = replica.membership_at(replica.commit_index)
-                members = (*committed.members, *replica.membership.members)
-                for node in nodes.intersection(member.node for member in members):
-                    names[node].append(str(partition.name))
+        if nodes:
+            for log_id, partition in env.partitions.items():
+                replica = partition.replica
+                is_former = log_id == METADATA_LOG or is_elsewhere(env, log_id)
+                if partition.leads or not (is_former or replica.damaged):
+                    committed = replica.membership_at(replica.commit_index)
+                    members = (*committed.members, *replica.membership.members)
+                    for node in nodes.intersection(member.node for member in members):
+                        names[node].append(str(partition.name))
         for node, logs in sorted(names.items()):
             yield Tie(node, f"{env.context.name} has it as a member of {listed(logs)}")
         own = env.partitions.get(METADATA_LOG)

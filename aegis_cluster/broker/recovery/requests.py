@@ -73,10 +73,11 @@ class RecoveryRequests:
             return
         now_ms = self._replicas.clock.wall_ms()
         command = recovery.recover(self._env.table, request.choices, now_ms)
-        for log_id, *_ in command.recoveries if command else ():
-            partition = self._env.partitions.get(log_id)
-            if partition is not None and not partition.replica.lacks_leader:
-                raise Refused(f"{partition.name} has a leader again. {_AGAIN}")
+        if command:
+            for log_id, *_ in command.recoveries:
+                partition = self._env.partitions.get(log_id)
+                if partition is not None and not partition.replica.lacks_leader:
+                    raise Refused(f"{partition.name} has a leader again. {_AGAIN}")
         if command is not None:  # the operator has agreed to this, too
             finalize = partial(raised_to, release=versions.RECOVERIES.since)
             self._controller.submit(finalize, lambda *_: None)
@@ -122,7 +123,8 @@ class RecoveryRequests:
         """Raise `Refused` unless all is as it was when the operator was asked."""
         env = self._env
         linked = {key.node for key in (*env.links.ups(), env.here)}
-        for node in sorted(linked & old.nodes.keys() & {*start.given_up}):
+        if running := linked & old.nodes.keys() & {*start.given_up}:
+            node = min(running)
             raise Refused(
                 f"{old.nodes[node].name} runs and has a link to {env.context.name}, so it is not"
                 " given up. Nothing was changed; see that the command can reach it, too."

@@ -57,9 +57,10 @@ class Surveys:
             table.tokens = {}
             packed = pack_body(list(table.slices()))
         highest: dict[LogId, int] = {}
-        for partition in env.partitions.values() if request.with_positions else ():
-            for log_id, offset in _positions(partition):
-                highest[log_id] = max(offset, highest.get(log_id, 0))
+        if request.with_positions:
+            for partition in env.partitions.values():
+                for log_id, offset in _positions(partition):
+                    highest[log_id] = max(offset, highest.get(log_id, 0))
         rows = list(highest.items())
         size = POSITIONS_PER_LIST
         exchange.reply(

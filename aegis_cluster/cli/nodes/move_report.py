@@ -117,7 +117,8 @@ def show_nodes(rows: Sequence[NodeRow]) -> None:
 
 def show_moves(moves: Moves) -> None:
     doings = [f"{row.name} is {row.state}" for row in moves.nodes if row.state in _PASSING]
-    doings += ["The cluster is being rebalanced"] if moves.is_rebalancing else []
+    if moves.is_rebalancing:
+        doings += ["The cluster is being rebalanced"]
     say(*(f"{doing}." for doing in doings), *_waits(moves))
     if not moves.moves and not moves.waiting:
         say("No partition moves.")

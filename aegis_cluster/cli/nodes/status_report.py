@@ -60,7 +60,10 @@ def print_status(
     shown = [t for t in metadata_topic(view) if with_internal or trouble_of(t)] + topics
     if shown:
         say("")
-        (show_partitions if partitions else show_topics)(shown)
+        if partitions:
+            show_partitions(shown)
+        else:
+            show_topics(shown)
     note_hidden(len(view["topics"]) - len(topics))
     if hidden := len(view.get("hidden", ())):
         note(f"The first line also covers {counted(hidden, 'partition')} that ACLs hide.")

@@ -138,10 +138,11 @@ def _mark_given_up(plan: Plan, cluster_id: str) -> None:
 
     given_up = [plan.table.nodes[node] for node in plan.start.given_up] if plan.start else []
     with suppress(ConfigError):  # there are no nodes here
-        for _, config in load_nodes(Path.cwd(), with_removed=True) if given_up else ():
-            for info in given_up:
-                if info.name == config.name and cluster_id_in(config.data) == cluster_id:
-                    note_removed(config.data, str(was_removed(info)))
+        if given_up:
+            for _, config in load_nodes(Path.cwd(), with_removed=True):
+                for info in given_up:
+                    if info.name == config.name and cluster_id_in(config.data) == cluster_id:
+                        note_removed(config.data, str(was_removed(info)))
 
 
 def _alive(targets: Sequence[Target] | None) -> str:

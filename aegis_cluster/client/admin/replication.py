@@ -90,6 +90,7 @@ def _copied(survey: Survey, sizes: dict[LogId, int]) -> int:
 
 
 def _why(survey: Survey, row: PartitionStatus) -> str:
-    for lag in row.out_of_sync:
+    if row.out_of_sync:
+        lag = row.out_of_sync[0]
         return f"waits for {survey.name_of(lag.node)}, which {REASONS[lag.reason]}"
     return "has no leader" if row.leader is None else "has too few replicas"

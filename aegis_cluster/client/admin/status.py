@@ -214,9 +214,10 @@ async def _look_twice(
     if in_doubt and cluster.now() + SECOND_LOOK_S < deadline:
         await asyncio.sleep(SECOND_LOOK_S)
         second = await ask_shard(cluster, endpoint, deadline, list(in_doubt))
-        for later in second.replicas if second else ():
-            if (led := in_doubt.get(later.group)) and led.term == later.term:
-                led.in_sync = sorted({*led.in_sync, *keeping_up(later, led.commit_index)})
+        if second:
+            for later in second.replicas:
+                if (led := in_doubt.get(later.group)) and led.term == later.term:
+                    led.in_sync = sorted({*led.in_sync, *keeping_up(later, led.commit_index)})
     return first
 
 

@@ -117,7 +117,8 @@ def _bundled(changes: list[_Change]) -> Iterator[list[_Change]]:
             size = 0
         if not change.outcome.cancelled():
             bundle.append(change)
-            size += len(msgspec.msgpack.encode(list(change.request))) if len(changes) > 1 else 0
+            if len(changes) > 1:
+                size += len(msgspec.msgpack.encode(list(change.request)))
     if bundle:
         yield bundle
 

@@ -353,8 +353,9 @@ class ClusterClient:
     async def check_acls(self, needs: list[Need], deadline: float) -> None:
         """Raise `Forbidden` unless this client has these permissions. Missing ones are audited."""
         with contextlib.suppress(UnsupportedVersion):  # a node of release 0.3
-            for some in in_pieces(needs) if self.metadata.user else ():
-                await self.ask_any(CheckAcls(some), deadline)
+            if self.metadata.user:
+                for some in in_pieces(needs):
+                    await self.ask_any(CheckAcls(some), deadline)
 
     async def look_up(self, topics: Iterable[str], deadline: float) -> None:
         """Request those of these topics that are not known, all at once. Raises `Unavailable`."""

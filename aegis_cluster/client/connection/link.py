@@ -517,7 +517,10 @@ class Link:
 
     def _delayed(self, requests: list[int]) -> None:
         """Wait longer for answers that a quota holds back."""
-        (self.delays.note if requests else self.delays.note_poll)(self._loop.time())
+        if requests:
+            self.delays.note(self._loop.time())
+        else:
+            self.delays.note_poll(self._loop.time())
         for number in self._deadlines.keys() & requests:
             self._deadlines[number] = max(self._deadlines[number], self.delays.until)
 

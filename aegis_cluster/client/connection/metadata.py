@@ -203,8 +203,9 @@ class Metadata:
             listed = {led.topic[0] for led in answer.topics if led.topic}
             known = [*self.topics, *self._doubted]
             self.hidden.update(dict.fromkeys(name for name in known if name not in listed))
-        for name in asked if self.hidden else ():
-            self.hidden.pop(name, None)
+        if self.hidden:
+            for name in asked:
+                self.hidden.pop(name, None)
         for name in hidden:
             self.hidden[name] = None
         while len(self.hidden) > NAMES_MAX:

@@ -70,8 +70,8 @@ class Outcomes:
 
     def check(self) -> None:
         """Raise the error of the first input that is in no batch."""
-        for error in self.refused.values():
-            raise error
+        if self.refused:
+            raise next(iter(self.refused.values()))
 
     async def stored(self) -> list[Stored]:
         """Wait for all batches, and return those that are stored. Others report the failures."""

@@ -565,7 +565,7 @@ class Steps(Run):
 
     async def __anext__(self) -> ReceivedMessage:
         try:
-            for message in self.messages:
+            for message in self.messages:  # one step, which is faster than a call of `next`
                 return message
         except Exception:  # noqa: BLE001 - it comes again below
             self._consumer.buffer.fail_run()

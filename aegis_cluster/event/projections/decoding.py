@@ -44,7 +44,8 @@ class Decoding(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, store: EventLog) -> Decoding:
         upcasters = {kind: fingerprint(_own_code(it)) for kind, it in store.upcasters.items()}
-        upcasters |= {} if store.subject_keys is None else {_KEYS: ""}
+        if store.subject_keys is not None:
+            upcasters |= {_KEYS: ""}
         return cls(store.topic, upcasters, frozenset(upcasters))
 
     @classmethod
@@ -61,16 +62,16 @@ class Decoding(msgspec.Struct, frozen=True):
 
     def lack(self, own: Decoding, coming: frozenset[str]) -> str:
         """Why a store may not add events of these types to the tables; empty if it may."""
-        for kind in sorted(coming & self.needed - own.upcasters.keys()):
-            return f"with {_option(kind)}, which this store lacks"
+        if lacking := coming & self.needed - own.upcasters.keys():
+            return f"with {_option(min(lacking))}, which this store lacks"
         return ""
 
     def difference(self, own: Decoding, coming: frozenset[str]) -> str:
         """How a store reads these or earlier events in another way; empty if it does not."""
         if own.topic != self.topic:
             return f"from the topic {self.topic}, but this store reads {own.topic}"
-        for kind in sorted((self.met | coming) & self.upcasters.keys() - own.upcasters.keys()):
-            return f"with {_option(kind)}, which this store lacks"
+        if lacking := (self.met | coming) & self.upcasters.keys() - own.upcasters.keys():
+            return f"with {_option(min(lacking))}, which this store lacks"
         for kind in sorted(self.met & own.upcasters.keys()):
             if kind not in self.upcasters:
                 return f"without {_option(kind)}, which this store has"

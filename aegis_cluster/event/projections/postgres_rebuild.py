@@ -305,10 +305,11 @@ class Rebuild:
             for (name, what), part in live.items()
             if what == "owner" and name.startswith("table ")
         }
-        for part in self._catalog.parts(objects).values() if len(owners) == 1 else ():
-            alter, _, owner = str(part.make).rpartition(" OWNER TO ")
-            if part.step == Step.OWNER and owner not in owners:
-                self._execute(f"{alter} OWNER TO {min(owners)}")
+        if len(owners) == 1:
+            for part in self._catalog.parts(objects).values():
+                alter, _, owner = str(part.make).rpartition(" OWNER TO ")
+                if part.step == Step.OWNER and owner not in owners:
+                    self._execute(f"{alter} OWNER TO {min(owners)}")
         for given in objects:
             for (grant,) in self._execute(_DEFAULT_GRANTS, given).fetchall():
                 self._execute(grant)

@@ -185,8 +185,9 @@ def _copy(execute: Execute, tables: Sequence[_Table]) -> None:
         if not (unequal := [table for table in tables if _counts_differ(execute, table)]):
             return
         execute(_statement(unequal, by_key=True))
-    for table in (table for table in tables if _counts_differ(execute, table)):
-        raise Lost(f"a trigger or unique index of {table.live} does not let all new rows in")
+    for table in tables:
+        if _counts_differ(execute, table):
+            raise Lost(f"a trigger or unique index of {table.live} does not let all new rows in")
 
 
 def _counts_differ(execute: Execute, table: _Table) -> bool:

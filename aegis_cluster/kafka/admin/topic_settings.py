@@ -162,9 +162,10 @@ def changes_for(
     }
     if stores and texts:
         changes["kafka_configs"] = _in_pieces(texts)
-    for name in () if stores else _PROMISES:
-        if texts.get(name) not in (None, CONFIGS[name].default):
-            raise ConfigError(str(versions.not_finalized(name, versions.FIRST)))
+    if not stores:
+        for name in _PROMISES:
+            if texts.get(name) not in (None, CONFIGS[name].default):
+                raise ConfigError(str(versions.not_finalized(name, versions.FIRST)))
     after = {name: CONFIGS[name].default for name in _LAGS} | _stored(settings)
     after |= {name: text or CONFIGS[name].default for name, text in texts.items()}
     if texts.keys() & _LAGS and int(after[_LAGS[0]]) > int(after[_LAGS[1]]):
@@ -183,7 +184,8 @@ def _stored(settings: TopicSettings) -> dict[str, str]:
     for name in pieces.keys() & CONFIGS.keys():
         text = ""
         for start, piece in _piece_names(name).items():
-            text += pieces.get(piece, "") if len(text) == start else ""
+            if len(text) == start:
+                text += pieces.get(piece, "")
         with suppress(ConfigError):  # any client can store any text
             text = checked(name, text)
             setting = SETTINGS.get(name)

@@ -105,13 +105,16 @@ async def create_topics(
 
     each = {topic.name: topic for topic in request.topics}.values()
     results = await topics.each(create, each)
-    for result in () if request.validate_only else results:
-        info = gateway.cluster.metadata.topics.get(result.name)
-        if info is not None and not result.error_code:
-            access.record(Kind.TOPIC, info.name)
-            result.topic_id = topic_id(info)
-            if info.replication_factor != result.replication_factor:  # nodes were still starting
-                _describe(result, info.settings, info.replication_factor)
+    if not request.validate_only:
+        for result in results:
+            info = gateway.cluster.metadata.topics.get(result.name)
+            if info is not None and not result.error_code:
+                access.record(Kind.TOPIC, info.name)
+                result.topic_id = topic_id(info)
+                if (
+                    info.replication_factor != result.replication_factor
+                ):  # nodes were still starting
+                    _describe(result, info.settings, info.replication_factor)
     for result in results:
         if not result.error_code and not access.has(
             Operation.DESCRIBE_CONFIGS, Kind.TOPIC, result.name

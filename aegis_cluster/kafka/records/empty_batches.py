@@ -48,9 +48,10 @@ def aborted_among(
     begins only one range at each record, so it would begin an emptied one after its marker.
     """
     offsets: dict[int, list[int]] = {}
-    for header in map(batch_header, batches) if aborted else ():
-        if header.is_transactional and not header.is_control:
-            offsets.setdefault(header.producer_id, []).append(header.base_offset)
+    if aborted:
+        for header in map(batch_header, batches):
+            if header.is_transactional and not header.is_control:
+                offsets.setdefault(header.producer_id, []).append(header.base_offset)
     return tuple(
         (producer, first, last)
         for producer, first, last in aborted

@@ -84,10 +84,13 @@ async def _settle(
     marks = {at: _marks(holder, route.log, outcomes) for at, (route, outcomes) in rows.items()}
     if None in marks.values():
         state = await queues.state_of(session.gateway, holder.queue.topic, session.group)
-        for progress in () if state is None else state.progress:
-            if marks.get(progress.partition, ()) is None:
-                route, outcomes = rows[progress.partition]
-                marks[progress.partition] = _marks(holder, route.log, outcomes, progress.position)
+        if state is not None:
+            for progress in state.progress:
+                if marks.get(progress.partition, ()) is None:
+                    route, outcomes = rows[progress.partition]
+                    marks[progress.partition] = _marks(
+                        holder, route.log, outcomes, progress.position
+                    )
     refused = await holder.settle([mark for some in marks.values() for mark in some or ()])
     logs = {run.log for run in refused}
     return {at for at, some in marks.items() if some is None or rows[at][0].log in logs}

@@ -141,8 +141,9 @@ async def alter(
         for row in request.topics:
             moved = await _move(gateway, group, infos.get(row.topic_name), row)
             responses.append(moved)
-            for partition in moved.partitions if row.topic_name in refused else ():
-                partition.error_code = _REFUSED
+            if row.topic_name in refused:
+                for partition in moved.partitions:
+                    partition.error_code = _REFUSED
             if not all(partition.error_code for partition in moved.partitions):
                 access.record(Kind.GROUP, group, row.topic_name)
     except (AegisError, Refusal) as error:

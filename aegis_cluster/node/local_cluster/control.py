@@ -420,11 +420,12 @@ class LocalCluster:
 
     def _wait_for_voters(self, nodes: list[LocalNode], deadline: float) -> None:
         """Return when the metadata of a new cluster has all its voters; three found it."""
-        for _ in tries_until(deadline) if len(nodes) >= USUAL_MAX else ():
-            with contextlib.suppress(AegisError):
-                own = self._probe(nodes[0].config.endpoint, _PROBE_SECONDS).get("metadata")
-                if own is None or len(own["in_sync"]) >= USUAL_MAX:
-                    return
+        if len(nodes) >= USUAL_MAX:
+            for _ in tries_until(deadline):
+                with contextlib.suppress(AegisError):
+                    own = self._probe(nodes[0].config.endpoint, _PROBE_SECONDS).get("metadata")
+                    if own is None or len(own["in_sync"]) >= USUAL_MAX:
+                        return
 
     def _wait_until_caught_up(
         self, node: LocalNode, deadline: float, runs: Callable[[LocalNode], object]

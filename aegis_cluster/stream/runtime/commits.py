@@ -161,7 +161,8 @@ class Committer:
         positions = self._subscriber.consumer.transactional
         await tasks.offsets.send(transaction, tasks, positions.in_hand(unmoved=True))
         await tasks.offsets.send_written(transaction, tasks.rows_written)
-        for lost in tasks.cycle.changed.difference(positions.in_hand(unmoved=True)):
+        if gone := tasks.cycle.changed.difference(positions.in_hand(unmoved=True)):
+            lost = min(gone)
             raise MemberFenced(f"Another member has {lost} now.", partition=str(lost))
         # This also covers partitions without new records: idle ones send results, too.
         await transaction.send_offsets(self._subscriber, unmoved=True)

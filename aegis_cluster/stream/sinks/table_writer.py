@@ -279,7 +279,8 @@ def offsets_of(target: Target, sink: TableSink, application_id: str) -> dict[int
     key = _key_of(target, sink, application_id)
     is_missing = isinstance(target, SQLiteTarget) and target.key_of(OFFSETS) is None
     offsets = {} if is_missing else target.offsets(key.partition("/")[0])
-    for other in sorted({name for name, _ in offsets} - {key}):
+    if others := {name for name, _ in offsets} - {key}:
+        other = min(others)
         raise SourceError(
             f"Table {sink.table} belongs to {other.partition('/')[2]!r}. To take it over, stop"
             f" that application, empty the table, and run: DELETE FROM"

@@ -127,4 +127,6 @@ class GroupStep(QueriedStep):
         parts: dict[Any, Any] = {**self._built_in, **self._custom}
         by_name = dict(zip(parts, [*states, *(custom or ())], strict=True))
         results = {name: parts[name].result(by_name[name]) for name in self._names}
-        return results.get(None, results)
+        if None in results:  # a single aggregator has no name
+            return results[None]
+        return results

@@ -169,11 +169,14 @@ class Projections(Workload):
             self.broken(f"append {number} was refused, and is there: {loaded}")
         if append.first and not is_there:
             self.broken(f"append {number} was acknowledged, and is not there")
-        for name, events in loaded.items() if is_there else ():
-            if [got.event_id for got in events] != [own.event_id for own in append.events[name]]:
-                self.broken(f"append {number} is there in part, or twice: {events}")
-            elif append.first and events[0].version != append.first[name]:
-                self.broken(f"append {number} is not where its writer was told: {events}")
+        if is_there:
+            for name, events in loaded.items():
+                if [got.event_id for got in events] != [
+                    own.event_id for own in append.events[name]
+                ]:
+                    self.broken(f"append {number} is there in part, or twice: {events}")
+                elif append.first and events[0].version != append.first[name]:
+                    self.broken(f"append {number} is not where its writer was told: {events}")
 
 
 def _folded(streams: Mapping[str, Sequence[Event]]) -> dict[str, Any]:

@@ -69,7 +69,8 @@ class Tables(Workload):
             else:
                 key = f"once-{number}" if self.rng.random() < 0.3 else f"price-{number % 3}"
                 stored = await engine.publish(TOPIC, f"{number}{PADDING}", key=key, timeout=3)
-                passing += [key] if key.startswith("once") else []
+                if key.startswith("once"):
+                    passing += [key]
             self._end = max(self._end, stored.offset + 1)
             await asyncio.sleep(self.rng.random() / 25)
 

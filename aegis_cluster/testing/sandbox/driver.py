@@ -118,7 +118,8 @@ class Driver:
         for session in self.observer.sessions():
             for failure in list(session.failures):
                 failure.dismiss()
-                errors += [failure.error] if failure.error else []
+                if failure.error:
+                    errors += [failure.error]
         while self.observer.failed_jobs:
             job, error = self.observer.failed_jobs.popleft()
             errors.append(error)

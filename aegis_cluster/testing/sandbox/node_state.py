@@ -44,14 +44,16 @@ def state_of(shard: Shard) -> NodeState:
                 partition = shard.env.partitions.get(placed.log_id)
                 name = TopicPartition(topic.name, number)
                 state.ends[name] = partition.high_watermark if partition else 0
-                state.public_ends |= {name: state.ends[name]} if is_public else {}
+                if is_public:
+                    state.public_ends |= {name: state.ends[name]}
     waits = []
     for scheduler in shard.later:
         waits.append(scheduler.idle_in_ms())
         if waits[-1] == 0:
             scheduler.tick(shard.env.now_ms)
     for coordinator in shard.subscriptions:
-        waits += [0] if coordinator.fold.table.outbox else []
+        if coordinator.fold.table.outbox:
+            waits += [0]
         for key, live in coordinator.live.items():
             waits.append(live.dispatcher.idle_in_ms(live.now_ms))
             if live.consumers:

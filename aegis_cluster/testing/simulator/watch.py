@@ -364,18 +364,21 @@ class ReplicaWatch:
         known = self._logs[log_id]
         wrong = []
         committed = [bytes(known.data)]
-        for node in nodes if log_id in self.tables else ():
-            partition = node.partition(log_id)
-            if partition is None or not partition.integrity.is_usable or node.keeps_settled:
-                continue  # a disk that damages data may hide the end of a log
-            if partition.applied != known.last or partition.log_start_offset:
-                continue
-            end = partition.last_stable_offset
-            stored = [data for _, data in _read(partition, partition.log.first_index, known.last)]
-            have = table_of(stored, partition.state.producers.aborted_ranges, end)
-            want = table_of(committed, aborted_in(committed), end)
-            if differences := sorted(map(str, have.items() ^ want.items())):
-                wrong.append(f"compaction: node {node.number} is wrong about {differences[0]}")
+        if log_id in self.tables:
+            for node in nodes:
+                partition = node.partition(log_id)
+                if partition is None or not partition.integrity.is_usable or node.keeps_settled:
+                    continue  # a disk that damages data may hide the end of a log
+                if partition.applied != known.last or partition.log_start_offset:
+                    continue
+                end = partition.last_stable_offset
+                stored = [
+                    data for _, data in _read(partition, partition.log.first_index, known.last)
+                ]
+                have = table_of(stored, partition.state.producers.aborted_ranges, end)
+                want = table_of(committed, aborted_in(committed), end)
+                if differences := sorted(map(str, have.items() ^ want.items())):
+                    wrong.append(f"compaction: node {node.number} is wrong about {differences[0]}")
         return wrong
 
     def _violated(self, log_id: LogId, what: str) -> None:

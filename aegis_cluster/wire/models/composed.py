@@ -225,9 +225,8 @@ def _check_struct(config: Any, fields: list[Field], entries: dict[str, Raw]) -> 
     tag = entries.pop(config.tag_field, NODEFAULT)
     if isinstance(tag, Raw) and msgspec.json.decode(tag) != config.tag:
         raise Mismatch(f"Expected {config.tag!r}", f".{config.tag_field}")
-    if config.forbid_unknown_fields:
-        for key in entries.keys() - {field.key for field in fields}:
-            raise Mismatch("it is unknown", f".{key}")
+    if config.forbid_unknown_fields and (unknown := entries.keys() - {it.key for it in fields}):
+        raise Mismatch("it is unknown", f".{unknown.pop()}")
 
 
 class UnionReader:

@@ -118,7 +118,10 @@ def completed(model: Any, rests: Iterable[Rest]) -> Any:
             for name, item in attributes.items():
                 is_field = name in getattr(owner, "__struct_fields__", ())
                 assign = setattr if isinstance(owner, Struct) else object.__setattr__
-                (force_setattr if is_field else assign)(owner, name, item)
+                if is_field:
+                    force_setattr(owner, name, item)
+                else:
+                    assign(owner, name, item)
             _private(owner).update(private)
             _given(owner).difference_update(unset)
     return model

@@ -122,14 +122,20 @@ class Model:
         choices = [
             class_of(own) for union in self._unions if union.is_choice for own in union.kinds
         ]
-        for written, read, _ in differences(payload, again) if choices else ():
-            had = type(written)
-            has = type(read)
-            if is_model(had) and is_model(has) and has in choices and had.__name__ != has.__name__:
-                raise CorruptRecord(
-                    f"the payload does not fit {self.name}: {had.__name__} would be read as"
-                    f" {has.__name__}"
-                )
+        if choices:
+            for written, read, _ in differences(payload, again):
+                had = type(written)
+                has = type(read)
+                if (
+                    is_model(had)
+                    and is_model(has)
+                    and has in choices
+                    and had.__name__ != has.__name__
+                ):
+                    raise CorruptRecord(
+                        f"the payload does not fit {self.name}: {had.__name__} would be read as"
+                        f" {has.__name__}"
+                    )
 
     @cached_property
     def _with_nan(self) -> Model:
