@@ -5,7 +5,7 @@
 
 - `transport`, `channel` and `backend` are what kombu and Celery call. They block.
 - The others work on the engine's event loop. `broker` routes messages by `bindings`, to `queues`,
-  whose `reader` holds their locks, and to `mailboxes`. `results` and `chords` keep `records`.
+  whose `reader` holds their locks, and to `mailboxes`. `results` and `chords` store values.
 
 Nothing connects at import.
 """

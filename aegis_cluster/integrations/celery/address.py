@@ -63,17 +63,17 @@ class Address(NamedTuple):
             raise refusal("prefix", prefix, "up to 60 letters, digits, '.', '-' and '_'")
         return cls(_bootstrap(",".join(places)), prefix, options.get("request_timeout"))
 
-    def open(self, kind: Callable[[StreamingEngine, Any], T], how: Any) -> tuple[Portal, T]:
-        """Return this process's engine, and its only `kind(engine, how)`."""
+    def open(self, kind: Callable[[StreamingEngine, str], T]) -> tuple[Portal, T]:
+        """Return this process's engine, and its only `kind(engine, prefix)`."""
         portal, engine = parts(_engine_for(self.bootstrap, request_timeout=self.request_timeout))
         with _making:
-            made: T = _made(kind, engine, how)
+            made: T = _made(kind, engine, self.prefix)
         return portal, made
 
 
 @lru_cache(maxsize=256)
-def _made(kind: Any, engine: StreamingEngine, how: object) -> Any:
-    return kind(engine, how)
+def _made(kind: Any, engine: StreamingEngine, prefix: str) -> Any:
+    return kind(engine, prefix)
 
 
 def _bootstrap(place: str) -> str | None:
@@ -83,10 +83,10 @@ def _bootstrap(place: str) -> str | None:
         raise ConfigError("The URL takes no user or password. Keys come from aegis.toml.")
     if not place.startswith(("/", ".", "~")):
         nodes = (node.rstrip("/") for node in place.split(","))
-        if any("/" in node for node in nodes):
+        if any("/" in node or ":" not in node for node in nodes):
             raise ConfigError(
-                f"{SCHEME}{place} has a path after its node. Keep applications apart with"
-                f" ?prefix=NAME, or name a directory as in {SCHEME}./data."
+                f"{SCHEME}{place} is neither HOST:PORT nor a directory, as in {SCHEME}./data. To"
+                " keep applications apart, add ?prefix=NAME."
             )
         place = ",".join(f"tcp://{node.rstrip('/')}" for node in place.split(","))
     found = locate(place, None)

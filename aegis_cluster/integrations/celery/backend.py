@@ -2,35 +2,45 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import queue
 import time
-from collections.abc import Callable, Collection, Coroutine, Generator, Iterator, Sequence
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Collection,
+    Iterator,
+    Sequence,
+)
 from contextlib import suppress
 from datetime import timedelta
-from functools import cached_property
-from typing import Any, Final, TypeVar
+from functools import cached_property, partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from celery import exceptions, maybe_signature, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import ResultSet, allow_join_result, result_from_tuple
 from kombu.exceptions import EncodeError
 
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
+from aegis_cluster.client.portal import result_of
 from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.integrations.celery.address import SCHEME, Address
-from aegis_cluster.integrations.celery.chords import Chords, Member, Outcome
-from aegis_cluster.integrations.celery.records import Place
-from aegis_cluster.integrations.celery.results import Results
+from aegis_cluster.integrations.celery.chords import Chord, Outcome
+from aegis_cluster.integrations.celery.results import Results, patiently
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 T = TypeVar("T")
 Meta = dict[str, Any]
 
-WORKER_PATIENCE_S: Final = 600.0
-"""How long a worker tries to store an outcome. Celery would acknowledge the task without it."""
-CHORDS_KEPT_S: Final = 7 * 86_400
-FIRST_LOOK_S: Final = 2.0
+CHORDS_KEPT_S: Final = 30 * 86_400
+"""The least time for which an unfinished chord is kept."""
+LAST_LOOK_S: Final = 2.0
 """A result that is there is found, however short the timeout of `get` is."""
 INTERVAL_S: Final = 1.0
 """Between the calls of `on_interval`, by which Celery notices a failed parent."""
@@ -61,40 +71,41 @@ class Backend(KeyValueStoreBackend):
         return str(super().as_uri(include_password) if "@" in self.url else self.url)
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
-        return is_passing(exc)
+        return is_transient(exc)
 
     @cached_property
     def _address(self) -> Address:
         options = self.app.conf.get("result_backend_transport_options") or {}
         return Address.of(self.url.split(";"), options)
 
-    @cached_property
-    def _results_place(self) -> Place:
-        kept_s = _longest(self._ttl_s, self._failure_ttl_s, self._chord_ttl_s)
-        return Place(f"{self._address.prefix}._results", kept_s)
+    def _run(self, call: Callable[[Results], Awaitable[T]], *, is_patient: bool = False) -> T:
+        portal, results = self._address.open(Results)
+        attempt = partial(call, results)
+        done: T = portal.run(patiently(attempt) if is_patient else result_of(attempt))
+        return done
 
-    def _with_results(self, call: Callable[[Results], Coroutine[Any, Any, T]]) -> T:
-        portal, results = self._address.open(Results, self._results_place)
-        return portal.run(call(results))
+    def _with_chord(
+        self, id: str, call: Callable[[Chord], Awaitable[T]], *, is_patient: bool = False
+    ) -> T:
+        async def attempt(results: Results) -> T:
+            ttl_s = _longest(self._chord_ttl_s, CHORDS_KEPT_S)
+            return await call(Chord(await results.values(), id, ttl_s))
 
-    def _with_chords(self, call: Callable[[Chords], Coroutine[Any, Any, T]]) -> T:
-        place = Place(f"{self._address.prefix}._chords", _longest(self._chord_ttl_s, CHORDS_KEPT_S))
-        portal, chords = self._address.open(Chords, place)
-        return portal.run(call(chords))
+        return self._run(attempt, is_patient=is_patient)
 
     # ---- values
 
     def get(self, key: str | bytes) -> bytes | None:
-        return self._with_results(lambda results: results.get(_text(key)))
+        return self.mget([key])[0]
 
     def mget(self, keys: Sequence[str | bytes]) -> list[bytes | None]:
-        return self._with_results(lambda results: results.get_many(list(map(_text, keys))))
+        return self._run(lambda results: results.get_many(list(map(_text, keys))))
 
     def set(self, key: str | bytes, value: str | bytes) -> None:
-        self._with_results(lambda results: results.set(_text(key), _bytes(value), self._ttl_s))
+        self._run(lambda results: results.set(_text(key), _bytes(value), self._ttl_s))
 
     def delete(self, key: str | bytes) -> None:
-        self._with_results(lambda results: results.forget(_text(key)))
+        self._run(lambda results: results.forget(_text(key)))
 
     def _store_result(
         self,
@@ -110,12 +121,10 @@ class Backend(KeyValueStoreBackend):
         ttl_s = self._failure_ttl_s if state == states.FAILURE else self._ttl_s
         if getattr(request, "chord", None):
             ttl_s = _longest(ttl_s, self._chord_ttl_s)
-        timeout = None if request is None else WORKER_PATIENCE_S
-        is_success = state == states.SUCCESS
+        # As in Celery's own backends, nothing replaces a success.
+        how = {"is_final": state in states.READY_STATES, "is_sealed": state == states.SUCCESS}
         try:
-            self._with_results(
-                lambda results: results.set_state(key, value, ttl_s, timeout, is_success=is_success)
-            )
+            self._run(lambda it: it.set(key, value, ttl_s, **how), is_patient=request is not None)
         except MessageTooLarge as error:  # after any other error, the task would stay PENDING
             raise EncodeError(f"The result cannot be stored: {error}") from error
         return result
@@ -130,6 +139,8 @@ class Backend(KeyValueStoreBackend):
     ) -> Any:
         for _, meta in self._ready([result.id], **how):
             result._maybe_set_cache(meta)
+            if meta["status"] in states.PROPAGATE_STATES and how.get("on_interval"):
+                how["on_interval"]()  # it raises the error of a parent, which comes first
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def iter_native(self, result: Any, **how: Any) -> Iterator[tuple[str, Any]]:
@@ -160,49 +171,32 @@ class Backend(KeyValueStoreBackend):
         left = {self._key(task_id): task_id for task_id in task_ids}
         if not left:
             return
-        news = self._news(list(left), timeout, on_interval)
-        try:
-            for key, values in news:
-                if key not in left:
-                    continue
-                for value in values if on_message else values[-1:]:
-                    meta = self.decode_result(value)
-                    if on_message:
-                        on_message(meta)
-                if meta["status"] in states.READY_STATES:
-                    yield left.pop(key), meta
-                    if not left:
-                        return
-        finally:
-            news.close()
-
-    def _news(
-        self, keys: list[str], timeout: float | None, on_interval: Callable[[], object] | None
-    ) -> Generator[tuple[str, list[bytes]]]:
-        inbox: queue.Queue[tuple[str, list[bytes]] | None] = queue.Queue()
-        portal, results = self._address.open(Results, self._results_place)
-        began, timeout_s = time.monotonic(), math.inf if timeout is None else timeout
-        until, interval_at = began + max(timeout_s, FIRST_LOOK_S), began + INTERVAL_S
-        watch = results.watch(keys, lambda *told: inbox.put(told), lambda: inbox.put(None))
-        watching = portal.submit(watch)
+        inbox: queue.Queue[tuple[str, bytes] | None] = queue.Queue()
+        portal, results = self._address.open(Results)
+        watching = portal.submit(
+            results.watch(list(left), lambda *told: inbox.put(told), each_change=bool(on_message))
+        )
         watching.add_done_callback(lambda _: inbox.put(None))
         try:
-            while (now := time.monotonic()) < until or not inbox.empty():
-                if now >= interval_at:
-                    interval_at = now + INTERVAL_S
-                    if on_interval:
-                        on_interval()
-                with suppress(queue.Empty):
-                    told = inbox.get(timeout=max(0, min(until, interval_at) - now))
-                    if told is not None:
-                        yield told
-                    elif watching.done():
-                        watching.result()
-                    else:
-                        until = began + timeout_s
+            for key, value in chain(
+                _arrivals(inbox, watching, timeout, on_interval), self._last_look(left)
+            ):
+                meta = self.decode_result(value)
+                if on_message and key in left:
+                    on_message(meta)
+                if meta["status"] in states.READY_STATES and key in left:
+                    yield left.pop(key), meta
+                if not left:
+                    return
         finally:
             watching.cancel()
         raise exceptions.TimeoutError("The operation timed out.")
+
+    def _last_look(self, left: Collection[str]) -> Iterator[tuple[str, bytes]]:
+        keys = list(left)
+        with suppress(TimeoutError):
+            values = self._run(lambda it: asyncio.wait_for(it.get_many(keys), LAST_LOOK_S))
+            yield from ((key, value) for key, value in zip(keys, values, strict=True) if value)
 
     # ---- chords
 
@@ -212,21 +206,22 @@ class Backend(KeyValueStoreBackend):
         chord, members = header_result_args[:2]
         if type(members) in (list, tuple) and any(isinstance(m, ResultSet) for m in members):
             header = _bytes(self.encode(self.app.GroupResult(*header_result_args).as_tuple()))
-            self._with_chords(lambda chords: chords.keep_header(chord, header))
+            self._with_chord(chord, lambda it: it.keep_header(header))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._with_chords(lambda chords: chords.set_size(group_id, chord_size))
+        self._with_chord(group_id, lambda chord: chord.set_size(chord_size))
 
-    def add_to_chord(self, chord_id: str, result: object) -> None:
-        self._with_chords(lambda chords: chords.grow(chord_id))
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._with_chord(chord_id, lambda chord: chord.grow(str(result.id)), is_patient=True)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: object) -> None:
         if not (request.group and request.id):
             return
-        chord, member = request.group, Member(request.id, request.group_index)
-        value = _bytes(self.encode([request.id, state, self.encode_result(result, state)]))
+        chord, index = request.group, request.group_index
+        member = f"{request.id} {index}"  # a frozen signature may be in a header twice
+        value = _bytes(self.encode([index, request.id, state, self.encode_result(result, state)]))
         try:
-            outcome = self._with_chords(lambda c: c.count(chord, member, value, WORKER_PATIENCE_S))
+            outcome = self._with_chord(chord, lambda it: it.count(member, value), is_patient=True)
         except MessageTooLarge as error:  # Celery then reports the member as failed
             raise EncodeError(f"The result cannot be stored: {error}") from error
         if outcome is None:
@@ -237,7 +232,7 @@ class Backend(KeyValueStoreBackend):
         except exceptions.ChordError as error:
             log.exception("The chord %s has failed.", chord)
             self.chord_error_from_stack(callback, error)
-        self._with_chords(lambda chords: chords.finish(chord, WORKER_PATIENCE_S))
+        self._with_chord(chord, lambda it: it.finish(outcome), is_patient=True)
 
     def _call_back(self, callback: Any, outcome: Outcome) -> None:
         """Raises `ChordError`, with the texts that applications know from Celery's own backends."""
@@ -257,8 +252,12 @@ class Backend(KeyValueStoreBackend):
             header = result_from_tuple(self.decode(outcome.header), self.app)
             with allow_join_result():
                 return header.join_native(timeout=self.app.conf.result_chord_join_timeout)
+        if None in outcome.values:
+            raise exceptions.ChordError("Results of members have expired; raise result_expires.")
+        members = list(map(self.decode, outcome.values))
+        members.sort(key=lambda member: math.inf if member[0] is None else member[0])
         values = []
-        for task_id, state, value in map(self.decode, outcome.values):
+        for _, task_id, state, value in members:
             if state in states.EXCEPTION_STATES:
                 value = self.exception_to_python(value)
             if state in states.PROPAGATE_STATES:
@@ -268,15 +267,40 @@ class Backend(KeyValueStoreBackend):
         return values
 
 
-def _seconds(given: float | timedelta | None, otherwise: int = 0) -> int:
+def _arrivals(
+    inbox: queue.Queue[T | None],
+    watching: Future[None],
+    timeout: float | None,
+    on_interval: Callable[[], object] | None,
+) -> Iterator[T]:
+    """Yield what a watch tells, until the timeout. Raises the error of the watch."""
+    now = time.monotonic
+    until = math.inf if timeout is None else now() + timeout
+    interval_at = now() + INTERVAL_S
+    while now() < until:
+        if now() >= interval_at:
+            if on_interval:
+                on_interval()
+            interval_at = now() + INTERVAL_S
+        try:
+            told = inbox.get(timeout=max(0, min(until, interval_at) - now()))
+        except queue.Empty:
+            continue
+        if told is None:
+            watching.result()
+            return
+        yield told
+
+
+def _seconds(given: float | timedelta | None, otherwise: int | None = None) -> int | None:
+    """None stands for ever, which Celery's settings also write as 0."""
     if isinstance(given, timedelta):
         given = given.total_seconds()
-    return otherwise if given is None else max(0, math.ceil(float(given)))
+    return otherwise if given is None else math.ceil(float(given)) or None
 
 
-def _longest(*seconds: int) -> int:
-    """0 stands for ever."""
-    return max(seconds) if all(seconds) else 0
+def _longest(one: int | None, other: int | None) -> int | None:
+    return max(one, other) if one and other else None
 
 
 def _text(key: object) -> str:

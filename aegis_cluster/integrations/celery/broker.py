@@ -37,6 +37,8 @@ class Broker:
         """Those of the exchanges that this process has declared."""
         self._undecided: set[str] = set()
         """Queues that become mailboxes if they are bound to a fanout exchange."""
+        self._highest: dict[str, int] = {}
+        """The `x-max-priority` of the queues that have one."""
         self._warning = RepeatedWarning(log)
 
     def _queue(self, name: str) -> Queue:
@@ -56,6 +58,8 @@ class Broker:
         expires_s = arguments.get("x-expires", 0) / 1000
         if exclusive or (auto_delete and expires_s and not await self._queue(name).exists()):
             return len(self.mailboxes.declare(name, expires_s))
+        if highest := arguments.get("x-max-priority"):
+            self._highest[name] = highest
         if auto_delete:
             self._undecided.add(name)
         else:
@@ -121,7 +125,8 @@ class Broker:
             if name == MAILBOXES:
                 await self.mailboxes.send(exchange, key, envelope, timeout)
             else:
-                await self._queue(name).put(envelope, timeout)
+                priority = envelope.priority(self._highest.get(name))
+                await self._queue(name).put(envelope, priority, timeout)
         if not names and envelope.is_task:
             log.warning(
                 "The task %s is dropped: no queue is bound to the exchange %r for the key %r.",

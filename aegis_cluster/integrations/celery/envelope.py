@@ -9,10 +9,13 @@ from kombu.utils import json
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
+    from aegis_cluster.client.tasks.options import Priority
 
 HEADER: Final = "kombu"
 TRANSIENT: Final = 1
 """The delivery mode of messages that may be lost."""
+REDIS_STEP: Final = 3
+"""On Redis, the priorities below this one are alike."""
 
 
 class Envelope(NamedTuple):
@@ -48,6 +51,20 @@ class Envelope(NamedTuple):
     def is_notice(self) -> bool:
         """Whether it is an event or a reply, for which no sender has to wait."""
         return self.properties.get("delivery_mode") == TRANSIENT and not self.is_task
+
+    def priority(self, highest: int | None) -> Priority:
+        """Return the name for its number. No two tasks swap their order by that.
+
+        highest: the queue's `x-max-priority`, with which numbers count as on RabbitMQ. Otherwise
+        they count as on Redis, where 0 is the first and also the default.
+        """
+        try:
+            number = int(self.properties.get("priority") or 0)
+        except (TypeError, ValueError):
+            number = 0
+        if not highest:
+            return "normal" if number < REDIS_STEP else "low"
+        return "low" if number <= 0 else "normal" if number <= highest / 2 else "high"
 
     @property
     def eta(self) -> datetime | None:

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import AegisError
 from aegis_cluster.integrations.celery.address import topic_part
-from aegis_cluster.integrations.celery.topics import provide_topic
+from aegis_cluster.integrations.topics import provide_topic
+from aegis_cluster.limits import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
@@ -127,7 +128,14 @@ class Mailboxes:
     async def _provide(self, exchange: str, timeout: float | None = None) -> str:
         name = f"exchange.{topic_part(exchange)}" if exchange else "replies"
         topic = f"{self._prefix}._{name}"
-        await provide_topic(self._engine, topic, timeout, partitions=1, retention=RETENTION)
+        await provide_topic(
+            self._engine,
+            topic,
+            timeout,
+            partitions=1,
+            retention=RETENTION,
+            max_message_size=MESSAGE_BYTES_MAX,
+        )
         return topic
 
     async def _follow(self, exchange: str, subscriber: Subscriber, closing: AsyncExitStack) -> None:

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.errors import SubscriptionNotFound, TopicNotFound
 from aegis_cluster.integrations.celery.address import topic_part
-from aegis_cluster.integrations.celery.topics import provide_topic, topic_exists
-from aegis_cluster.limits import LATER_DELAY_MS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.integrations.topics import provide_topic, topic_exists
+from aegis_cluster.limits import LATER_DELAY_MS_MAX, MESSAGE_BYTES_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
+    from aegis_cluster.client.tasks.options import Priority
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.integrations.celery.envelope import Envelope
 
@@ -38,20 +41,23 @@ class Queue:
         return await topic_exists(self._engine, self.topic, timeout)
 
     async def create(self, timeout: float | None = None) -> None:
-        await provide_topic(self._engine, self.topic, timeout)
+        await provide_topic(self._engine, self.topic, timeout, max_message_size=MESSAGE_BYTES_MAX)
 
     async def delete(self) -> None:
         with suppress(TopicNotFound):
             await self._engine.delete_topic(self.topic)
 
-    async def put(self, envelope: Envelope, timeout: float | None) -> None:
+    async def put(self, envelope: Envelope, priority: Priority, timeout: float | None) -> None:
         await self.create(timeout)
         body, headers = envelope.stored()
         due = envelope.eta
         if due is not None:
             now = from_ms(now_ms())
             due = min(due, now + DELAY_MAX) if due > now else None
-        await self._engine.publish(self.topic, body, headers=headers, at=due, timeout=timeout)
+        send: Callable[..., Awaitable[object]] = self._engine.publish
+        if priority != "normal":  # a plain message is cheaper, since nothing is kept of it
+            send = partial(self._engine.enqueue, priority=priority)
+        await send(self.topic, body, headers=headers, at=due, timeout=timeout)
 
     def subscription(self, ack_timeout: Seconds | None = None) -> PersistentSubscription:
         """Deliveries have no limit: Celery counts retries itself, and prefetching is no attempt."""

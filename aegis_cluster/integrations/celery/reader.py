@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.client.subscriptions.lock_keeper import EVERY_S_MAX, TIMES_IN_A_LOCK
 from aegis_cluster.client.subscriptions.persistent import give_back, session_of
@@ -173,5 +173,5 @@ class Reader:
                 " therefore run twice. It was frozen or cut off for longer than ack_timeout.",
             )
         except AegisError as error:
-            if not is_passing(error):  # the subscription logs outages
+            if not is_transient(error):  # the subscription logs outages
                 self._warning.warn("failed", f"Tasks may run twice: {error}")

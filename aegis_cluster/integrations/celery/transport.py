@@ -53,7 +53,7 @@ class Transport(base.Transport):
 
     def establish_connection(self) -> Transport:
         address = Address.of(self._urls, self.client.transport_options)
-        self.portal, self.broker = address.open(Broker, address.prefix)
+        self.portal, self.broker = address.open(Broker)
         self.portal.run(self.broker.reach(self.client.connect_timeout))
         return self
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.limits import MESSAGE_BYTES_MAX
-
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
 
@@ -20,7 +18,5 @@ async def provide_topic(
     engine: StreamingEngine, topic: str, timeout: float | None = None, **options: Any
 ) -> None:
     if not await topic_exists(engine, topic, timeout):
-        await engine.create_topic(
-            topic, exist_ok=True, max_message_size=MESSAGE_BYTES_MAX, timeout=timeout, **options
-        )
+        await engine.create_topic(topic, exist_ok=True, timeout=timeout, **options)
         await topic_exists(engine, topic, timeout)  # another process may have been faster

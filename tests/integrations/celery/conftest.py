@@ -1,0 +1,10 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.places import place_for
+
+
+@pytest.fixture
+def place(request):
+    yield from place_for(request, "simulated")

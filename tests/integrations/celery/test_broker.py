@@ -1,0 +1,182 @@
+"""Locks, delays and routing, in simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from aegis_cluster.client.message import from_ms, now_ms
+from aegis_cluster.integrations.celery.broker import Broker
+from aegis_cluster.integrations.celery.envelope import Envelope
+from aegis_cluster.testing.simulator.scheduler import SECOND
+
+pytestmark = pytest.mark.slow
+
+
+def task(name, priority=None, **headers):
+    return Envelope(name.encode(), None, None, {"task": "t", **headers}, {"priority": priority})
+
+
+class Consumer:
+    """Takes what a channel with this prefetch count would."""
+
+    def __init__(self, prefetch):
+        self.prefetch, self.held, self.seen, self.sources = prefetch, {}, [], []
+
+    async def start(self, broker, *queues):
+        for queue in queues:
+            self.sources.append(await broker.consume(queue, self.room, self.take, "4s"))
+        return self
+
+    def room(self):
+        return self.prefetch - len(self.held)
+
+    def take(self):
+        for source in self.sources:
+            while self.room() > 0 and (message := source.take()) is not None:
+                self.seen.append(name := message.payload.decode())
+                self.held[name] = source, message
+        self.nudge()
+
+    def nudge(self):
+        for source in self.sources:
+            getattr(source, "nudge", lambda: None)()
+
+    def settle(self, name, *, requeue=False):
+        source, message = self.held.pop(name)
+        source.settle(message, requeue=requeue)
+        self.take()
+
+
+@pytest.fixture
+def run(place):
+    def with_broker(work):
+        async def opened():
+            async with place.new_engine() as engine:
+                return await work(Broker(engine, "celery"))
+
+        return place.run(opened())
+
+    return with_broker
+
+
+async def send(broker, *names, queue="q"):
+    for name in names:
+        await broker.publish("", queue, task(name))
+
+
+def test_each_task_is_settled_by_itself_and_stays_locked_until_then(run):
+    async def work(broker):
+        await send(broker, *"abcde")
+        first = await Consumer(5).start(broker, "q")
+        await asyncio.sleep(3)
+        second = await Consumer(5).start(broker, "q")
+        await asyncio.sleep(15)
+        first.settle("d")
+        await first.sources[0].stop()  # a warm shutdown
+        first.settle("e", requeue=True)
+        await asyncio.sleep(15)
+        assert (first.seen, second.seen) == (list("abcde"), ["e"])
+        first.settle("b")
+        await first.sources[0].close()
+        await asyncio.sleep(3)
+        assert sorted(second.seen) == ["a", "c", "e"]
+
+    run(work)
+
+
+def test_a_busy_worker_hoards_nothing_of_its_other_queues(run):
+    async def work(broker):
+        for queue in "xyz":
+            await send(broker, queue, queue=queue)
+        busy = await Consumer(1).start(broker, *"xyz")
+        await asyncio.sleep(2)
+        idle = await Consumer(9).start(broker, *"xyz")
+        await asyncio.sleep(2)
+        assert (len(busy.seen), sorted(busy.seen + idle.seen)) == (1, list("xyz"))
+
+    run(work)
+
+
+def test_an_eta_waits_in_the_cluster_and_arrives_once(place, run):
+    async def schedule(broker):
+        eta = from_ms(now_ms()) + timedelta(days=30)
+        await broker.publish("", "q", task("aware", eta=eta.isoformat()))
+        await broker.publish("", "q", task("naive", eta=eta.replace(tzinfo=None).isoformat()))
+        await broker.publish("", "q", task("past", eta="2001-01-01T00:00:00+02:00"))
+        await broker.publish("", "q", task("never", eta="9999-01-01T00:00:00+00:00"))
+
+    async def arrived(broker):
+        consumer = await Consumer(9).start(broker, "q")
+        await asyncio.sleep(10)
+        for name in consumer.seen:
+            consumer.settle(name)
+        await consumer.sources[0].close()
+        return sorted(consumer.seen)
+
+    run(schedule)
+    for days, names in (0, ["past"]), (29, []), (2, ["aware", "naive"]), (1, []):
+        place.world.scheduler.skip(days * 86_400 * SECOND)
+        assert run(arrived) == names
+
+
+def test_a_purge_takes_delayed_tasks_and_spares_running_ones(run):
+    async def work(broker):
+        await send(broker, *"abc")
+        await broker.publish("", "q", task("d", eta="2999-01-01T00:00:00+00:00"))
+        consumer = await Consumer(1).start(broker, "q")
+        await asyncio.sleep(3)
+        assert [await broker.size(name) for name in ("q", "other")] == [2, None]
+        assert [await broker.purge("q"), await broker.purge("q")] == [3, 0]
+        consumer.settle("a", requeue=True)
+        await asyncio.sleep(3)
+        assert consumer.seen == ["a", "a"]
+
+    run(work)
+
+
+def test_urgent_tasks_overtake(run):
+    async def work(broker):
+        await broker.declare("q", {"x-max-priority": 9}, exclusive=False, auto_delete=False)
+        for name, priority in ("low", None), ("normal", 3), ("high", 9):
+            await broker.publish("", "q", task(name, priority))
+        consumer = await Consumer(1).start(broker, "q")
+        for _ in range(3):
+            await asyncio.sleep(5)
+            consumer.settle(consumer.seen[-1])
+        assert consumer.seen == ["high", "normal", "low"]
+
+    run(work)
+
+
+def test_a_sender_follows_the_bindings_of_other_processes(place, caplog):
+    async def work():
+        async with place.new_engine() as one, place.new_engine() as other:
+            worker, sender = Broker(one, "celery"), Broker(other, "celery")
+            worker.kinds |= {"feeds": "topic", "all": "fanout"}
+            for queue, exchange, key, auto_delete in (
+                ("images", "feeds", "image.#", False),
+                ("shared", "direct", "key", True),
+                ("bcast", "all", "", True),
+            ):
+                await worker.declare(queue, {}, exclusive=False, auto_delete=auto_delete)
+                await worker.bind(queue, exchange, key)
+            consumer = await Consumer(9).start(worker, "images", "shared", "bcast")
+            for exchange, key in (
+                ("feeds", "image.png"),
+                ("feeds", "text"),
+                ("direct", "key"),
+                ("all", "any"),
+            ):
+                await sender.publish(exchange, key, task(key, id=key))
+            await worker.unbind("images", "feeds", "image.#")
+            await sender.publish("feeds", "image.gif", task("gif", id="gif"))
+            await asyncio.sleep(3)
+            return sorted(consumer.seen), await one.list_topics()
+
+    seen, topics = place.run(work())
+    assert seen == ["any", "image.png", "key"]
+    assert topics == ["celery._bindings", "celery._exchange.all", "celery.images", "celery.shared"]
+    assert [line.split()[2] for line in caplog.messages if "is dropped" in line] == ["text", "gif"]

@@ -1,0 +1,75 @@
+"""Members of a chord run at once, die at any step, and run again."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+
+from aegis_cluster.integrations.celery.chords import Chord
+from aegis_cluster.integrations.celery.results import Results
+
+pytestmark = pytest.mark.slow
+
+
+class Died(Exception):
+    pass
+
+
+class Mortal:
+    """Values whose caller may die before or after any call."""
+
+    def __init__(self, values, chance):
+        self.values, self.chance = values, chance
+
+    def __getattr__(self, name):
+        async def call(*arguments, **options):
+            await asyncio.sleep(self.chance.random() / 20)
+            answer = await getattr(self.values, name)(*arguments, **options)
+            if self.chance.random() < 0.05:
+                raise Died
+            return answer
+
+        return call
+
+
+async def play(values, seed):
+    """Return the members, and the values of each callback."""
+    chance, callbacks = random.Random(seed), []
+    members = [f"m{number}" for number in range(chance.randint(1, 5))]
+    sure, mortal = (Chord(it, str(seed), 3_600) for it in (values, Mortal(values, chance)))
+
+    async def member(name):
+        if name == "m0" and seed % 2:
+            await sure.grow("added")
+            await asyncio.gather(member("added"), returns(name))
+        else:
+            await returns(name)
+
+    async def returns(name):
+        while True:
+            try:
+                if outcome := await mortal.count(name, name.encode()):
+                    callbacks.append(sorted(value.decode() for value in outcome.values))
+                    await sure.finish(outcome)
+                if chance.random() < 0.7:  # otherwise its acknowledgement is lost
+                    return
+            except Died:
+                pass
+
+    async def last():
+        await sure.set_size(len(members))
+        await member(members[-1])
+
+    await asyncio.gather(*map(member, members[:-1]), last())
+    return sorted(members + ["added"] * (seed % 2)), callbacks
+
+
+def test_the_callback_starts_once_with_all_values(place):
+    async def work(engine):
+        values = await Results(engine, "celery").values()
+        return await asyncio.gather(*(play(values, seed) for seed in range(40)))
+
+    for members, callbacks in place.run_with_engine(work):
+        assert callbacks == [members]

@@ -1,0 +1,73 @@
+"""URLs, names, patterns and priorities."""
+
+from __future__ import annotations
+
+import re
+from itertools import product
+
+import pytest
+
+from aegis_cluster import AegisError
+from aegis_cluster.integrations.celery.address import Address, topic_part
+from aegis_cluster.integrations.celery.bindings import Binding
+from aegis_cluster.integrations.celery.envelope import Envelope
+from aegis_cluster.wire.topic_rules import is_topic_name
+
+
+@pytest.mark.parametrize(
+    ("urls", "options", "bootstrap", "prefix"),
+    [
+        ("aegis://", {}, None, "celery"),
+        ("aegis://?prefix=shop", {}, None, "shop"),
+        ("aegis://a:1,[::1]:2/", {}, "tcp://a:1,tcp://[::1]:2", "celery"),
+        ("aegis://a:1;aegis://b:2//", {}, "tcp://a:1,tcp://b:2", "celery"),
+        ("aegis://", {"global_keyprefix": "{x}:"}, None, "x--celery"),
+        ("aegis:///var/my%20shop", {}, "/var/my shop", "celery"),
+    ],
+)  # fmt: skip
+def test_a_url_names_a_place_and_a_prefix(urls, options, bootstrap, prefix):
+    assert Address.of(urls.split(";"), options)[:2] == (bootstrap, prefix)
+
+
+@pytest.mark.parametrize(
+    ("url", "words"),
+    [
+        ("redis://a:1", "does not begin with aegis://"),
+        ("aegis://a:1/0", "prefix=NAME"),
+        ("aegis://data", "aegis://./data"),
+        ("aegis://guest:secret@a:1", "no user or password"),
+        ("aegis://a:1?prefx=x", "did you mean prefix"),
+        ("aegis://a:1?prefix=", "prefix"),
+    ],
+)
+def test_a_wrong_url_is_refused(url, words):
+    with pytest.raises(AegisError, match=words) as refused:
+        Address.of([url], {})
+    assert "secret" not in str(refused.value)
+
+
+def test_each_queue_has_a_topic_of_its_own():
+    names = ["mail", "a@b.dq2", "a-b.dq2", "a:b.dq2", "_results", "ü", "ö", "x" * 300, "x" * 301]
+    parts = list(map(topic_part, names))
+    assert parts[0] == "mail"
+    assert len(set(parts)) == len(names)
+    assert all(is_topic_name(f"{'p' * 60}._exchange.{part}") and part[0] != "_" for part in parts)
+
+
+def test_patterns_match_as_in_amqp():
+    def texts(words):
+        return [".".join(some) for count in range(4) for some in product(words, repeat=count)]
+
+    for pattern, key in product(texts("ab*#"), texts("ab")):
+        plain = "".join({"*": "[ab]", "#": "[ab]*", ".": ""}.get(one, one) for one in pattern)
+        is_meant = re.fullmatch(plain, key.replace(".", "")) is not None
+        assert Binding("x", "topic", pattern, "q").takes("x", key) == is_meant, (pattern, key)
+
+
+def test_priorities_keep_the_order_of_redis_or_of_rabbitmq():
+    def names(highest):
+        sent = (Envelope(b"", None, None, {}, {"priority": n}) for n in (None, *range(10)))
+        return "".join(envelope.priority(highest)[0] for envelope in sent)
+
+    assert names(None) == "nnnnlllllll"
+    assert names(9) == "llnnnnhhhhh"
