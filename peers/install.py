@@ -32,7 +32,7 @@ def require(*programs: str) -> None:
         raise ConfigError(f"{' and '.join(missing)} cannot be found on PATH")
 
 
-def installed(name: str, needed: str, fill: Callable[[Path], None]) -> Path:
+def installed(name: str, needed: str, fill: Callable[[Path], object]) -> Path:
     """Return `PLACE/name`, and create it first if it is missing.
 
     needed: the program that installs it. fill: writes the files into a directory. Raises
@@ -66,10 +66,11 @@ def jars(name: str, *artifacts: str) -> Path:
     return installed(name, "mvn", download)
 
 
-def run(*command: str | Path, **environment: str) -> None:
-    """Run a program. Raises `ConfigError` with the end of its output if it fails."""
+def run(*command: str | Path, **environment: str) -> str:
+    """Run a program, and return its output. Raises `ConfigError` with its end if it fails."""
     done = subprocess.run(
         command, env={**os.environ, **environment}, capture_output=True, text=True, check=False
     )
     if done.returncode:
         raise ConfigError(f"{command[0]} failed: {(done.stdout + done.stderr).strip()[-1_000:]}")
+    return done.stdout

@@ -24,7 +24,7 @@ STOP_S: Final = 60.0
 
 def program_of(build: str) -> Program:
     """Raises `ConfigError` if that build of this project is not there."""
-    if build == RELEASED:
+    if build in RELEASED:
         try:
             return released(build)
         except NotThere as error:

@@ -4,7 +4,19 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from peers.sides import BUILDS, GATEWAY, KAFKA, KEYS, NATS, OURS, RELEASE, SIDES, TLS, UNSYNCED
+from peers.sides import (
+    BUILDS,
+    DIRECTORY,
+    GATEWAY,
+    KAFKA,
+    KEYS,
+    NATS,
+    OURS,
+    RELEASE,
+    SIDES,
+    TLS,
+    UNSYNCED,
+)
 from peers.system import RATE
 
 
@@ -115,7 +127,24 @@ ROWS: Final = MAIN | {
         Line("Empty jobs, async handler, jobs/s", ("celery",), (5, 5)),
         Line("Empty jobs, handler in threads, jobs/s", ("celery",), (5, 5), figure="plain",
              divisor=RATE),
-    ), "jobs.turns.celery", warm_s=None, rounds=3),
+    ), "jobs.redis.jobs", warm_s=None, rounds=3),
+    "jobs_before": Row("jobs.turns.ours", (
+        Line("Empty jobs, async handler, jobs/s", ("release-0.4",), (1, 1)),
+        Line("Empty jobs, handler in threads, jobs/s", ("release-0.4",), (1, 1), figure="plain"),
+    ), warm_s=None, rounds=3),
+    "results": Row("jobs.turns.results", (
+        Line("Tasks with a stored result, async handler, tasks/s", ("celery",), (5, 5)),
+        Line("Tasks with a stored result, handler in threads, tasks/s", ("celery",), (5, 5),
+             figure="plain", divisor=RATE),
+    ), "jobs.redis.results", warm_s=None, rounds=3),
+    "reply": Row("jobs.turns.reply", (
+        _cost("From `enqueue` to the result of one task, µs", "median", ("celery",), 1, 1),
+    ), "jobs.redis.reply", warm_s=None, rounds=3),
+    "celery": Row("jobs.directory.broker", (
+        Line("Celery on a directory, tasks/s", ("celery-synced",), (1, 1), DIRECTORY),
+        Line("Celery on a directory, one `apply_async` at a time, calls/s", ("celery-synced",),
+             own=DIRECTORY, figure="sent"),
+    ), "jobs.redis.broker", warm_s=None, rounds=3),
     "failover": Row("load.failover", (
         _cost("Pause after `kill -9`, ms", "killed", (KAFKA, NATS)),
         _cost("Pause after `kill -9` with confluent-kafka, ms", "killed", (KAFKA,), own=GATEWAY),

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-PURE, COMPILED, RELEASED = "pure", "compiled", "0.3.0"
+PURE, COMPILED = "pure", "compiled"
+RELEASED: Final = ("0.3.0", "0.4.0")
 
 
 class Side(NamedTuple):
@@ -20,6 +21,7 @@ class Side(NamedTuple):
 
 OURS, GATEWAY, KEYS, RELEASE = "ours", "gateway", "keys", "release"
 KAFKA, UNSYNCED, TLS, NATS = "kafka", "kafka-unsynced", "kafka-tls", "nats"
+DIRECTORY = "directory"
 SIDES: Final = {
     OURS: Side("Aegis Cluster", OURS, PURE),
     "compiled": Side("Aegis Cluster, compiled", OURS, COMPILED),
@@ -31,15 +33,20 @@ SIDES: Final = {
     KEYS: Side("Aegis Cluster with keys", OURS, PURE, is_encrypted=True),
     "compiled-keys": Side("Aegis Cluster with keys, compiled", OURS, COMPILED, is_encrypted=True),
     TLS: Side("Kafka with TLS", KAFKA, is_encrypted=True),
-    RELEASE: Side("Release 0.3", OURS, RELEASED),
-    "release-gateway": Side("Release 0.3 with confluent-kafka", GATEWAY, RELEASED),
+    RELEASE: Side("Release 0.3", OURS, "0.3.0"),
+    "release-gateway": Side("Release 0.3 with confluent-kafka", GATEWAY, "0.3.0"),
+    "release-0.4": Side("Release 0.4", OURS, "0.4.0"),
     "postgres": Side("PostgreSQL with standbys", "events"),
-    "celery": Side("Celery on Redis", "jobs.turns"),
+    "celery": Side("Celery on Redis", "jobs.redis"),
+    DIRECTORY: Side("Celery on a directory", "jobs.directory", PURE),
+    "compiled-directory": Side("Celery on a directory, compiled", "jobs.directory", COMPILED),
+    "celery-synced": Side("Celery on Redis with fsync", "jobs.synced_redis"),
 }
 BUILDS: Final = {
     OURS: (OURS, "compiled"),
     GATEWAY: (GATEWAY, "compiled-gateway"),
     KEYS: (KEYS, "compiled-keys"),
+    DIRECTORY: (DIRECTORY, "compiled-directory"),
 }
 """The pure and the compiled side of each way to use this project."""
 

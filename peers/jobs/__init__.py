@@ -1,1 +1,1 @@
-"""Empty jobs a second: with `aegis worker`, and with Celery on Redis."""
+"""Empty jobs: with `aegis worker`, with Celery on Redis, and with Celery on a directory."""

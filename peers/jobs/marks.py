@@ -10,6 +10,7 @@ with open(os.environ[FILE_VARIABLE], "r+b") as _file:
     _MARKS: Final = mmap.mmap(_file.fileno(), 0)
 
 
-def mark(number: int) -> None:
-    """The byte tells the processes apart, and is never 0."""
+def mark(number: int) -> int:
+    """The byte tells the processes apart, and is never 0. The number is the result of a task."""
     _MARKS[number] = os.getpid() % 255 + 1
+    return number

@@ -8,12 +8,12 @@ from aegis_cluster import LeasedMessage, Worker
 from peers.jobs.marks import mark
 
 
-async def in_loop(job: LeasedMessage) -> None:
-    mark(job.payload)
+async def in_loop(job: LeasedMessage) -> int:
+    return mark(job.payload)
 
 
-def in_thread(job: LeasedMessage) -> None:
-    mark(job.payload)
+def in_thread(job: LeasedMessage) -> int:
+    return mark(job.payload)
 
 
 async_jobs = Worker(os.environ["JOB_TOPIC"], "workers", in_loop, concurrency=20)
