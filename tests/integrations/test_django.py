@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from aegis_cluster import ConfigError, sync
 from aegis_cluster.client.message import from_ms, now_ms
-from aegis_cluster.integrations.django.store import TaskRecord, TaskStore, new_id
+from aegis_cluster.integrations.django.legacy.store import TaskStore, new_id
+from aegis_cluster.integrations.django.record import TaskRecord
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.postgres_server import postgres
 from aegis_cluster.testing.simulator.scheduler import SECOND
@@ -33,6 +34,11 @@ def output_of(directory, *command):
 @needs_django6
 def test_what_django_expects_of_a_backend(tmp_path):
     output_of(tmp_path, DJANGO6_PYTHON, "-m", "unittest", "tests.integrations.django6.contract")
+
+
+@needs_django6
+def test_the_admin_lists_tasks(tmp_path):
+    output_of(tmp_path, DJANGO6_PYTHON, "-m", "unittest", "tests.integrations.django6.admin")
 
 
 @pytest.mark.release
@@ -56,10 +62,11 @@ def test_a_lost_connection_costs_the_next_job_no_attempt(tmp_path):
     assert lines == ["default [1, 1]", "checked [1, 1]"] * 3
 
 
-def test_results_expire_and_leave_the_disk_but_a_deferred_task_stays_known():
+def test_legacy_results_expire_and_leave_the_disk_but_a_deferred_task_stays_known():
     ids = [f"{number:028}abcd" for number in range(20)]
 
-    async def fill(store, _):
+    async def fill(store, engine):
+        await engine.create_topic("tasks.default")
         now = from_ms(now_ms())
         for id in ids:
             await store.enqueue(record := TaskRecord("t", id=id))

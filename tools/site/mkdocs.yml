@@ -59,6 +59,7 @@ nav:
       - docs/guides/background.md
       - docs/guides/web.md
       - docs/guides/django.md
+      - docs/guides/celery.md
       - docs/guides/streams.md
       - docs/guides/views.md
       - docs/guides/tables.md
@@ -119,6 +120,7 @@ nav:
           - docs/internals/design/kafka.md
           - docs/internals/design/later.md
           - docs/internals/design/schedules.md
+          - docs/internals/design/integrations.md
           - docs/internals/design/links.md
           - docs/internals/design/metadata.md
           - docs/internals/design/moves.md

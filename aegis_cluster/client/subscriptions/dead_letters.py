@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.settling import RELEASE, Decision
 from aegis_cluster.client.subscriptions.settling_transaction import WRITE_S, transact
+from aegis_cluster.client.subscriptions.task_runs import TaskRun
 from aegis_cluster.errors import AegisError, Forbidden, TopicNotFound
 from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
@@ -120,6 +121,8 @@ def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) 
     if record is None:
         row: Row = (0, None, None, [*where, (letter_headers.LOST, b"1")])
         return _Letter(original, row, lock.offset % count)
+    if (task := TaskRun.of(session.calls.topic, lock.log, record)) is not None:
+        where.append((letter_headers.TASK, task.id.encode()))
     # A letter may die again, and the error of its first death is not that of this one. Nor is
     # the letter of a task a task itself.
     own = [

@@ -6,3 +6,4 @@ from django.apps import AppConfig
 class AegisConfig(AppConfig):
     name = "aegis_cluster.integrations.django"
     label = "aegis_cluster"
+    verbose_name = "Aegis Cluster"

@@ -1,22 +1,27 @@
-"""The backend of `django.tasks`: enqueues tasks, and looks up their results."""
+"""The backend of `django.tasks`: enqueues and cancels tasks, and looks up their results."""
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
+import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+import msgspec
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core import checks
 from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TaskError
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
-from django.tasks.signals import task_enqueued
+from django.tasks.signals import task_enqueued, task_finished
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
@@ -24,9 +29,14 @@ from aegis_cluster.background.scheduling.schedule import Schedule
 from aegis_cluster.background.worker import Worker
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import check_names, duration, refusal
+from aegis_cluster.client.portal import result_of
 from aegis_cluster.client.session import OBSERVERS
-from aegis_cluster.errors import AegisError, ConfigError
-from aegis_cluster.integrations.django.store import TaskRecord, TaskStore, new_id
+from aegis_cluster.client.tasks.ledger import require_tasks
+from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
+from aegis_cluster.integrations.django.legacy.store import TaskStore, is_legacy, new_id
+from aegis_cluster.integrations.django.options import OwnOptions, options_of
+from aegis_cluster.integrations.django.record import TaskRecord, record_of
+from aegis_cluster.integrations.topics import provide_topic
 from aegis_cluster.sync.engine import parts
 from aegis_cluster.sync.lazy_engine import LazyEngine
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -36,12 +46,14 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-OWN_OPTIONS: Final = ("bootstrap", "prefix", "request_timeout", "result_ttl", "schedules")
+OWN_OPTIONS: Final = ("bootstrap", "prefix", "queues", "request_timeout", "result_ttl", "schedules")
 WORKER_OPTIONS: Final = (
     "concurrency", "time_limit", "retry_delay", "max_retry_delay", "max_deliveries", "ack_timeout",
-    "max_in_flight", "lost", "on_mismatch",
+    "max_in_flight", "lost", "on_mismatch", "limit", "rate_limit",
 )  # fmt: skip
 RESULT_TTL: Final = duration(1, 3_650 * 86_400_000)
+ID_BYTES: Final = 12
+"""IDs are random, since applications show results to whoever has one."""
 
 # Django makes a backend for each thread, and under ASGI for each request.
 _engine_for: Final = cache(LazyEngine)
@@ -53,10 +65,11 @@ class TaskBackend(BaseTaskBackend):
 
     supports_defer = True
     supports_async_task = True
+    supports_priority = True
 
     @property
     def supports_get_result(self) -> bool:
-        return self._ttl() is not None
+        return self.result_ttl is not None
 
     # ---- options
 
@@ -81,13 +94,22 @@ class TaskBackend(BaseTaskBackend):
         """The blocking engine of this process, which the application may use, too."""
         return _engine_for(self.bootstrap, request_timeout=self.options.get("request_timeout"))
 
-    @property
-    def worker_options(self) -> dict[str, Any]:
+    def worker_options(self, queue: str) -> dict[str, Any]:
+        """Raises `ConfigError`."""
         check_names(self.options, [*OWN_OPTIONS, *WORKER_OPTIONS])
         given = {name: value for name, value in self.options.items() if name in WORKER_OPTIONS}
-        return {"on_mismatch": "update", **given}
+        own = arguments.instance(self._of_queues.get(queue, {}), dict, queue, "give a dict")
+        check_names(own, [*WORKER_OPTIONS])
+        return {"on_mismatch": "update", **given, **own}
 
-    def _ttl(self) -> timedelta | None:
+    @property
+    def _of_queues(self) -> dict[str, Any]:
+        given = arguments.instance(self.options.get("queues", {}), dict, "queues", "give a dict")
+        check_names(given, sorted(self.queues or given))
+        return dict(given)
+
+    @property
+    def result_ttl(self) -> timedelta | None:
         if (given := self.options.get("result_ttl", "1d")) is None:
             return None
         try:
@@ -96,33 +118,47 @@ class TaskBackend(BaseTaskBackend):
             allowed = f"{RESULT_TTL.allowed}, or None to store no results"
             raise refusal("result_ttl", given, allowed) from error
 
-    def schedules(self) -> list[Schedule]:
-        """Return the periodic tasks of the settings. Raises `ConfigError`."""
+    def schedules(self, *, as_tasks: bool = True) -> list[Schedule]:
+        """Return the periodic tasks of the settings. Raises `ConfigError`.
+
+        as_tasks: otherwise their ticks are plain messages, as before `finalize`.
+        """
         given = self.options.get("schedules", {})
         made = []
         for name, entry in arguments.instance(given, dict, "schedules", "give a dict").items():
             try:
-                made.append(self._schedule(name, **entry))
+                made.append(self._schedule(name, as_tasks, **entry))
             except (AegisError, InvalidTask, TypeError) as error:
                 raise ConfigError(f"The schedule {name!r} is not valid: {error}") from error
         return made
 
     def _schedule(
-        self, name: str, task: str, args: Any = (), kwargs: Any = None, **when: Any
+        self,
+        name: str,
+        as_task: bool,
+        /,
+        task: str,
+        args: Any = (),
+        kwargs: Any = None,
+        **when: Any,
     ) -> Schedule:
         self.validate_task(found := task_at(task))
         call = {"task": task, "args": list(args), "kwargs": dict(kwargs or {})}
+        if found.priority:
+            call["priority"] = found.priority
         if "cron" in when:
             when.setdefault("timezone", settings.TIME_ZONE or "UTC")
-        return Schedule(f"{self.prefix}.{found.queue_name}", name, as_json(call), **when)
+        options: dict[str, Any] = {"priority": "normal"} if as_task else {}
+        options |= options_of(found).terms | when
+        return Schedule(f"{self.prefix}.{found.queue_name}", name, as_json(call), **options)
 
     def check(self, **_: object) -> list[checks.Error]:
         try:
-            Worker(self.prefix, "check", repr, **self.worker_options)
-            for queue in self.queues:
+            for queue in sorted({*self.queues, *self._of_queues}) or ["default"]:
                 self._check_queue(queue)
+                options = self.worker_options(queue)
+                Worker(self.prefix, "check", repr, result_ttl=self.result_ttl, **options)
             self.schedules()
-            self._ttl()
         except (AegisError, InvalidTask) as error:
             return [checks.Error(str(error), obj=f"TASKS[{self.alias!r}]", id="aegis_cluster.E001")]
         return []
@@ -149,12 +185,29 @@ class TaskBackend(BaseTaskBackend):
             task.module_path,
             as_json(args),
             as_json(kwargs),
-            id=new_id(run_after),
             queue=str(task.queue_name),
+            priority=int(task.priority),
             run_after=run_after,
             enqueued_at=datetime.now(UTC),
         )
-        self.with_store(TaskStore.enqueue, record)
+        topic, own = self.topic_of(record.queue), options_of(task)
+        try:
+            handle = self.engine.enqueue(
+                topic,
+                msgspec.to_builtins(record),
+                id=secrets.token_urlsafe(ID_BYTES),
+                at=run_after,
+                **_terms(own, record),
+            )
+        except UnsupportedVersion:
+            if own.terms or own.unique or own.give_up_on:
+                raise
+            record.id = new_id(run_after)
+            self.with_legacy_store(TaskStore.enqueue, record)
+        else:
+            record.id = handle.id
+            if own.unique and not handle.is_new:
+                return self.result_of(self.load(handle.id) or record)
         result = self.result_of(record, task)
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -162,26 +215,82 @@ class TaskBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> TaskResult:
         if not self.supports_get_result:
             return super().get_result(result_id)
-        if (record := self.with_store(TaskStore.load, str(result_id))) is None:
+        if (record := self.load(str(result_id))) is None:
             raise TaskResultDoesNotExist(result_id)
         return self.result_of(record)
 
-    def with_store(self, call: Callable[[TaskStore, Any], Coroutine[Any, Any, T]], what: Any) -> T:
+    def cancel(self, result_id: str) -> bool:
+        """Cancel a task that is deferred, waiting or running, which makes it `FAILED`. Returns
+        False if it has finished in another way. Raises `TaskResultDoesNotExist`."""
+        if (before := self.load(result_id := str(result_id))) is None:
+            raise TaskResultDoesNotExist(result_id)
+        if is_legacy(result_id):
+            if before.finished_at:
+                return False
+            raise UnsupportedVersion(
+                f"The task {result_id} cannot be cancelled, since it was enqueued before the"
+                " cluster was finalized at release 0.5."
+            )
+        is_cancelled = self.engine.task(result_id).cancel()
+        if is_cancelled and not before.finished_at and (after := self.load(result_id)):
+            self.send_finished(after)
+        return is_cancelled
+
+    async def acancel(self, result_id: str) -> bool:
+        """See `cancel`."""
+        return bool(await sync_to_async(self.cancel, thread_sensitive=True)(result_id))
+
+    # ---- for the workers
+
+    def topic_of(self, queue: str) -> str:
+        """Return the topic of a queue, which is created at its first use."""
         portal, engine = parts(self.engine)
-        return portal.run(call(_store_for(engine, self.prefix, self._ttl()), what))
+        portal.run(provide_topic(engine, topic := f"{self.prefix}.{queue}"))
+        return topic
+
+    def can_store_tasks(self) -> bool:
+        """Whether the cluster is finalized at a release that has them."""
+        portal, engine = parts(self.engine)
+        try:
+            portal.run(result_of(lambda: require_tasks(engine.cluster, engine.deadline(None))))
+        except UnsupportedVersion:
+            return False
+        return True
+
+    def load(self, task_id: str) -> TaskRecord | None:
+        """Return None for a task that is unknown, or whose result has expired."""
+        if is_legacy(task_id):
+            return self.with_legacy_store(TaskStore.load, task_id)
+        if not task_id.startswith(f"{self.prefix}."):
+            return None
+        return record_of(self.engine.task(task_id).status(), self.prefix)
+
+    def send_finished(self, record: TaskRecord) -> None:
+        with suppress(InvalidTask):  # the record has that error
+            task_finished.send_robust(type(self), task_result=self.result_of(record))
+
+    def with_legacy_store(
+        self, call: Callable[[TaskStore, Any], Coroutine[Any, Any, T]], what: Any
+    ) -> T:
+        portal, engine = parts(self.engine)
+        return portal.run(call(_store_for(engine, self.prefix, self.result_ttl), what))
 
     def in_background(
         self, call: Callable[[TaskStore, Any], Coroutine[Any, Any, T]], what: Any
     ) -> Future[T]:
-        """Like `with_store`, without waiting."""
+        """Like `with_legacy_store`, without waiting."""
         portal, engine = parts(self.engine)
-        return portal.submit(call(_store_for(engine, self.prefix, self._ttl()), what))
+        return portal.submit(call(_store_for(engine, self.prefix, self.result_ttl), what))
 
     def result_of(self, record: TaskRecord, task: Task | None = None) -> TaskResult:
         """Return a record as Django's object. Raises `InvalidTask` if its task is unknown here."""
-        using = {"queue_name": record.queue, "run_after": _in_settings(record.run_after)}
+        using = {
+            "queue_name": record.queue,
+            "priority": record.priority,
+            "run_after": _in_settings(record.run_after),
+        }
         result = TaskResult(
-            task=task or replace(task_at(record.task), backend=self.alias, priority=0, **using),
+            task=task or replace(task_at(record.task), backend=self.alias, **using),
             id=record.id,
             status=TaskResultStatus(record.status),
             enqueued_at=_in_settings(record.enqueued_at),
@@ -196,6 +305,18 @@ class TaskBackend(BaseTaskBackend):
         )
         object.__setattr__(result, "_return_value", record.return_value)
         return result
+
+
+def _terms(own: OwnOptions, record: TaskRecord) -> dict[str, Any]:
+    """Return the options of `engine.enqueue` for a call."""
+    terms = dict(own.terms)
+    if record.run_after and not isinstance(expires := terms.get("expires"), datetime | None):
+        begins = max(record.run_after, datetime.now(UTC))
+        terms["expires"] = begins + timedelta(seconds=arguments.seconds(expires, "expires"))
+    if own.unique:
+        call = json.dumps([record.task, record.args, record.kwargs], sort_keys=True)
+        terms["unique"] = hashlib.sha256(call.encode()).hexdigest()
+    return terms
 
 
 def task_at(path: str) -> Task:

@@ -1,52 +1,44 @@
-"""Runs the tasks of a backend, and records what becomes of them.
+"""Runs the tasks of a backend, and sends Django's signals for them.
 
-The rule it protects: a task is acknowledged only after its result is stored. An attempt that is
-killed records nothing, so the next one does that for it, or else a worker of the dead letters.
+The rule it protects: `task_finished` is sent after the outcome is stored. An attempt that has died
+or was interrupted cannot do that, so a worker of the dead letters does.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import socket
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from inspect import iscoroutinefunction
-from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from asgiref.sync import async_to_sync
-from django import db
-from django.tasks import TaskContext, TaskResult, task_backends
-from django.tasks.exceptions import InvalidTask
-from django.tasks.signals import task_finished, task_started
+from django.tasks import task_backends
+from django.tasks.signals import task_started
 from msgspec.structs import replace
 
 from aegis_cluster.background.worker import Worker
-from aegis_cluster.basics import arguments
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions import letter_headers
+from aegis_cluster.client.subscriptions.failures import class_of, texts_of
 from aegis_cluster.client.subscriptions.handlers import Interrupted
-from aegis_cluster.client.subscriptions.job import JOB
-from aegis_cluster.client.subscriptions.runner import GRACE_S, RunConfig, TimeLimitExceeded
-from aegis_cluster.databases.errors import is_unavailable
-from aegis_cluster.errors import ConfigError, MessageTooLarge, UnsupportedPayload
+from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
+from aegis_cluster.errors import ConfigError, LockLost
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
-from aegis_cluster.integrations.django.store import TaskRecord, TaskStore, id_for
-from aegis_cluster.limits import SUBSCRIPTION_TRACE_CHARS_MAX
+from aegis_cluster.integrations.django.calling import UNSTORABLE, call, is_late, wait_for_databases
+from aegis_cluster.integrations.django.legacy.attempts import LegacyAttempts
+from aegis_cluster.integrations.django.options import options_of
+from aegis_cluster.integrations.django.record import TaskRecord, error_entry, error_in, record_of
 
 if TYPE_CHECKING:
     from aegis_cluster.background.scheduling.schedule import Schedule
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage
+    from aegis_cluster.client.tasks.status import TaskAttempt
 
 QUEUE: Final = "django"
-ERRORS_KEPT: Final = 100
-DATABASE_WAIT_S: Final = 30
-LOST: Final = "The attempt ended without a result: its worker died, or exceeded a limit."
+UNREPORTED: Final = ("", class_of(TimeLimitExceeded("")))
+"""The classes of the errors after which no handler sends a signal."""
 
 log = logging.getLogger(__name__)
 
@@ -61,8 +53,6 @@ class Executor:
 
     def __init__(self, backend: TaskBackend) -> None:
         self._backend = backend
-        limit = backend.worker_options.get("time_limit", RunConfig().time_limit)
-        self._limit_s = None if limit is None else arguments.seconds(limit, "time_limit")
 
     def jobs(self, queues: Sequence[str]) -> list[Worker | Schedule]:
         """Create the topics, and return what serves these queues; by default all."""
@@ -71,198 +61,119 @@ class Executor:
             raise ConfigError(f"The queue {min(unknown)!r} is not in QUEUES of the settings.")
         if not (queues := sorted(set(queues) or backend.queues)):
             raise ConfigError("QUEUES is empty, which allows any name. Name each with --queue.")
-        dead, *topics = (backend.with_store(TaskStore.topic_of, q) for q in ("_dead", *queues))
-        options: dict[str, Any] = backend.worker_options | {"type": TaskRecord, "dead_letter": dead}
+        dead, *topics = map(backend.topic_of, ("_dead", *queues))
+        has_tasks = backend.can_store_tasks()
+        options: dict[str, Any] = {"type": TaskRecord, "dead_letter": dead}
+        if has_tasks:
+            options["result_ttl"] = backend.result_ttl
         return [
-            *(Worker(topic, QUEUE, self.run, **options) for topic in topics),
-            Worker(dead, QUEUE, self.record_dead_letter, lost="skip"),
-            *(schedule for schedule in backend.schedules() if schedule.topic in topics),
+            *(
+                Worker(topic, QUEUE, self.run, **backend.worker_options(queue), **options)
+                for queue, topic in zip(queues, topics, strict=True)
+            ),
+            Worker(dead, QUEUE, self.report_dead_letter, lost="skip"),
+            *(one for one in backend.schedules(as_tasks=has_tasks) if one.topic in topics),
         ]
 
     def run(self, job: Any) -> None:
-        """Make one attempt. job: a message with blocking calls."""
-        record = self._completed(job.payload, job.timestamp, job.topic, job.partition, job.offset)
+        """Make one attempt.
+
+        job: a message with blocking calls.
+        """
         if tracing.tracer is not None:
-            tracing.tracer.name_job(record.task)
-        if job.delivery_count > 1:
-            record = self._load(record)
-        if record.status == "SUCCESSFUL":  # only its acknowledgement was lost
+            tracing.tracer.name_job(job.payload.task)
+        if job.task_id is None:
+            LegacyAttempts(self._backend, job.topic).run(job)
             return
-        if record.status == "RUNNING":
-            record = _with_lost_attempt(record, job, RuntimeError(LOST))
-        self._save(record := _begun(record, job.delivery_count))
+        record = self._begun(job)
+        final_errors: tuple[type[BaseException], ...] = ()
         try:
             result = self._backend.result_of(record)
+            final_errors = options_of(result.task).give_up_on
             task_started.send(type(self._backend), task_result=result)
-            with self._noting_time_limit(record):
-                value = self._call(result)
-        except Interrupted as error:  # the attempt may be given back without being counted
-            self._fail(record, error, is_final=False)
+            value = call(result)
+        except Interrupted:  # the attempt may be given back without being counted
             raise
         except BaseException as error:
-            self._fail(record, error, is_final=job.is_last_attempt)
-            _wait_for_databases()
+            if not is_late() and class_of(error) not in UNREPORTED:
+                if job.is_last_attempt or isinstance(error, final_errors):
+                    self._give_up(job, record, error)
+                wait_for_databases()
             raise
-        try:
-            self._finish(replace(record, status="SUCCESSFUL", return_value=as_json(value)))
-        except (
-            TypeError,
-            ValueError,
-            RecursionError,
-            MessageTooLarge,
-            UnsupportedPayload,
-        ) as error:
-            self._fail(record, error, is_final=True)  # its work is done, and must not be repeated
-            job.nack(retry=False, reason=error)
+        if not is_late():
+            self._succeed(job, record, value)
 
-    def record_dead_letter(self, letter: LeasedMessage) -> None:
-        """Mark a task as failed whose last attempt could not do so."""
-        headers = letter.headers
-        try:
-            names = letter_headers.TOPIC, letter_headers.PARTITION, letter_headers.OFFSET
-            sent = msgspec.convert(letter.payload, TaskRecord)
-            sent = self._completed(sent, letter.timestamp, *(str(headers[n]) for n in names))
-            deliveries = int(headers[letter_headers.DELIVERIES])
-        except (KeyError, ValueError):
-            return  # it was no task, which is why it is a dead letter
-        record = self._backend.with_store(TaskStore.load, sent.id)
-        if record is None or record.finished_at or record.delivery > deliveries:
-            return
-        error = _error_in(str(headers.get(letter_headers.ERROR, LOST)))
-        if record.status == "RUNNING":
-            record = _with_lost_attempt(record, letter, error)
-        elif not record.errors:
-            record = _with_error(record, error)
-        self._finish(replace(record, status="FAILED"))
-
-    def _completed(
-        self, sent: TaskRecord, at: datetime | None, topic: str, *place: object
-    ) -> TaskRecord:
+    def _begun(self, job: Any) -> TaskRecord:
+        if job.delivery_count > 1:
+            status = self._backend.engine.task(job.task_id).status()
+            _trace_if_lost(job, job.topic, job.payload.task, status.history[-2:-1])
+            if (record := record_of(status, self._backend.prefix)) is not None:
+                return record
+        now = datetime.now(UTC)
         return replace(
-            sent,
-            id=sent.id or id_for(" ".join(map(str, (at, topic, *place)))),
-            queue=topic.removeprefix(f"{self._backend.prefix}."),
-            enqueued_at=sent.enqueued_at or at,
+            self._sent(job.payload, job.task_id, job.timestamp),
+            status="RUNNING",
+            started_at=now,
+            last_attempted_at=now,
+            worker_ids=[*[""] * (job.delivery_count - 1), f"{socket.gethostname()}:{os.getpid()}"],
         )
 
-    def _call(self, result: TaskResult) -> object:
-        task = result.task
-        args = (
-            [TaskContext(task_result=result), *result.args] if task.takes_context else result.args
-        )
-        if not iscoroutinefunction(task.func):
-            return task.func(*args, **result.kwargs)
+    def _sent(self, payload: TaskRecord, task_id: str, at: datetime | None) -> TaskRecord:
+        queue = task_id.partition(":")[0].removeprefix(f"{self._backend.prefix}.")
+        return replace(payload, id=task_id, queue=queue, enqueued_at=payload.enqueued_at or at)
 
-        async def call() -> object:
-            limit = asyncio.timeout(self._limit_s)  # this thread cannot be interrupted meanwhile
-            try:
-                async with limit:
-                    return await task.func(*args, **result.kwargs)
-            except TimeoutError as error:
-                if limit.expired():
-                    raise self._late(error) from error
-                raise
-
-        return async_to_sync(call)()  # the ORM then uses this thread, and so its connections
-
-    def _late(self, cause: BaseException | None = None) -> TimeLimitExceeded:
-        """cause: what has ended the task, and shows where."""
-        error = TimeLimitExceeded.after(self._limit_s or 0)
-        return error.with_traceback(None if cause is None else cause.__traceback__)
-
-    @contextmanager
-    def _noting_time_limit(self, record: TaskRecord) -> Iterator[None]:
-        """A task that cannot be interrupted is killed with its process, soon after its limit."""
-        if self._limit_s is None or not self._backend.supports_get_result:
-            yield
-            return
-        noting = self._backend.in_background(self._note_time_limit, record)
+    def _succeed(self, job: Any, record: TaskRecord, value: object) -> None:
         try:
-            yield
-        finally:
-            noting.cancel()
-
-    async def _note_time_limit(self, store: TaskStore, record: TaskRecord) -> None:
-        await asyncio.sleep((self._limit_s or 0) + GRACE_S / 4)
-        stored = await store.load(record.id)
-        if stored and (stored.status, stored.delivery) == ("RUNNING", record.delivery):
-            await store.save(replace(_with_error(record, self._late()), status="READY"))
-
-    def _fail(self, record: TaskRecord, error: BaseException, *, is_final: bool) -> None:
-        if (job := JOB.get()) is not None and job.is_late:
-            error = self._late(error)
-        stored = self._load(record)
-        if stored.status == "SUCCESSFUL" or stored.delivery > record.delivery:
-            return  # this attempt had lost its lock
-        if is_final:
-            self._finish(replace(_with_error(record, error), status="FAILED"))
+            value = as_json(value)
+            job.ack(result=value if self._backend.supports_get_result else None)
+        except UNSTORABLE as error:
+            self._give_up(job, record, error)
+            raise
+        except LockLost as error:
+            log.warning("The task %s was done, but may run again. %s", record.id, error)
         else:
-            self._save(replace(_with_error(record, error), status="READY"))
+            self._report(replace(record, status="SUCCESSFUL", return_value=value))
 
-    def _finish(self, record: TaskRecord) -> None:
-        self._save(record := replace(record, finished_at=datetime.now(UTC)))
-        with suppress(InvalidTask):  # the record has that error
-            result = self._backend.result_of(record)
-            task_finished.send_robust(type(self._backend), task_result=result)
+    def _give_up(self, job: Any, record: TaskRecord, error: BaseException) -> None:
+        job.nack(retry=False, reason=error)
+        entry = error_entry(*texts_of(error), class_of(error))
+        self._report(replace(record, status="FAILED", errors=[*record.errors, entry]))
 
-    def _load(self, record: TaskRecord) -> TaskRecord:
-        return self._backend.with_store(TaskStore.load, record.id) or record
+    def _report(self, known: TaskRecord) -> None:
+        """Send the signal, unless the task has ended in another way, as by a cancellation.
 
-    def _save(self, record: TaskRecord) -> None:
-        if self._backend.supports_get_result:
-            self._backend.with_store(TaskStore.save, record)
+        known: for a backend that keeps no results.
+        """
+        stored = self._backend.load(known.id)
+        if stored is None:
+            self._backend.send_finished(replace(known, finished_at=datetime.now(UTC)))
+        elif stored.status == known.status and stored.errors[-1:] == known.errors[-1:]:
+            self._backend.send_finished(stored)
 
-
-def _begun(record: TaskRecord, delivery: int) -> TaskRecord:
-    now = datetime.now(UTC)
-    unrecorded = [""] * (delivery - 1 - len(record.worker_ids))  # Django counts attempts by these
-    return replace(
-        record,
-        status="RUNNING",
-        started_at=record.started_at or now,
-        last_attempted_at=now,
-        finished_at=None,
-        worker_ids=[*record.worker_ids, *unrecorded, f"{socket.gethostname()}:{os.getpid()}"],
-        delivery=delivery,
-    )
-
-
-def _error_in(line: str) -> Exception:
-    """The error that a dead letter names."""
-    kind, _, text = line.partition(": ")
-    return TimeLimitExceeded(text) if kind == TimeLimitExceeded.__name__ else RuntimeError(line)
-
-
-def _with_lost_attempt(record: TaskRecord, message: Any, error: Exception) -> TaskRecord:
-    """Note an attempt whose process was killed. message: one with the trace of the task."""
-    if tracing.tracer is not None and record.last_attempted_at is not None:
-        topic = str(message.headers.get(letter_headers.TOPIC, message.topic))
-        tracing.tracer.lost_job(message, topic, record.task, record.last_attempted_at, error)
-    return _with_error(record, error)
+    def report_dead_letter(self, letter: LeasedMessage) -> None:
+        """Send the signal for a task whose last attempt could not do so."""
+        headers = letter.headers
+        if letter_headers.TASK not in headers:
+            LegacyAttempts(self._backend, "").record_dead_letter(letter)
+            return
+        task_id, line = str(headers[letter_headers.TASK]), str(headers.get(letter_headers.ERROR))
+        status = self._backend.engine.task(task_id).status()
+        if (record := record_of(status, self._backend.prefix)) is not None:
+            if status.state == "failed" and status.history[-1].error_class in UNREPORTED:
+                _trace_if_lost(letter, task_id.partition(":")[0], record.task, status.history[-1:])
+                self._backend.send_finished(record)
+        elif letter_headers.TRACEBACK not in headers or class_of(error_in(line)) in UNREPORTED:
+            try:
+                sent = msgspec.convert(letter.payload, TaskRecord)
+            except msgspec.ValidationError:
+                return  # it was no task of Django's, which is why it is a dead letter
+            sent = self._sent(sent, task_id, letter.timestamp)
+            self._report(replace(sent, status="FAILED", errors=[error_entry(line)]))
 
 
-def _with_error(record: TaskRecord, error: BaseException) -> TaskRecord:
-    trace = "".join(format_exception(error))[-SUBSCRIPTION_TRACE_CHARS_MAX:]
-    kind = f"{type(error).__module__}.{type(error).__qualname__}"
-    added = [kind, trace.encode(errors="backslashreplace").decode()]
-    return replace(record, errors=[*record.errors, added][-ERRORS_KEPT:])
-
-
-def _wait_for_databases() -> None:
-    """Hold a failed task while its database is down, or the whole queue would use up its attempts
-    within seconds."""
-    for connection in db.connections.all(initialized_only=True):
-        until = time.monotonic() + DATABASE_WAIT_S
-        if connection.errors_occurred and not connection.in_atomic_block and _is_down(connection):
-            log.warning("The database %r is unavailable; the task waits.", connection.alias)
-            while time.monotonic() < until and _is_down(connection):
-                time.sleep(0.5)
-
-
-def _is_down(connection: Any) -> bool:
-    try:
-        connection.close_if_unusable_or_obsolete()
-        connection.ensure_connection()
-    except db.Error as error:
-        return is_unavailable(error.__cause__ or error)
-    return False
+def _trace_if_lost(message: Any, topic: str, task: str, attempts: Sequence[TaskAttempt]) -> None:
+    """Add the span of an attempt whose process was killed."""
+    for attempt in attempts:
+        if tracing.tracer and attempt.started_at and attempt.error and not attempt.error_class:
+            error = error_in(attempt.error)
+            tracing.tracer.lost_job(message, topic, task, attempt.started_at, error)

@@ -11,11 +11,14 @@ from datetime import datetime, timedelta
 import django
 from django.conf import settings
 from django.core import checks
-from django.tasks import signals, task, task_backends
+from django.tasks import default_task_backend, signals, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
 from django.test import SimpleTestCase, override_settings
 from django.utils import timezone
 
+from aegis_cluster import ConfigError
+from aegis_cluster.client.subscriptions.letter_headers import TASK
+from aegis_cluster.integrations.django import task_options, workers
 from aegis_cluster.integrations.django.execution import Executor
 from aegis_cluster.sync.engine import parts
 from aegis_cluster.testing import Sandbox
@@ -41,6 +44,7 @@ settings.configure(
 django.setup()
 logging.disable()
 FINISHED = {}
+SIGNALS = []
 RELEASED = threading.Event()
 
 
@@ -77,7 +81,30 @@ def stuck():
     RELEASED.wait()
 
 
+@task
+@task_options(max_deliveries=3, give_up_on=LookupError)
+def picky(kind):
+    raise {"value": ValueError, "key": KeyError}[kind]
+
+
+@task_options(time_limit=0.2, max_deliveries=1)
+@task
+async def impatient():
+    await asyncio.Event().wait()
+
+
+@task(queue_name="idle")
+@task_options(unique=True, expires="1h")
+def refresh(name):
+    return name
+
+
+def classes(result):
+    return [error.exception_class.__name__ for error in result.errors]
+
+
 def note(task_result, **_):
+    SIGNALS.append(task_result.id)
     FINISHED[task_result.id] = task_result
 
 
@@ -93,6 +120,7 @@ def finished(result):
     wait_until(lambda: result.id in FINISHED, "the task has finished")
     result.refresh()
     assert result == FINISHED[result.id]
+    assert SIGNALS.count(result.id) == 1
     return result
 
 
@@ -121,9 +149,10 @@ class Contract(SimpleTestCase):
         assert [error.exception_class for error in result.errors] == [ValueError] * 2
         assert result.errors[0].traceback.endswith("ValueError: too early \\ud800\n")
         del FINISHED[result.id]
+        SIGNALS.remove(result.id)
         queue = task_backends["default"].engine.persistent_subscription("tasks.default", "django")
         wait_until(
-            lambda: queue.replay_dead_letters(lambda it: it.message.payload.get("id") == result.id),
+            lambda: queue.replay_dead_letters(lambda it: it.message.headers.get(TASK) == result.id),
             "the letter is replayed",
         )
         assert (finished(result).return_value, result.attempts) == (result.id, 3)
@@ -147,7 +176,48 @@ class Contract(SimpleTestCase):
     def test_a_sandbox_replaces_the_cluster_of_the_settings(self):
         with Sandbox() as aegis:
             echo.using(queue_name="idle").enqueue()
-            assert len(aegis.engine.history("tasks.idle", 9)) == 1
+            assert len(aegis.engine.list_tasks("tasks.idle")) == 1
+
+    def test_a_task_has_its_own_attempts_and_time_limit(self):
+        assert classes(finished(picky.enqueue("value"))) == ["ValueError"] * 3
+        assert classes(finished(picky.enqueue("key"))) == ["KeyError"]
+        assert classes(finished(impatient.enqueue())) == ["TimeLimitExceeded"]
+        with self.assertRaisesMessage(ConfigError, "give_up_on"):
+            task_options(give_up_on="KeyError")
+
+    def test_a_task_is_cancelled_while_it_is_deferred_waits_or_runs(self):
+        deferred = echo.using(run_after=timezone.now() + timedelta(1)).enqueue()
+        for task_, status in (
+            (echo.using(queue_name="idle"), "READY"),
+            (None, "READY"),
+            (endless, "RUNNING"),
+            (endless_async, "RUNNING"),
+        ):
+            result = task_.enqueue() if task_ else deferred
+            wait_until(lambda: result.refresh() or result.status == status, status)  # noqa: B023
+            assert default_task_backend.cancel(result.id)
+            assert asyncio.run(default_task_backend.acancel(result.id))
+            assert (finished(result).status, classes(result)) == ("FAILED", ["TaskCancelled"])
+        done = finished(echo.enqueue())  # the worker's only thread is free again
+        assert not default_task_backend.cancel(done.id)
+        with self.assertRaises(TaskResultDoesNotExist):
+            default_task_backend.cancel("tasks.default:none")
+
+    def test_priorities_unique_tasks_and_expiry(self):
+        with Sandbox() as aegis:
+            idle = echo.using(queue_name="idle")
+            results = [idle.using(priority=number).enqueue(number) for number in (-7, 0, 100)]
+            aegis.advance(1)  # all have arrived
+            aegis.run_until_idle(workers(queues=["idle"]))
+            assert [
+                FINISHED[id].task.priority for id in SIGNALS if id in {r.id for r in results}
+            ] == [100, 0, -7]
+            first, same, other = map(refresh.enqueue, "aab")
+            assert first.id == same.id != other.id
+            aegis.advance("2h")
+            first.refresh()
+            assert (first.status, classes(first)) == ("FAILED", ["TaskExpired"])
+            assert sorted(aegis.engine.list_topics()) == ["tasks._dead", "tasks.idle"]
 
     def test_each_tick_is_a_task_with_a_result(self):
         def ticks():
@@ -169,10 +239,10 @@ class Contract(SimpleTestCase):
         wait_until(lambda: "not the path of a task" in str(queue.dead_letters()), "it is refused")
 
     def test_wrong_calls(self):
-        for unknown in ("", 123, "0" * 32, "2" * 32, "9" * 32):
+        for unknown in ("", 123, "tasks.default:x", "tasks.no:x", "0" * 32, "2" * 32, "9" * 32):
             with self.assertRaises(TaskResultDoesNotExist):
                 echo.get_result(unknown)
-        for wrong in ({"priority": 1}, {"queue_name": "other"}, {"run_after": datetime.now()}):  # noqa: DTZ005
+        for wrong in ({"priority": 101}, {"queue_name": "other"}, {"run_after": datetime.now()}):  # noqa: DTZ005
             with self.assertRaises(InvalidTask):
                 echo.using(**wrong)
         with self.assertRaisesMessage(InvalidTask, "not the path of a task"):
@@ -184,6 +254,8 @@ class Contract(SimpleTestCase):
         assert checks.run_checks() == []
         for options, words in (
             ({"concurency": 2}, "did you mean concurrency"),
+            ({"queues": {"idle": {"rate_limit": "fast"}}}, "rate_limit"),
+            ({"queues": {"idel": {}}}, "did you mean idle"),
             ({"result_ttl": 0}, "result_ttl = 0"),
             ({"schedules": {"s": {"task": "no.such", "every": 1}}}, "cannot be imported"),
         ):

@@ -1,4 +1,4 @@
-"""Tasks as the messages of queues, and their results in an event store whose retention ends them.
+"""Results in an event store whose retention ends them.
 
 A stream is indexed, so a result is found without a search. But nodes remember each stream for
 ever, so results share a fixed number of streams, by the last digits of their ids.
@@ -12,13 +12,15 @@ from __future__ import annotations
 import re
 import uuid
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.event.model import Event
 from aegis_cluster.event.store import EventStore
+from aegis_cluster.integrations.django.record import TaskRecord
+from aegis_cluster.integrations.topics import provide_topic, topic_exists
 from aegis_cluster.wire.descriptions import EVENT_STORE
 
 if TYPE_CHECKING:
@@ -32,28 +34,8 @@ NEWEST: Final = 8
 _ID: Final = re.compile(r"[0-3][0-9a-f]{31}")
 
 
-class TaskRecord(msgspec.Struct, omit_defaults=True):
-    """A call of a task, and what has become of it.
-
-    task: its import path. errors: each with the path of its class and its traceback.
-    delivery: the delivery count of the attempt that has written this.
-    """
-
-    task: str
-    args: list[Any] = []
-    kwargs: dict[str, Any] = {}
-    id: str = ""
-    queue: str = "default"
-    status: str = "READY"
-    run_after: datetime | None = None
-    enqueued_at: datetime | None = None
-    started_at: datetime | None = None
-    last_attempted_at: datetime | None = None
-    finished_at: datetime | None = None
-    worker_ids: list[str] = []
-    errors: list[list[str]] = []
-    return_value: Any = None
-    delivery: int = 0
+def is_legacy(id: str) -> bool:
+    return _ID.fullmatch(id) is not None
 
 
 def new_id(run_after: datetime | None) -> str:
@@ -78,13 +60,9 @@ class TaskStore:
         self._stores = [EventStore(engine, f"{prefix}.{name}") for name in names]
 
     async def enqueue(self, record: TaskRecord) -> None:
-        topic = await self.topic_of(record.queue)
+        topic = f"{self._prefix}.{record.queue}"
         await self.save(record, int(record.id[0]))  # first, or it could replace a later state
         await self._engine.publish(topic, msgspec.to_builtins(record), at=record.run_after)
-
-    async def topic_of(self, queue: str) -> str:
-        await self._create(topic := f"{self._prefix}.{queue}")
-        return topic
 
     async def save(self, record: TaskRecord, number: int = 0) -> None:
         if self._ttl:
@@ -93,7 +71,7 @@ class TaskStore:
 
     async def load(self, id: str) -> TaskRecord | None:
         """Return the newest record of a task; None if there is none, or it has expired."""
-        if not (self._ttl and _ID.fullmatch(id)):
+        if not (self._ttl and is_legacy(id)):
             return None
         now = from_ms(now_ms())
         if record := await self._find(id, 0):
@@ -104,7 +82,8 @@ class TaskStore:
         return None
 
     async def _find(self, id: str, number: int) -> TaskRecord | None:
-        store = await self._store(number)
+        if not await topic_exists(self._engine, (store := self._stores[number]).topic):
+            return None
         for limit in (NEWEST, None):
             for event in await store.load(id[-4:], backwards=True, limit=limit):
                 if event.data["id"] == id:
@@ -114,14 +93,10 @@ class TaskStore:
     async def _store(self, number: int) -> EventStore:
         store, engine = self._stores[number], self._engine
         kept = self._kept + timedelta(days=DEFERRED_DAYS[number])
-        await self._create(store.topic, kind=EVENT_STORE, retention=kept, max_message_size="4MB")
+        await provide_topic(
+            engine, store.topic, kind=EVENT_STORE, retention=kept, max_message_size="4MB"
+        )
         retention_ms = (await store.info()).settings.retention_ms
         if retention_ms and self._ttl and timedelta(milliseconds=retention_ms) < self._ttl:
             await engine.alter_topic(store.topic, retention=kept)
         return store
-
-    async def _create(self, topic: str, **options: Any) -> None:
-        cluster = self._engine.cluster
-        await cluster.look_up([topic], self._engine.deadline(None))
-        if topic not in cluster.metadata.topics:
-            await self._engine.create_topic(topic, exist_ok=True, **options)

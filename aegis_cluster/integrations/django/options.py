@@ -1,0 +1,71 @@
+"""The options of a single task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from aegis_cluster.basics.options import refusal
+from aegis_cluster.client.tasks.options import TaskConfig
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds
+
+T = TypeVar("T")
+
+_ATTRIBUTE: Final = "aegis_options"
+
+
+class OwnOptions(NamedTuple):
+    """terms: keywords of `engine.enqueue`."""
+
+    terms: dict[str, Any]
+    give_up_on: tuple[type[BaseException], ...] = ()
+    unique: bool = False
+
+
+def task_options(
+    *,
+    max_deliveries: int | None = None,
+    time_limit: Seconds | None = None,
+    retry_delay: Seconds | None = None,
+    expires: Seconds | None = None,
+    give_up_on: type[BaseException] | tuple[type[BaseException], ...] = (),
+    unique: bool = False,
+) -> Callable[[T], T]:
+    """Give a task options of its own, above or below `@task`. Other backends ignore them.
+
+    max_deliveries, time_limit, retry_delay: replace those of the settings.
+    expires: no attempt begins later than this after `enqueue`, or after `run_after`.
+    give_up_on: these exceptions fail the task without a retry.
+    unique: while a call with the same arguments waits, `enqueue` returns that one.
+
+    Raises `ConfigError`.
+    """
+    given: dict[str, Any] = {
+        "max_deliveries": max_deliveries,
+        "time_limit": time_limit,
+        "retry_delay": retry_delay,
+        "expires": expires,
+    }
+    TaskConfig(**given)
+    kinds = tuple(give_up_on) if isinstance(give_up_on, tuple | list) else (give_up_on,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        raise refusal("give_up_on", give_up_on, "a class of exceptions, or a tuple of them")
+    if not isinstance(unique, bool):
+        raise refusal("unique", unique, "True or False")
+    terms = {name: value for name, value in given.items() if value is not None}
+
+    def decorate(task: T) -> T:
+        setattr(getattr(task, "func", task), _ATTRIBUTE, OwnOptions(terms, kinds, unique))
+        return task
+
+    return decorate
+
+
+def options_of(task: Any) -> OwnOptions:
+    """Return the options of one of Django's tasks, with its priority."""
+    own: OwnOptions = getattr(task.func, _ATTRIBUTE, OwnOptions({}))
+    if not task.priority:
+        return own
+    return own._replace(terms=own.terms | {"priority": "high" if task.priority > 0 else "low"})
