@@ -9,13 +9,17 @@ its logs are different, so offsets can't be confused.
 from __future__ import annotations
 
 from collections.abc import MutableSequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from aegis_cluster import versions
 from aegis_cluster.ids import LogId, ProducerId
-from aegis_cluster.limits import TASK_RESULT_MS_DEFAULT
 from aegis_cluster.wire.commands import Command, CommandCodec
-from aegis_cluster.wire.messages.subscriptions import Letter, Period, SubscriptionRequest
+from aegis_cluster.wire.messages.subscriptions import (
+    Letter,
+    Period,
+    StoredRules,
+    SubscriptionRequest,
+)
 from aegis_cluster.wire.messages.tasks import Fact
 
 ROUND_ROBIN: Final = "round_robin"
@@ -37,44 +41,7 @@ def key_of(request: SubscriptionRequest[Any]) -> Key:
     return Key(request.topic, request.name)
 
 
-class Rules(NamedTuple):
-    """The settings of a subscription, which all of its consumers share.
-
-    max_deliveries: the maximum number of attempts for one message; 0 means no limit.
-    dead_letter: the topic for messages that have used up their tries; "" means that they are
-    parked.
-    ordered: messages with the same key are handled one after the other.
-    limit, rate_limit: for the whole queue; 0 and "" mean none.
-    """
-
-    ack_timeout_ms: int
-    max_deliveries: int
-    dead_letter: str
-    strategy: str
-    ordered: bool
-    limit: int = 0
-    limit_per_key: int = 0
-    rate_limit: str = ""
-    rate_limit_per_key: str = ""
-    result_ttl_ms: int = TASK_RESULT_MS_DEFAULT
-
-    @property
-    def has_key_limits(self) -> bool:
-        return bool(self.limit_per_key or self.rate_limit_per_key)
-
-    @property
-    def is_limited(self) -> bool:
-        return bool(self.limit or self.rate_limit or self.has_key_limits)
-
-    @property
-    def stored(self) -> tuple[Any, ...]:
-        """Its fields, without those that release 0.4 lacks if they have their defaults."""
-        return self[:5] if self == Rules(*self[:5]) else tuple(self)
-
-    @property
-    def keyed(self) -> bool:
-        """Whether the delivery order depends on keys."""
-        return self.ordered or self.strategy == PINNED or self.has_key_limits
+Rules: TypeAlias = StoredRules
 
 
 class Run(NamedTuple):

@@ -1,6 +1,6 @@
 """Requests about persistent subscriptions. Topic and name decide which coordinator answers."""
 
-from typing import Annotated, ClassVar, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType
 
@@ -89,6 +89,46 @@ class Rules(Message):
     def keyed(self) -> bool:
         """Whether the coordinator needs the keys of messages."""
         return self.ordered or self.strategy != "round_robin"
+
+
+class StoredRules(NamedTuple):
+    """`Rules` as the log of subscriptions has them: the same fields, which are not checked again.
+
+    max_deliveries: the maximum number of attempts for one message; 0 means no limit.
+    dead_letter: the topic for messages that have used up their tries; "" means that they are
+    parked.
+    ordered: messages with the same key are handled one after the other.
+    limit, rate_limit: for the whole queue; 0 and "" mean none.
+    """
+
+    ack_timeout_ms: int
+    max_deliveries: int
+    dead_letter: str
+    strategy: str
+    ordered: bool
+    limit: int = 0
+    limit_per_key: int = 0
+    rate_limit: str = ""
+    rate_limit_per_key: str = ""
+    result_ttl_ms: int = TASK_RESULT_MS_DEFAULT
+
+    @property
+    def has_key_limits(self) -> bool:
+        return bool(self.limit_per_key or self.rate_limit_per_key)
+
+    @property
+    def is_limited(self) -> bool:
+        return bool(self.limit or self.rate_limit or self.has_key_limits)
+
+    @property
+    def stored(self) -> tuple[Any, ...]:
+        """Its fields, without those that release 0.4 lacks if they have their defaults."""
+        return self[:5] if self == StoredRules(*self[:5]) else tuple(self)
+
+    @property
+    def keyed(self) -> bool:
+        """Whether the delivery order depends on keys."""
+        return self.ordered or self.strategy == PINNED or self.has_key_limits
 
 
 class Start(Message):
