@@ -20,7 +20,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART
-from aegis_cluster.client.subscriptions.persistent import PersistentConfig
+from aegis_cluster.client.subscriptions.persistent import PersistentConfig, lose, put_back
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.event.model import Event
 from aegis_cluster.wire.event_frames import decode_annotation
@@ -207,15 +207,15 @@ class EventConsumer:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) or is_transient(error):
                 unreadable = None
-            self.subscription._put_back(other for other in messages if other is not unreadable)
+            put_back(self.subscription, (it for it in messages if it is not unreadable))
             if not is_transient(error):
                 raise
             await asyncio.sleep(RESTART.pause_s(0, error))
             return []
         if rest:
-            self.subscription._put_back(rest)
+            put_back(self.subscription, rest)
         for message in lost:
-            self.subscription._lose(message)
+            lose(self.subscription, message)
         return events
 
     async def _event_at(self, partition: int, offset: int) -> Event | None:

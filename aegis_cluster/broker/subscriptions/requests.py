@@ -111,10 +111,10 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         match request.mode, rules:
             case "look", _:
                 coordinator.look(exchange, key)
-            case "have", Rules():
+            case "have", messages.StoredRules():
                 command = Create(key, request.token, rules, pairs(request.starts))
                 coordinator.create(exchange, command, given=request.given)
-            case "update", Rules():
+            case "update", messages.StoredRules():
                 changes = {n: value for n, value in rules._asdict().items() if request.sets(n)}
                 present = coordinator.known(key).state.rules
                 coordinator.configure(exchange, key, present._replace(**changes))

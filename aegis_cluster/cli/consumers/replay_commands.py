@@ -13,6 +13,7 @@ from aegis_cluster.basics.quantities import parse_duration
 from aegis_cluster.cli.connection import Command, Output, json_option, on_cluster
 from aegis_cluster.cli.output.terminal import note, say, write, write_exactly
 from aegis_cluster.client.message_json import message_to_json
+from aegis_cluster.client.subscriptions.parked import each_parked, parked_at
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters, Replayed
 from aegis_cluster.errors import UnsupportedVersion
 from aegis_cluster.wire.exact_json import keeping_digits
@@ -210,9 +211,11 @@ async def _chosen_parked(
 ) -> list[ParkedMessage] | None:
     """None: all."""
     if chosen.looks_inside:
-        each = handle._each_parked(None, lambda: engine.deadline(None))
+        each = each_parked(handle.calls, None, lambda: engine.deadline(None))
         return [replace(parked, message=None) async for parked in each if chosen.wants(parked)]
     if not chosen.offsets:
         return None
-    named = [await handle._parked_at(*at, engine.deadline(None)) for at in sorted(chosen.offsets)]
+    named = [
+        await parked_at(handle.calls, *at, engine.deadline(None)) for at in sorted(chosen.offsets)
+    ]
     return [parked for parked in named if parked is not None]

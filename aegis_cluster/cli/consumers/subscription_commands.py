@@ -21,6 +21,7 @@ from aegis_cluster.cli.output.terminal import note, say, write, write_exactly
 from aegis_cluster.cli.positions import both_readings, positions_output, start_option
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.notices import limit_in_words
+from aegis_cluster.client.subscriptions.parked import each_parked
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import are, counted
 from aegis_cluster.wire.exact_json import keeping_digits
@@ -144,7 +145,7 @@ async def parked(
       aegis subscription parked orders billing --count 20
     """
     handle = engine.persistent_subscription(topic, name)
-    messages = handle._each_parked(count, lambda: engine.deadline(None))
+    messages = each_parked(handle.calls, count, lambda: engine.deadline(None))
     await print_parked(messages, as_json=as_json)
 
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import uuid
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
@@ -22,10 +21,10 @@ from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.coordinators import deletion
 from aegis_cluster.client.health import Health, health_of
-from aegis_cluster.client.message import Offset, ReceivedMessage, from_ms, from_record, offset_in
+from aegis_cluster.client.message import Offset, ReceivedMessage, from_record, offset_in
 from aegis_cluster.client.read.consumer_group import resolved
 from aegis_cluster.client.read.time_lookup import offsets_at
-from aegis_cluster.client.subscriptions.calls import PARKED_ROWS, SubscriptionCalls
+from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.dead_letters import write_dead_letters
 from aegis_cluster.client.subscriptions.delays import check_delay
 from aegis_cluster.client.subscriptions.descriptions import (
@@ -45,7 +44,7 @@ from aegis_cluster.client.subscriptions.descriptions import (
 from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, texts_of
 from aegis_cluster.client.subscriptions.handlers import check_handler, is_async
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
-from aegis_cluster.client.subscriptions.record_reader import RecordReader
+from aegis_cluster.client.subscriptions.parked import each_parked
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
@@ -68,7 +67,6 @@ from aegis_cluster.security.acl.model import Operation
 from aegis_cluster.wire.messages.reports import Subject
 from aegis_cluster.wire.messages.subscriptions import DeleteSubscription, ResetSubscription, Start
 from aegis_cluster.wire.messages.tasks import NoteProgress
-from aegis_cluster.wire.payload import true_headers
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -78,7 +76,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.task_runs import TaskRun
-    from aegis_cluster.wire.messages.subscriptions import Opened, Parked
+    from aegis_cluster.wire.messages.subscriptions import Opened
     from aegis_cluster.wire.records import Record
 
 __all__ = [
@@ -140,7 +138,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     def is_last_attempt(self) -> bool:
         """Whether a failure of this attempt makes it a dead letter, or parks it. After a change of
         `max_deliveries`, or the replay of a message that was given up early, it may be wrong."""
-        consumer = self.subscription._consumer
+        consumer = session_of(self.subscription)
         most = consumer.opened.rules.max_deliveries if consumer else 0
         most = (self.task and self.task.header.max_deliveries) or most
         return bool(most) and self.delivery_count % most == 0
@@ -574,16 +572,6 @@ class PersistentSubscription(Generic[ModelT]):
         """See `LeasedMessage.is_cancelled`. It is for this package."""
         return self._consumer is not None and message.lock in self._consumer.cancelled
 
-    def _put_back(self, messages: Iterable[LeasedMessage]) -> None:
-        """Take back messages that the program has not seen, and deliver them first."""
-        if self._consumer is not None:
-            self._consumer.put_back([(message.lock, message) for message in messages])
-
-    def _lose(self, message: LeasedMessage) -> None:
-        """Take back a message that the program cannot get, because retention has removed it."""
-        if self._consumer is not None:
-            self._consumer.lose([message.lock])
-
     async def _settle(self, decision: Decision, messages: Several, timeout: Timeout) -> None:
         if isinstance(messages, LeasedMessage):
             locks = [messages.lock]
@@ -638,34 +626,7 @@ class PersistentSubscription(Generic[ModelT]):
     ) -> list[ParkedMessage]:
         """All parked messages, or the first `count`. Raises `SubscriptionNotFound`."""
         deadline = self._session.deadline(timeout)
-        return [message async for message in self._each_parked(count, lambda: deadline)]
-
-    async def _each_parked(
-        self, count: int | None, deadline_of: Callable[[], float]
-    ) -> AsyncIterator[ParkedMessage]:
-        """Iterate over parked messages, with several requests. deadline_of: returns the deadline of
-        each request."""
-        reader, calls = RecordReader(self._session.cluster, self.topic), self.calls
-        after, left = (0, -1), sys.maxsize if count is None else count
-        while left > 0:
-            wanted = min(left, PARKED_ROWS)
-            rows = await calls.parked(after, wanted, deadline_of())
-            for row in rows:
-                yield _parked(row, await parked_content(reader, self.topic, row, deadline_of()))
-                after = row.log, row.offset
-            left = left - len(rows) if len(rows) == wanted else 0
-
-    async def _parked_at(
-        self, partition: int, offset: int, deadline: float
-    ) -> ParkedMessage | None:
-        """A parked message, without its content; None if it is not parked."""
-        info = await self._session.cluster.topic(self.topic, deadline)
-        if partition >= len(info.partitions):
-            return None
-        log = info.partitions[partition].log_id
-        rows = await self.calls.parked((log, offset - 1), 1, deadline)
-        matching = (row for row in rows if (row.log, row.offset) == (log, offset))
-        return next((_parked(row, None) for row in matching), None)
+        return [message async for message in each_parked(self.calls, count, lambda: deadline)]
 
     async def replay_parked(
         self, messages: Sequence[ParkedMessage] | None = None, *, timeout: Timeout = None
@@ -780,22 +741,18 @@ def give_back(subscription: PersistentSubscription, messages: Iterable[LeasedMes
         consumer.give_back([message.lock for message in messages])
 
 
+def put_back(subscription: PersistentSubscription, messages: Iterable[LeasedMessage]) -> None:
+    """Take back messages that the program has not seen, and deliver them first."""
+    if (consumer := session_of(subscription)) is not None:
+        consumer.put_back([(message.lock, message) for message in messages])
+
+
+def lose(subscription: PersistentSubscription, message: LeasedMessage) -> None:
+    """Take back a message that the program cannot get, because retention has removed it."""
+    if (consumer := session_of(subscription)) is not None:
+        consumer.lose([message.lock])
+
+
 def session_of(subscription: PersistentSubscription) -> SubscriptionSession | None:
     """The consumer of an open subscription, for integrations that run the tasks themselves."""
     return subscription._consumer
-
-
-async def parked_content(
-    reader: RecordReader, topic: str, row: Parked, deadline: float
-) -> ReceivedMessage | None:
-    """Read a parked message. It has no type, and may be parked because it cannot be decoded."""
-    if row.partition >= 0:
-        for record in await reader.read(row.log, row.offset, row.offset + 1, deadline):
-            headers = true_headers(record.value, list(record.headers))
-            return from_record(topic, row.partition, record._replace(headers=headers))
-    return None
-
-
-def _parked(row: Parked, message: ReceivedMessage | None) -> ParkedMessage:
-    why = row.count, row.reason, from_ms(row.time_ms)
-    return ParkedMessage(row.partition, row.offset, *why, message, row.log)

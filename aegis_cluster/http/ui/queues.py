@@ -15,7 +15,7 @@ from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms
 from aegis_cluster.client.read.search import Conditions
-from aegis_cluster.client.subscriptions.persistent import parked_content
+from aegis_cluster.client.subscriptions.parked import parked_at, parked_content
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.errors import AegisError, Misuse
@@ -221,7 +221,7 @@ async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
         )
     positions = {(position.partition, position.offset) for position in asked.messages}
     parked_messages = [
-        await handle._parked_at(*at, call.engine.deadline(None)) for at in sorted(positions)
+        await parked_at(handle.calls, *at, call.engine.deadline(None)) for at in sorted(positions)
     ]
     reads_letters = await _reads_letters(call, handle)
     try:

@@ -128,7 +128,7 @@ class StoredRules(NamedTuple):
     @property
     def keyed(self) -> bool:
         """Whether the delivery order depends on keys."""
-        return self.ordered or self.strategy == PINNED or self.has_key_limits
+        return self.ordered or self.strategy == "pinned" or self.has_key_limits
 
 
 class Start(Message):
