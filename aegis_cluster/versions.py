@@ -499,7 +499,9 @@ REPORTS: Final = Addition(
 UNREAD_ENDS: Final = Addition(
     "replies with offsets", "the age of a batch, and its end if no reader gets it", 5, True
 )
-VIEWS: Final = Addition("a processor's topology and state", "views in SQL, and their rows", 5)
+VIEWS: Final = Addition(
+    "a processor's topology, state and topics", "views in SQL, their rows, and how far they are", 5
+)
 POLL_REPLIES: Final = Addition(
     "commands in `__subscriptions`, and its snapshots",
     "the last poll of each consumer that has got messages",

@@ -133,7 +133,7 @@ class Connector:
         """The failure of commands, verifications or checks, without which the capture goes on."""
         self.helpers.on_change = lambda failure: self.show("helpers", failure)
         self._engine = engine
-        self._source = source
+        self.source = source
         self._info = info
         self._tracker = tracker or Tracker(info.name, {})
         source.on_tables = self._take_tables
@@ -157,12 +157,12 @@ class Connector:
     @property
     def warnings(self) -> list[str]:
         """The problems that last."""
-        of_source = getattr(self._source, "warnings", {})
+        of_source = getattr(self.source, "warnings", {})
         return [*self._warnings.values(), *of_source.copy().values()]
 
     def as_report(self) -> Report:
         state = self.state
-        report = Report(writes=(self._info.name,), source=getattr(self._source, "_place", ""))
+        report = Report(writes=(self._info.name,), source=getattr(self.source, "_place", ""))
         if state.role == "waiting":
             report.state = "standby"
         elif state.role != "running":
@@ -230,7 +230,7 @@ class Connector:
 
     async def _tend(self) -> None:
         """Limit the log that the database keeps, even while the feed is unavailable."""
-        tend = getattr(self._source, "tend", None)
+        tend = getattr(self.source, "tend", None)
         while tend is not None:
             await asyncio.sleep(TEND_S)
             if self.state.role == "waiting":
@@ -273,14 +273,14 @@ class Connector:
         identity = f"{origin_of(self._engine.cluster.metadata.cluster_id)}/{self._info.name}"
         await self._load_copies()
         try:
-            await self._source.open(identity, points, self._rows_max)
+            await self.source.open(identity, points, self._rows_max)
             keeper = CatalogKeeper(self._engine, feed, self.warn)
             await keeper.note(self.checkpoints.catalog)
             self._set_role("running")
             await self._copy(_Sender(self._engine, feed, points, self._skips), keeper, lease)
         finally:
             with contextlib.suppress(AegisError):
-                await self._source.close()
+                await self.source.close()
 
     async def _copy(self, sender: _Sender, keeper: CatalogKeeper, lease: Lease | None) -> None:
         """Send each batch while the next ones are read."""
@@ -296,7 +296,7 @@ class Connector:
                     lease.check()
                 await keeper.note(self.checkpoints.catalog)
                 await sender.send(batch)
-                await sender.confirm(self._source, batch)
+                await sender.confirm(self.source, batch)
                 await keeper.settle(batch.checkpoint and batch.checkpoint.catalog)
                 self._note(batch, is_settled=keeper.is_settled)
                 await self.checkpoints.sent(batch)
@@ -352,7 +352,7 @@ class _Ahead:
     gets larger and fewer frames."""
 
     def __init__(self, source: Checkpoints, rows_max: int) -> None:
-        self._source, self._rows_max = source, rows_max
+        self.source, self._rows_max = source, rows_max
         self._batches: deque[SourceBatch] = deque()
         self._rows = 0
         self._news = asyncio.Event()
@@ -363,7 +363,7 @@ class _Ahead:
     async def _read(self) -> None:
         try:
             while True:
-                batch = await self._source.read()
+                batch = await self.source.read()
                 self._batches.append(batch)
                 self._rows += len(batch.changes)
                 self._news.set()

@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.feed_follower import FeedFollower
     from aegis_cluster.cdc.mirror.mirror import Target
     from aegis_cluster.cdc.progress import SnapshotProgress
-    from aegis_cluster.cdc.snapshot_notes import Wish
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.report import VerifyProgress, VerifyReport
     from aegis_cluster.databases.address import Place
@@ -207,12 +206,6 @@ class CDCEngine(BlockTask):
                 await pauses.wait()  # the connector is restarting
         await command(self._engine, self.feed, SNAPSHOT, table)
 
-    def _wish(self, wishes: Sequence[Wish]) -> None:
-        """Ask this process's connector for the snapshots that a live table needs."""
-        assert self._connector is not None
-        for wish in wishes:
-            self._connector.snapshots.wish(wish)
-
     async def verify(
         self,
         /,
@@ -239,7 +232,7 @@ class CDCEngine(BlockTask):
         targets = [target_of(getattr(mirror, "target", mirror), "A mirror") for mirror in listed]
         engine, source, tracker = self._engine, self._source, Tracker(self.feed, self._tables)
         link = ConnectorLink(
-            engine, source, self._connector, digest_of(self._tables), config.wait_s
+            engine, self.feed, self._connector, digest_of(self._tables), config.wait_s
         )
         comparison = Comparison(engine, source, tracker, link, config, on_progress)
         copied: dict[str, tuple[Target, list[str]]] = {}
@@ -421,3 +414,10 @@ class CDCEngine(BlockTask):
                 while connector.state.role == "running" and not connector.state.is_current:
                     await self._wait()
         self._failure.check()
+
+
+def running_connector(engine: StreamingEngine, feed: str) -> Connector | None:
+    """Return the connector of a feed, if it runs on this engine."""
+    here = (work for work in engine.session.work if isinstance(work, CDCEngine))
+    running = (cdc for cdc in here if cdc.state and cdc.state.role == "running")
+    return next((cdc._connector for cdc in running if cdc.feed == feed), None)

@@ -31,7 +31,7 @@ from aegis_cluster.cdc.events import (
     Truncate,
     Update,
 )
-from aegis_cluster.cdc.values import decode_row, encode_row, with_exact_json
+from aegis_cluster.cdc.values import decode_row, encode_row
 from aegis_cluster.client.message import from_ms
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.wire.payload import PAYLOAD_HEADER
@@ -289,14 +289,9 @@ def change_from(message: ReceivedMessage, *, json_as_text: bool = False) -> Chan
         ) from error
 
 
-def rows_in(
-    envelope: Mapping[str, Any], *, json_as_text: bool = False, is_exact: bool = False
-) -> dict[str, Any]:
-    """Return the rows `before` and `after` of an envelope, with their original values. is_exact:
-    numbers in JSON documents that a float would round are decimals."""
+def rows_in(envelope: Mapping[str, Any], *, json_as_text: bool = False) -> dict[str, Any]:
+    """Return the rows `before` and `after` of an envelope, with their original values."""
     types = envelope.get("types") or {}
-    if is_exact and types:
-        types = {half: with_exact_json(tags) for half, tags in types.items()}
     return {
         half: None
         if envelope[half] is None

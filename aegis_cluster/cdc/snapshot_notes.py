@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -20,6 +20,7 @@ from aegis_cluster.cdc import names
 from aegis_cluster.cdc.control_topic import POLL_S, newest, store
 from aegis_cluster.cdc.verify.checkpoints import feed_ends
 from aegis_cluster.errors import AegisError, SourceError
+from aegis_cluster.schemas.feed_notes import NOTES, Note
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -29,25 +30,6 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.schemas.catalog import CatalogTable
     from aegis_cluster.wire.descriptions import TopicInfo
-
-NOTES: Final = "snapshots"
-"""The kind of these messages in the control topic."""
-
-
-class Note(msgspec.Struct, frozen=True):
-    """The last requested snapshot of a table. feed: the identity of the feed's topic. begin, end:
-    an offset for each partition; no `end` while it is under way. error: why there is none."""
-
-    id: str
-    feed: str
-    table: str
-    begin: list[int]
-    end: list[int] | None = None
-    error: str = ""
-
-    def begins_at(self, partition: int) -> int:
-        """Return the offset at which a partition's rows begin; -1 if they do not."""
-        return -1 if self.error or partition >= len(self.begin) else self.begin[partition]
 
 
 class Wish(NamedTuple):

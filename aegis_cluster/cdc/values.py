@@ -85,12 +85,11 @@ def decode_row(
     row: Mapping[str, Any], types: Mapping[str, str], *, json_as_text: bool = False
 ) -> dict[str, Any]:
     """Return the original row. json_as_text: as in `decode_value`. Raises `CorruptRecord`."""
-    if not types:
-        return dict(row)
-    return {
-        name: decode_value(value, types.get(name), json_as_text=json_as_text)
-        for name, value in row.items()
-    }
+    decoded = dict(row)
+    for name, tag in types.items():
+        if name in decoded:
+            decoded[name] = decode_value(decoded[name], tag, json_as_text=json_as_text)
+    return decoded
 
 
 def _encode_text(value: str) -> tuple[str, str | None]:

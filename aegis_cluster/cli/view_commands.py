@@ -1,17 +1,20 @@
-"""`aegis view run`: keep the materialized views of a file up to date."""
+"""`aegis view run | status | wait`: the commands for materialized views."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.cli.connection import as_seconds
+from aegis_cluster.cli.connection import Output, as_seconds, on_cluster
+from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 
 if TYPE_CHECKING:
+    from aegis_cluster import StreamingEngine
     from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.stream import Freshness
 
 
 @click.group()
@@ -47,8 +50,21 @@ def view() -> None:
     metavar="DURATION",
     help="How often now() and current_date move on, for the views that use them.",
 )
+@click.option(
+    "--memory",
+    metavar="SIZE",
+    help="What DuckDB may use for all views together, such as 200MiB. The rest is kept in files.",
+)
 @long_running
-def run(*, file: Path, source: str, into: str, name: str | None, refresh: Seconds | None) -> Launch:
+def run(
+    *,
+    file: Path,
+    source: str,
+    into: str,
+    name: str | None,
+    refresh: Seconds | None,
+    memory: str | None,
+) -> Launch:
     """Capture the tables of some views, and keep their results in a database.
 
     FILE has CREATE MATERIALIZED VIEW statements. It runs until Ctrl-C or SIGTERM. After an edit,
@@ -60,4 +76,72 @@ def run(*, file: Path, source: str, into: str, name: str | None, refresh: Second
     """
     from aegis_cluster.cli.programs.views import ViewsProgram
 
-    return Launch(ViewsProgram(file, source, into, name or file.stem, refresh))
+    return Launch(
+        ViewsProgram(file, source, into, name or file.stem, refresh=refresh, memory=memory)
+    )
+
+
+@view.command()
+@click.argument("names", nargs=-1, metavar="[VIEW]...")
+@on_cluster()
+async def status(engine: StreamingEngine, names: tuple[str, ...]) -> Output:
+    """Show the source commit and the lag of some views, or of all.
+
+    VIEW is a name, or APPLICATION.NAME.
+
+    \b
+    Example:
+      aegis view status revenue
+    """
+    from aegis_cluster.stream import MaterializedView
+    from aegis_cluster.wire.view_topics import view_in
+
+    found = filter(None, map(view_in, await engine.list_topics()))
+    chosen = names or sorted(map(".".join, found))
+    views = [_as_json(name, await MaterializedView(engine, name).freshness()) for name in chosen]
+    header = "view", "lag", "records behind", "source commit"
+    return views, (lambda: show(header, map(_as_row, views))) if views else "There is no view."
+
+
+def _as_json(name: str, freshness: Freshness) -> dict[str, Any]:
+    commits = {
+        feed: {
+            "lsn": commit.position.lsn,
+            "sequence": commit.position.sequence,
+            "transaction_id": commit.transaction_id,
+            "timestamp": commit.timestamp.isoformat(),
+        }
+        for feed, commit in freshness.commits.items()
+    }
+    return {
+        "view": name,
+        "is_loaded": freshness.is_loaded,
+        "lag_seconds": freshness.lag,
+        "lag_records": freshness.lag_records,
+        "commits": commits,
+    }
+
+
+def _as_row(view: dict[str, Any]) -> tuple[str, ...]:
+    commits = [
+        f"{it['lsn']} of {feed}, at {it['timestamp']}" for feed, it in view["commits"].items()
+    ]
+    shown = "; ".join(commits) if view["is_loaded"] else "none: it is loading"
+    return view["view"], f"{view['lag_seconds']:.1f} s", f"{view['lag_records']:,}", shown
+
+
+@view.command()
+@click.argument("name", metavar="VIEW")
+@on_cluster()
+async def wait(engine: StreamingEngine, name: str) -> Output:
+    """Wait until VIEW and its table include all that is committed now, for at most --timeout.
+
+    \b
+    Example:
+      aegis view wait revenue --timeout 1m
+    """
+    from aegis_cluster.stream import MaterializedView
+
+    awaited = MaterializedView(engine, name)
+    await awaited.wait()
+    return _as_json(name, await awaited.freshness()), f"{name} is up to date."

@@ -4,5 +4,5 @@
 `shapes` and `scalars` say which columns that makes, and `fields` fills them, unless the quick
 `parser` can. A `table` joins these. `statement` finds what a query names, `bounds` the offsets that
 its conditions leave, and `sql` runs it. All that blocks, so `calls` gives it a thread, and `source`
-its batches.
+its batches. `derived` adds the tables that are no topics: `view_rows` and `current_rows`.
 """

@@ -42,7 +42,7 @@ async def answer(
         raise Misuse("The query is not text that UTF-8 can encode.")
     if not isinstance(parameters, list | tuple | dict | None):
         raise Misuse(f"parameters is {parameters!r:.60}; give a list, or a dict of names.")
-    _check_types(types)
+    check_types(types)
     require("duckdb")
     source = Source(session, timeout, on_progress)
 
@@ -71,7 +71,7 @@ async def table_of(
         columns = list(dict.fromkeys(arguments.instance(n, str, "A column", hint) for n in names))
     if first == Offset.LATEST:
         raise Misuse('A table has no messages after "latest"; give an earlier start.')
-    _check_types(types)
+    check_types(types)
     require()
     source = Source(session, timeout, on_progress)
 
@@ -93,7 +93,7 @@ def with_remarks(table: Any, remarks: list[str]) -> Any:
     return table.replace_schema_metadata({"remarks": json.dumps(remarks)}) if remarks else table
 
 
-def _check_types(types: object) -> None:
+def check_types(types: object) -> None:
     if types is not None and not (
         isinstance(types, Mapping)
         and all(isinstance(each, str) for each in (*types, *types.values()))

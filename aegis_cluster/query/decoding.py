@@ -51,7 +51,7 @@ class Decoding:
             losses.undecoded("The data of an event is encrypted.")
         declared = [declared_types([(TYPES_HEADER, header)]) for header in rows.types]
         if self._is_feed:
-            declared += _of_changes(values.array())
+            declared += of_changes(values.array())
         has_lone = str in map(type, declared)
         if not has_lone and values.sizes.min() > 0 and values.data[values.starts].all():
             return values, declared
@@ -105,7 +105,8 @@ class Decoding:
             return json.dumps(jsonable(data))
 
 
-def _of_changes(envelopes: Any) -> Iterator[Declared]:
+def of_changes(envelopes: Any) -> Iterator[Declared]:
+    """Yield the types of the rows in an Arrow array of a feed's envelopes."""
     halves = pc.split_pattern(envelopes, _OPERATION, max_splits=1)
     ends = halves.values.take(pc.subtract(halves.offsets[1:], 1))
     kinds = pc.binary_replace_slice(ends, 0, _OPERATION_BYTES, b"").dictionary_encode().indices

@@ -102,6 +102,11 @@ def _typed(array: Any, shape: Shape) -> Any:
     return exact_as_floats(array) if shape in (int, float) else array
 
 
+def in_turn(work: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[T, R]]:
+    """As `in_threads`, in this thread."""
+    return ((item, work(item)) for item in items)
+
+
 def in_threads(work: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[T, R]]:
     """Yield each item with its result, in order. Only a few are taken in advance."""
     pool = ThreadPoolExecutor(_THREADS, "aegis-sql")

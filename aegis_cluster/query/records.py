@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.fetcher import Stored
     from aegis_cluster.client.read.scan import Ranges
     from aegis_cluster.query.bounds import Bounds
-    from aegis_cluster.query.source import Topics
+    from aegis_cluster.query.source import OfTopics
     from aegis_cluster.wire.layout import BatchHeader
 
 
@@ -34,7 +34,7 @@ class Part(NamedTuple):
 
 
 class Records:
-    def __init__(self, source: Topics, topic: str) -> None:
+    def __init__(self, source: OfTopics, topic: str) -> None:
         self._source = source
         self.info = source.topic(topic)
         self.registry = source.registry

@@ -15,6 +15,7 @@ from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import MIB
 from aegis_cluster.schemas.feed_catalog import CatalogReader
+from aegis_cluster.schemas.feed_notes import FeedNotes, feed_notes
 from aegis_cluster.schemas.payloads import Payloads
 from aegis_cluster.security.acl.model import Operation
 
@@ -43,13 +44,8 @@ async def next_stored(
     return await fetcher.next_stored(deadline)
 
 
-class Topics(Protocol):
-    """What a query reads from. Each call may block."""
-
-    interrupt: Callable[[], None]
-    """The query sets it to a function that ends its work, from another thread."""
-
-    def names(self) -> list[str]: ...
+class OfTopics(Protocol):
+    """Where the records of a topic come from. Each call may block."""
 
     def topic(self, name: str) -> TopicInfo: ...
 
@@ -64,6 +60,17 @@ class Topics(Protocol):
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
     ) -> Iterator[Piece[Stored]]:
         """Yield the batches of these ranges. is_counted: it is part of the progress."""
+
+
+class Topics(OfTopics, Protocol):
+    """What a query reads from."""
+
+    interrupt: Callable[[], None]
+    """The query sets it to a function that ends its work, from another thread."""
+
+    def names(self) -> list[str]: ...
+
+    def feed_notes(self, feed: str) -> FeedNotes: ...
 
 
 class Source:
@@ -138,6 +145,9 @@ class Source:
     def catalog(self, feed: str) -> Catalog | None:
         found = self._call(lambda: CatalogReader(self._cluster, feed).read(self._deadline()))
         return None if found is None else found.catalog
+
+    def feed_notes(self, feed: str) -> FeedNotes:
+        return self._call(lambda: feed_notes(self._cluster, feed, self._deadline()))
 
     def registry(self, *, is_needed: bool = True) -> Payloads:
         if not is_needed:

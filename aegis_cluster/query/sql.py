@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.dataset as ds
 
 from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse, QueryFailed, TopicNotFound
-from aegis_cluster.query import captured
+from aegis_cluster.query import captured, derived
 from aegis_cluster.query.bounds import bounds_of, named_in
 from aegis_cluster.query.records import Records
 from aegis_cluster.query.statement import TOPICS, parsed
@@ -267,6 +267,11 @@ def _result(
         ordered=statement.ordered,
     )
     of_feeds, remarks = statement.of_feeds, list[str]()
+    unknown = [name for name, why in others.items() if isinstance(why, TopicNotFound)]
+    if of_derived := derived.register(connection, source, unknown, wanted):
+        text = derived.with_whole_names(connection, statement.text, of_derived)
+        statement = statement._replace(text=text)
+        remarks += [remark for each in of_derived.values() for remark in each]
     for name, records in topics.items():
         captured.check_tables(records, of_feeds[name])
         if records.catalog is not None:

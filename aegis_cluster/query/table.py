@@ -27,7 +27,7 @@ from aegis_cluster.query.decoding import Decoding
 from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.names import PREFIX, columns_of, for_sql, stem_of
 from aegis_cluster.query.ordering import OrderedTexts
-from aegis_cluster.query.parser import in_threads
+from aegis_cluster.query.parser import in_threads, in_turn
 from aegis_cluster.query.records import Records
 from aegis_cluster.query.remarks import Losses
 from aegis_cluster.query.scalars import Scalar
@@ -258,19 +258,13 @@ class TopicTable:
         self.scans.append(bounds)
         self._passes.append(losses)
         try:
-            fields = {c: name for c, name in self._columns().items() if c in schema.names}
+            fields = self._fields_in(schema)
             if unnamed := [column for column in fields if not self.may_read(column)]:
                 raise Misuse(f"The query has to name the column {unnamed[0]}, or to have a *.")
             ranges = self._records.within(bounds)
             parts = self._records.parts(ranges, bounds, with_more="headers" in schema.names)
             for part, arrays in self._checked(parts, fields.values(), losses):
-                columns = [
-                    arrays[fields[c.name]].view(c.type)
-                    if c.name in fields
-                    else self._column(c, part, losses)
-                    for c in schema
-                ]
-                batch = pa.RecordBatch.from_arrays(columns, schema=schema)
+                batch = self._batch(schema, fields, part, arrays, losses)
                 self._ordered.watch(batch)
                 yield batch
         except Mismatch:
@@ -282,8 +276,37 @@ class TopicTable:
         if ranges == self.ranges and bounds.first_ms is bounds.end_ms is None:
             self._confirmed = version
 
+    def learn_from(self, part: Part) -> None:
+        """Widen the columns for records that the caller has read."""
+        for _ in self._checked([part], None, Losses(), in_turn):
+            pass
+
+    def converted(self, part: Part, schema: Any, losses: Losses) -> Any:
+        """Return these columns of records that the caller has read. Raises `Mismatch`."""
+        fields = self._fields_in(schema)
+        ((_, arrays),) = self._checked([part], fields.values(), losses, in_turn)
+        return self._batch(schema, fields, part, arrays, losses)
+
+    def _fields_in(self, schema: Any) -> dict[str, str]:
+        return {column: name for column, name in self._columns().items() if column in schema.names}
+
+    def _batch(
+        self, schema: Any, fields: dict[str, str], part: Part, arrays: Any, losses: Losses
+    ) -> Any:
+        columns = [
+            arrays[fields[c.name]].view(c.type)
+            if c.name in fields
+            else self._column(c, part, losses)
+            for c in schema
+        ]
+        return pa.RecordBatch.from_arrays(columns, schema=schema)
+
     def _checked(
-        self, parts: Iterable[Part], names: Collection[str] | None, losses: Losses
+        self,
+        parts: Iterable[Part],
+        names: Collection[str] | None,
+        losses: Losses,
+        run: Callable[..., Iterator[Any]] = in_threads,
     ) -> Iterator[tuple[Part, dict[str, Any]]]:
         """Each part, with the arrays of these fields. names: None: only learn, and go on if the
         columns change."""
@@ -292,7 +315,7 @@ class TopicTable:
             return
         fields, version = self._fields, self._assumed
         jobs = ((fields.parser, *self._decoding.json(part, losses), part) for part in parts)
-        for job, parsed in in_threads(lambda job: job[0].columns(job[1]), jobs):
+        for job, parsed in run(lambda job: job[0].columns(job[1]), jobs):
             parser, values, declared, part = job
             with self._lock:
                 fields.declare(declared)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 Tree = dict[str, Any]
@@ -19,6 +19,12 @@ def tree_of(connection: Any, text: str) -> Tree:
     ((data,),) = connection.execute("SELECT json_serialize_sql(?)", [text]).fetchall()
     tree: Tree = json.loads(data)
     return tree
+
+
+def sql_of(connection: Any, query: Tree) -> str:
+    data = json.dumps({"error": False, "statements": [{"node": query, "named_param_map": []}]})
+    ((text,),) = connection.execute("SELECT json_deserialize_sql(?)", [data]).fetchall()
+    return str(text)
 
 
 def nodes_in(tree: Any) -> Iterator[Tree]:
@@ -51,6 +57,23 @@ def tables_in(tree: Any) -> Iterator[Tree]:
             is_table = node.get("type") == "BASE_TABLE"
             if is_table and (node["schema_name"] or node["table_name"].lower() not in own):
                 yield node
+
+
+def rename_table(node: Tree, path: Sequence[str]) -> None:
+    """Let a table stand for another one, in place. Its columns keep their prefix."""
+    node["alias"] = node["alias"] or node["table_name"]
+    node["qualified_name"] = {"path": [*path]}
+    node["catalog_name"], node["schema_name"], node["table_name"] = ["", "", *path][-3:]
+
+
+def point_at(query: Tree, table: Tree, path: Sequence[str]) -> None:
+    """As `rename_table`, and turn `shop.orders.id` into `orders.id` throughout the query."""
+    old = [part.lower() for part in table["qualified_name"]["path"]]
+    for node in nodes_in(query):
+        names = node.get("column_names", ())
+        if len(names) > len(old) and [it.lower() for it in names[: len(old)]] == old:
+            node["column_names"] = names[len(old) - 1 :]
+    rename_table(table, path)
 
 
 def sentence_of(error: Exception) -> str:

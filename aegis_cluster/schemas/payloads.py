@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -74,6 +74,11 @@ class Payloads(Decoder):
                 value = exact_json.read(payload) if isinstance(payload, bytes) else payload
                 return declared.typed(value, types)
         return payload
+
+    async def load_for(self, values: Iterable[object]) -> None:
+        """Read the registry if these stored keys or values may name newer schemas."""
+        if any([*map(self._lacks, values)]):
+            await self.load()
 
     def _lacks(self, value: object) -> bool:
         """Whether the value may name a schema that is newer than our copy of the registry."""

@@ -30,6 +30,7 @@ from aegis_cluster.stream.runtime.notices import Totals
 from aegis_cluster.stream.settings import ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink
 from aegis_cluster.stream.topology import Topology
+from aegis_cluster.stream.views.freshness import Freshness, MaterializedView, SourceCommit
 from aegis_cluster.stream.windows import Hopping, Session, Sliding, Tumbling, Window
 
 __all__ = [
@@ -38,8 +39,10 @@ __all__ = [
     "Avg",
     "Count",
     "DatabaseSink",
+    "Freshness",
     "GroupedTable",
     "Hopping",
+    "MaterializedView",
     "Max",
     "Min",
     "Plan",
@@ -50,6 +53,7 @@ __all__ = [
     "Reset",
     "Session",
     "Sliding",
+    "SourceCommit",
     "State",
     "StepPlan",
     "Stream",

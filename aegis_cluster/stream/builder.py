@@ -36,6 +36,14 @@ class TopologyBuilder:
         self.nodes.append(Node(number, chosen, what, inputs, is_named=bool(name)))
         return Port(number)
 
+    def table(self, made: Any, reader: spec.SpecialTopic, name: str) -> Port:
+        """Add a step that stores the rows of a source, unless it is there already."""
+        for node in self.nodes:
+            if (node.name, node.spec) == (name, made):
+                return Port(node.number)
+        source = self.add("source", spec.Source((reader.topic,), reader=reader), (), None)
+        return self.add("table", made, (source,), name)
+
     def accept_deletions(self, port: Port) -> None:
         """Let None fit the type of a source that is read as a table."""
         node = self.nodes[port.node]
@@ -56,6 +64,11 @@ class TopologyBuilder:
                         f" ({node.spec.timestamp!r:.80}). Use the same one for both.",
                         key="timestamp",
                     )
+
+
+def escaped(name: str) -> str:
+    """Return a name with only those characters that steps may have."""
+    return "".join(it if it in _NAME_CHARS else f"-{ord(it):x}" for it in name)
 
 
 def check_name(key: str, name: Any) -> None:

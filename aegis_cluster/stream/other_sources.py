@@ -7,20 +7,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.query.events import events_in
+from aegis_cluster.stream.envelopes import Changes, Envelope
 from aegis_cluster.stream.tables.declared import TextTypes, text_types, with_types
 from aegis_cluster.stream.topology import Read, SpecialTopic
+from aegis_cluster.wire.event_frames import ID_HEADER
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.event import EventStore
     from aegis_cluster.schemas.catalog import Catalog
+    from aegis_cluster.wire.records import RecordColumns
 
 _OPERATIONS: Final = {"c": "insert", "r": "insert", "u": "update", "d": "delete", "t": "truncate"}
+_NO_TYPES: Final[dict[str, dict[str, str]]] = {}
 
 
 def changes(feed: str, *tables: str) -> SpecialTopic:
@@ -66,8 +71,9 @@ def feed_source(
     """Return a source of changes. is_table: for a live table, which needs full names. types: by
     the full names of tables."""
     from aegis_cluster.cdc import names  # imported only if used
-    from aegis_cluster.cdc.envelope import SNAPSHOT_OP, rows_in
+    from aegis_cluster.cdc.envelope import SNAPSHOT_OP
     from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.values import decode_row, with_exact_json
 
     @lru_cache(4096)
     def name_if_wanted(schema: str, table: str, connector: str) -> str | None:
@@ -76,31 +82,47 @@ def feed_source(
             return None
         return source.full_name if is_table else table
 
+    def row_of(row: dict[str, Any] | None, tags: Mapping[str, str] | None) -> Any:
+        return row and decode_row(row, with_exact_json(tags) if tags else {})
+
+    def change_of(envelope: Envelope, table: str, schema: str) -> dict[str, Any]:
+        tags = envelope.types or _NO_TYPES
+        after = row_of(envelope.after, tags.get("after"))
+        is_needed = after is None or not is_table  # a live table has the old row
+        before = row_of(envelope.before, tags.get("before")) if is_needed else None
+        if own := types and types.get(f"{schema}.{table}" if schema else table):
+            before = before and with_types(before, own)
+            after = after and with_types(after, own)
+        return {
+            "table": table,
+            "op": _OPERATIONS[envelope.op],
+            "before": before,
+            "after": after,
+            "schema": schema,
+            "is_snapshot": envelope.op == SNAPSHOT_OP,
+        }
+
     def read(batch: MessageBatch) -> Iterator[Read]:
-        for offset, key, value in zip(batch.offsets, batch.keys, batch.values, strict=True):
-            if value is None:
+        values = Changes.of(batch).values
+        for offset, key, value in zip(batch.offsets, batch.keys, values, strict=True):
+            if type(value) is not Envelope:
+                if value is not None:
+                    raise _no_change(batch.topic, offset, value)
                 continue
-            try:
-                source, op = value["source"], value["op"]
-                schema = source.get("schema") or ""
-                if (
-                    table := name_if_wanted(schema, source["table"], source["connector"])
-                ) is not None:
-                    change = {
-                        "table": table,
-                        "op": _OPERATIONS[op],
-                        **rows_in(value, is_exact=True),
-                    }
-                    if own := types and types.get(f"{schema}.{table}" if schema else table):
-                        for half in ("before", "after"):
-                            change[half] = change[half] and with_types(change[half], own)
-                    change.update(schema=schema, is_snapshot=op == SNAPSHOT_OP)
-                    yield Read(offset, key, change, int(source["ts_ms"]))
-            except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as error:
-                text = f"The record at offset {offset} of {batch.topic} is not a change: {error!r}."
-                raise CorruptRecord(text, offset=offset) from error
+            source = value.source
+            schema = source.schema or ""
+            if (table := name_if_wanted(schema, source.table, source.connector)) is not None:
+                try:
+                    yield Read(offset, key, change_of(value, table, schema), int(source.ts_ms))
+                except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as error:
+                    raise _no_change(batch.topic, offset, error) from error
 
     return SpecialTopic(feed, read, tables, is_feed=True, is_table=is_table)
+
+
+def _no_change(topic: str, offset: int, reason: object) -> CorruptRecord:
+    text = f"The record at offset {offset} of {topic} is not a change: {reason!r}."
+    return CorruptRecord(text, offset=offset)
 
 
 def events(pattern: str = "*", *, store: EventStore | None = None) -> SpecialTopic:
@@ -133,3 +155,39 @@ def events(pattern: str = "*", *, store: EventStore | None = None) -> SpecialTop
             yield Read(event.offset, event.aggregate_id, value, to_ms(event.timestamp))
 
     return SpecialTopic(TOPIC if store is None else store.topic, read, (pattern,))
+
+
+class StoredMessage(NamedTuple):
+    """A message for the views that read its topic. It is stored as a list, and not decoded.
+
+    event: the columns that it has as an event of a store.
+    """
+
+    partition: int
+    offset: int
+    time_ms: int
+    key: bytes | None
+    value: bytes | None
+    headers: list[list[Any]]
+    event: dict[str, Any]
+
+
+def messages(topic: str) -> SpecialTopic:
+    """Return a source of `StoredMessage`s, each with a key of its own."""
+
+    def read(batch: MessageBatch) -> Iterator[Read]:
+        for row in stored_messages(batch.partition, batch.columns):
+            partition, offset, time_ms, *_ = row
+            yield Read(offset, f"{partition}/{offset}", row, time_ms)
+
+    return SpecialTopic(topic, read, is_table=True)
+
+
+def stored_messages(partition: int, batch: RecordColumns) -> Iterator[list[Any]]:
+    """Yield the records of a batch, except those that an event store keeps for itself."""
+    batch = batch.after(0)  # a copy, since `events_in` changes it
+    is_of_store = bool(batch.annotation) and any(ID_HEADER in dict(it) for it in batch.headers)
+    found = events_in(batch) if is_of_store else [{}] * len(batch)
+    for (offset, time_ms, key, value, headers), event in zip(batch.records(), found, strict=True):
+        if event is not None:
+            yield [partition, offset, time_ms, key, value, [*map(list, headers)], event]

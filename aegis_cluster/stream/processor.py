@@ -6,7 +6,6 @@ refused at once.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -18,16 +17,16 @@ from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.service import Part, Service
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX
-from aegis_cluster.query.calls import require
+from aegis_cluster.query.calls import check_types, require
 from aegis_cluster.stream import describe
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of
-from aegis_cluster.stream.builder import TopologyBuilder, check_name
+from aegis_cluster.stream.builder import TopologyBuilder, check_name, escaped
 from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.deployments.deploy import planned
 from aegis_cluster.stream.deployments.deployment import has_message_keys
 from aegis_cluster.stream.event_time import time_reader
-from aegis_cluster.stream.other_sources import changes, feed_source
+from aegis_cluster.stream.other_sources import changes, feed_source, messages
 from aegis_cluster.stream.running import ProcessorService, start
 from aegis_cluster.stream.runtime.columns import Columns, check_form
 from aegis_cluster.stream.runtime.pool import check_pooled
@@ -163,16 +162,16 @@ class StreamProcessor(Part):
         if others or {*table} & {*"*?"} or not (table and feed and isinstance(feed, str)):
             raise refusal("table", [feed, *source.parts], 'one table: changes("shop", "orders")')
         made = specs.CapturedTable(detail=table, feed=feed, table=table, missing_ok=missing_ok)
-        escaped = re.sub(r"[^A-Za-z0-9._-]", lambda odd: f"-{ord(odd[0]):x}", f"{feed}.{table}")
-        name = name or escaped
-        for node in self.builder.nodes:
-            if (node.name, node.spec) == (name, made):
-                return _LiveTable(self, Port(node.number))
-        reader = spec.Source((feed,), reader=feed_source(feed, (table,), is_table=True))
+        reader = feed_source(feed, (table,), is_table=True)
         return _LiveTable(
-            self,
-            self.builder.add("table", made, (self.builder.add("source", reader, (), None),), name),
+            self, self.builder.table(made, reader, name or escaped(f"{feed}.{table}"))
         )
+
+    def _view_source(self, source: specs.ViewSource) -> _LiveTable:
+        if source.table:
+            return _live(self._captured(changes(*source), None, missing_ok=False))
+        name = escaped(f"{source.topic}.messages")
+        return _LiveTable(self, self.builder.table(spec.TableOf(), messages(source.topic), name))
 
     def sql(
         self,
@@ -182,19 +181,19 @@ class StreamProcessor(Part):
         feed: str | None = None,
         key: str | Sequence[str] | None = None,
         refresh: Seconds | None = None,
+        types: Mapping[str, str] | None = None,
     ) -> Table:
         """Return a table that stays equal to the result of a query, in DuckDB's SQL. Its rows are
         dicts. It needs the extra `sql`.
 
-        query: a `SELECT` over the captured tables of one feed, such as `shop.orders`, and over the
-        views that this processor has got before, by their names.
-
-        feed: that of the tables which the query names without one.
-
+        query: a `SELECT` over captured tables such as `shop.orders`, over topics and event stores,
+            and over the views that this processor has got before, by their names.
+        name: that of the view, by which `engine.sql` reads it too.
+        feed: that of the tables which the query names without one. It then reads no topics.
         key: the columns that tell its rows apart. By default those of `GROUP BY` or `DISTINCT ON`,
-        if it selects them all. Otherwise, or with `()`, rows get a key of their own, `_row`.
-
+            if it selects them all. Otherwise, or with `()`, rows get a key of their own, `_row`.
         refresh: how often `now()` and `current_date` move on. A query that uses them needs it.
+        types: those of the fields of topics, as in `engine.sql`.
 
         Raises `ConfigError`. Columns are checked by `start`.
         """
@@ -205,13 +204,15 @@ class StreamProcessor(Part):
             check_name("feed", feed)
         names = None if key is None else keys.columns_in("key", key)
         refresh_ms = None if refresh is None else span_ms(refresh, "refresh")
+        check_types(types)
         require("duckdb")
         from aegis_cluster.stream.views.statements import view_of
 
         earlier = {it.name: it.spec for it in self.builder.nodes if isinstance(it.spec, specs.View)}
-        view = view_of(name, query, earlier, feed, names, refresh_ms)
-        sources = (changes(view.feed, table) for table in view.tables)
-        tables = [_live(self._captured(source, None, missing_ok=False)) for source in sources]
+        view = view_of(
+            name, query, earlier, feed=feed, key=names, refresh_ms=refresh_ms, types=types or {}
+        )
+        tables = [*map(self._view_source, view.sources)]
         view = replace(view, inputs=tuple(table.input for table in tables))
         port = self.builder.add("view", view, tuple(table.port for table in tables), name)
         return _LiveTable(self, port, view.key or (specs.ROW,))

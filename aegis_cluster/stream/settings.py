@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from aegis_cluster.basics.arguments import WHOLE_MAX
-from aegis_cluster.basics.options import Kind, Options, integer, one_of, option, refusal
+from aegis_cluster.basics.options import ANY_SIZE, Kind, Options, integer, one_of, option, refusal
 from aegis_cluster.basics.options import given as options_of
 from aegis_cluster.basics.quantities import SECONDS_ALLOWED, duration_ms
 from aegis_cluster.errors import ConfigError, Misuse
@@ -57,6 +57,7 @@ class ProcessorOptions(TypedDict, total=False):
     revision: int
     drop: str | Sequence[str]
     partial: str | Sequence[str]
+    view_memory: int | str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +82,9 @@ class ProcessorSettings(Options):
     ones are rejected. drop: steps that were removed, and whose state may be deleted. partial: steps
     that may lack earlier records, if their state cannot be filled with all of them.
 
+    view_memory: the memory that DuckDB may use for all views of a worker, such as `"200MiB"`. The
+    rest of their tables is in files. None: most of the machine's for each.
+
     Durations are given as `Seconds`, and kept as a `timedelta`.
     """
 
@@ -94,6 +98,7 @@ class ProcessorSettings(Options):
     revision: int = option(integer(0, WHOLE_MAX), 0)
     drop: tuple[str, ...] = option(STEPS, ())
     partial: tuple[str, ...] = option(STEPS, ())
+    view_memory: int | str | None = option(ANY_SIZE)
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)

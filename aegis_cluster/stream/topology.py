@@ -14,13 +14,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.names import made
 from aegis_cluster.limits import STREAM_REPARTITIONS_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.event_time import PROCESSING_TIME
-from aegis_cluster.stream.tables.specs import Route, TableOutput, TableSpec, is_derived, is_live
+from aegis_cluster.stream.tables.specs import (
+    Route,
+    TableOutput,
+    TableSpec,
+    View,
+    is_derived,
+    is_live,
+)
+from aegis_cluster.wire.view_topics import view_topic
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.database import DatabaseSink
@@ -28,6 +36,11 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.sinks.table_sink import TableSink
     from aegis_cluster.stream.windows import WindowKind
     from aegis_cluster.wire.models.reading import Model
+
+
+BY_KEYS: Final = "keys"
+SINGLE: Final = "whole"
+"""The beginnings of the names of repartitions; see `Repartition.is_single`."""
 
 
 class Port(NamedTuple):
@@ -51,7 +64,7 @@ class Read(NamedTuple):
 class SpecialTopic:
     """A topic whose records need conversion: a feed of changes, or a store of events. read:
     converts a `MessageBatch` to records, in order, and may leave some out. parts: patterns of
-    the tables or streams that it keeps. is_table: a live table reads this feed."""
+    the tables or streams that it keeps. is_table: a live table reads it."""
 
     topic: str
     read: Callable[[Any], Iterable[Read]]
@@ -158,7 +171,11 @@ class Repartition:
     partition.
 
     Each input has its own output with its records.
+
+    is_single: the topic has one partition, since a view needs all records in one task.
     """
+
+    is_single: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,6 +377,11 @@ class Topology:
         """All nodes that steps of live tables feed."""
         return {node.number for node in self.behind(it for it in self.nodes if is_live(it.spec))}
 
+    def is_read_as_changes(self, topic: str) -> bool:
+        """Whether all sources of a topic take it for a feed."""
+        readers = (getattr(root.spec, "reader", None) for root in self.roots(topic))
+        return all(reader is not None and reader.is_feed for reader in readers)
+
     def has_tables(self, topic: str) -> bool:
         """Whether a topic's tasks take part in a rebuild of live tables."""
         return any(root.number in self.before_tables for root in self.roots(topic))
@@ -399,7 +421,8 @@ class Topology:
     @property
     def possible_repartitions(self) -> dict[str, str]:
         """The names that repartition nodes can have, by their topics, in order."""
-        names = (f"keys-{number}" for number in range(1, STREAM_REPARTITIONS_MAX + 1))
+        numbers = range(1, STREAM_REPARTITIONS_MAX + 1)
+        names = (f"{kind}-{number}" for kind in (BY_KEYS, SINGLE) for number in numbers)
         return {self._own(f".{name}", ".repartition"): name for name in names}
 
     def changelog_topic(self, topic: str) -> str:
@@ -409,6 +432,19 @@ class Topology:
         # and application "a.b" with topic "c" would share a changelog.
         dots = self.application_id.count(".")
         return self._own(f".{own}", f".changelog{f'-{dots}' if dots else ''}")
+
+    @cached_property
+    def views(self) -> list[Node]:
+        return [node for node in self.nodes if isinstance(node.spec, View)]
+
+    def view_topic(self, node: Node) -> str:
+        """Return the name of the topic with a view's rows."""
+        return view_topic(self.application_id, node.name)
+
+    @property
+    def shown_topic(self) -> str:
+        """The name of the topic that says how far the views have come."""
+        return self._own("", ".shown")
 
     @property
     def has_pool(self) -> bool:

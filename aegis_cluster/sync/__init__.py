@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.leases import Lease as Lease
     from aegis_cluster.sync.messages import Receipt as Receipt
     from aegis_cluster.sync.messages import ReceivedMessage as ReceivedMessage
+    from aegis_cluster.sync.processors import MaterializedView as MaterializedView
     from aegis_cluster.sync.processors import Running as Running
     from aegis_cluster.sync.processors import StreamProcessor as StreamProcessor
     from aegis_cluster.sync.producers import Pending as Pending
@@ -64,7 +65,7 @@ __all__, _find = lazy_imports(
         "producers": "Pending Producer Transaction",
         "queues": "LeasedMessage PersistentSubscription",
         "subscribers": "ConsumerGroup Subscriber",
-        "processors": "Running StreamProcessor",
+        "processors": "MaterializedView Running StreamProcessor",
         "tasks": "Task",
         "scheduler": "Scheduler",
     },

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Self
 
 from aegis_cluster import stream
@@ -60,6 +61,11 @@ class Running(Blocking[running.Running]):
         """See `aegis_cluster.stream.running.Running.restoring`."""
         return self._inner.restoring
 
+    @property
+    def rebuilding(self) -> Mapping[str, int]:
+        """See `aegis_cluster.stream.running.Running.rebuilding`."""
+        return self._inner.rebuilding
+
     def __enter__(self) -> Self:
         return self
 
@@ -102,3 +108,17 @@ class StreamProcessor(stream.StreamProcessor):
         chosen = self._blocking_engine if engine is None else engine
         portal, inner = (NO_PORTAL, None) if chosen is None else parts(chosen)
         return portal.run(super().plan(inner))
+
+
+class MaterializedView(Blocking[stream.MaterializedView]):
+    """See `aegis_cluster.stream.MaterializedView`; uses an engine of `aegis_cluster.sync`."""
+
+    freshness = blocking(stream.MaterializedView.freshness)
+    wait = blocking(stream.MaterializedView.wait)
+
+    def __init__(self, engine: StreamingEngine, name: str) -> None:
+        """See `aegis_cluster.stream.MaterializedView`."""
+        portal, inner = parts(engine)
+        super().__init__(portal, stream.MaterializedView(inner, name))
+        self._again = partial(MaterializedView, engine, name)
+        self.name = name

@@ -8,7 +8,7 @@ JSON's types comes back with the base type, as it does from a topic.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
@@ -75,6 +75,10 @@ ZONES: Final = ContextVar("zones of times", default=Zones())  # noqa: B039 - it 
 _pack_plain: Final = msgpack.Packer(strict_types=True).pack
 
 
+_unchecked: Final = partial(tuple.__new__, msgpack.ExtType)
+"""The checks of its constructor take longer than the rest of packing a decimal."""
+
+
 def pack(value: Any) -> bytes:
     """Encode a value. Raises `UnsupportedPayload` if it would not come back equal."""
     return _packed(value, _in_state)
@@ -99,6 +103,16 @@ def has_new_types(value: Any) -> bool:
 def pack_record(value: Any) -> bytes:
     """Encode a value as `pack` does, and also one with values of subclasses."""
     return _packed(value, _in_record)
+
+
+def pack_rows(rows: Iterable[Any]) -> list[bytes | None]:
+    """As `pack_record` for each of many decoded values, which have no buffers. None stays None."""
+    extension = partial(_extension, _in_record, 1)
+    pack_row = msgpack.Packer(default=extension, strict_types=True).pack
+    try:
+        return [None if row is None else pack_row(row) for row in rows]
+    except (TypeError, ValueError, AttributeError, RecursionError) as cause:
+        raise UnsupportedPayload(f"A processor cannot keep this value: {cause}") from cause
 
 
 def pack_key(key: Any) -> bytes:
@@ -210,7 +224,7 @@ def _extension(convert: Callable[[Any], Any], depth: int, value: Any) -> Any:
     """Encode a value of a type that msgpack does not have."""
     kind = type(value)
     if kind is Decimal:
-        return msgpack.ExtType(_DECIMAL, str(value).encode())
+        return _unchecked((_DECIMAL, str(value).encode()))
     if kind is int:  # of more than 64 bits
         return msgpack.ExtType(_INTEGER, str(value).encode())
     if kind is tuple:
@@ -269,6 +283,8 @@ def _time(value: datetime) -> msgpack.ExtType:
 
 
 def _value(code: int, data: bytes) -> Any:
+    if code == _DECIMAL:
+        return Decimal(data.decode())
     if code == _TUPLE:
         return tuple(unpack(data))
     if code == _TIME:
@@ -291,8 +307,6 @@ def _value(code: int, data: bytes) -> Any:
         return date.fromisoformat(data.decode())
     if code == _DURATION:
         return timedelta(microseconds=int(data))
-    if code == _DECIMAL:
-        return Decimal(data.decode())
     if code == _INTEGER:
         return int(data)
     if code in (_SET, _FROZENSET):

@@ -67,14 +67,14 @@ class Snapshot(msgspec.Struct, tag="snapshot"):
 Request = Reach | Resend | Snapshot
 
 
-async def carry_out(request: Request, connector: Connector, source: Source) -> Any:
+async def carry_out(request: Request, connector: Connector) -> Any:
     """Do what a request asks of a connector that runs. Raises `SourceError`,
     `SourceUnavailable`."""
     if isinstance(request, Reach):
         return await connector.checkpoints.reach()
     if isinstance(request, Snapshot):
-        return await source.snapshot(request.table)
-    return await resend(connector, source, *msgspec.structs.astuple(request))
+        return await connector.source.snapshot(request.table)
+    return await resend(connector, connector.source, *msgspec.structs.astuple(request))
 
 
 def digest_of(tables: Mapping[str, CDCConfig]) -> int:
@@ -102,12 +102,13 @@ async def _from_now(engine: StreamingEngine, topic: str) -> SubscribeConfig:
 
 @dataclass
 class ConnectorLink:
-    """The asking side. _connector: that of this process, or None. _digest: see `digest_of`."""
+    """The asking side. _connector: that of this process, or None. _digest: see `digest_of`; None:
+    any settings will do."""
 
     _engine: StreamingEngine
-    _source: Source
+    _feed: str
     _connector: Connector | None
-    _digest: int
+    _digest: int | None
     _wait_s: float
     _is_silent: bool = False
     """Whether no connector has replied to the current request so far."""
@@ -130,7 +131,7 @@ class ConnectorLink:
         while connector is not None and connector.state.role in ("running", "starting"):
             if connector.state.role == "running":
                 try:
-                    return await carry_out(request, connector, self._source)
+                    return await carry_out(request, connector)
                 except SourceUnavailable as error:
                     if system.monotonic() > until + self._wait_s:
                         raise Unanswered(str(error)) from error
@@ -144,9 +145,9 @@ class ConnectorLink:
         return await self._ask_elsewhere(request)
 
     async def _ask_elsewhere(self, request: Request) -> Any:
-        engine, name = self._engine, f"{self._source.name}/{uuid.uuid4().hex[:12]}"
+        engine, name = self._engine, f"{self._feed}/{uuid.uuid4().hex[:12]}"
         self._is_silent = True
-        topic = await make_topic(engine, self._source.name)
+        topic = await make_topic(engine, self._feed)
         async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
             moving = engine.cluster.delays.moving
             heard_at, repeat_at = moving(system.monotonic()), 0.0
@@ -159,7 +160,7 @@ class ConnectorLink:
                     if message.key != f"answer/{name}" or not isinstance(answer, dict):
                         continue
                     heard_at, self._is_silent = moving(system.monotonic()), False
-                    if answer.get("settings") != self._digest:
+                    if self._digest not in (None, answer.get("settings")):
                         raise ConfigError(
                             "The connector that runs has other settings for tables (columns, masks,"
                             " operations), so equal rows would differ. Verify with its settings."
@@ -222,7 +223,7 @@ class Responder:
     async def _work(self, name: str, payload: Any) -> dict[str, Any]:
         try:
             request = msgspec.convert(payload, Request)
-            answer = {"result": await carry_out(request, self._connector, self._source)}
+            answer = {"result": await carry_out(request, self._connector)}
         except Exception as error:  # noqa: BLE001 - the asker gets it, and the capture goes on
             answer = {"error": str(error)}
             if isinstance(error, SourceUnavailable) and not self._connector.checkpoints.is_sending:

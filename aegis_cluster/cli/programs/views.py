@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.failure import unlogged
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc import engine as capturing
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
-from aegis_cluster.cli.programs.connector import ShownCapture
+from aegis_cluster.cli.output.bars import Meter
+from aegis_cluster.cli.output.terminal import note
+from aegis_cluster.cli.programs.connector import LOOK_S, ShownCapture
 from aegis_cluster.cli.programs.processor import ShownProcessor
 from aegis_cluster.cli.runner.program import Program
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import ConfigError
+from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.query.calls import require
 from aegis_cluster.stream import StreamProcessor, TableSink
 from aegis_cluster.stream.runtime import membership
@@ -32,7 +38,14 @@ class ViewsProgram(Program):
     """Runs the views of a file. source, into: addresses of databases."""
 
     def __init__(
-        self, file: Path, source: str, into: str, application_id: str, refresh: Seconds | None
+        self,
+        file: Path,
+        source: str,
+        into: str,
+        application_id: str,
+        *,
+        refresh: Seconds | None,
+        memory: str | None,
     ) -> None:
         super().__init__(str(file))
         self.files = [file]
@@ -40,13 +53,14 @@ class ViewsProgram(Program):
         self._source = source
         self._into = into
         self._refresh = refresh
+        self._memory = memory
         self._application_id = application_id
         self._feed = f"{application_id}-source"
         """Its own, since another feed would lose the tables that no view names."""
 
     def load(self) -> None:
         require("duckdb")
-        self._processor = StreamProcessor(None, self._application_id)
+        self._processor = StreamProcessor(None, self._application_id, view_memory=self._memory)
         for name, query in self._queries().items():
             view = self._processor.sql(query, name=name, feed=self._feed, refresh=self._refresh)
             view.sink(TableSink(self._into, name))
@@ -73,6 +87,38 @@ class ViewsProgram(Program):
     async def run(self, engine: StreamingEngine, host: Host) -> None:
         config = self._config
         capture = capturing.CDCEngine(engine, config.source, topic=config.topic)
-        views = ShownProcessor(self._processor, until_end=False, closes_windows=False)
+        views = ShownViews(self._processor, capture)
         with unlogged(capturing.log), unlogged(membership.LOG):
             await host.serve(engine, [ShownCapture(capture, config), views])
+
+
+class ShownViews(ShownProcessor):
+    """Also shows how far the views' first load is."""
+
+    def __init__(self, processor: StreamProcessor, capture: capturing.CDCEngine) -> None:
+        super().__init__(processor, until_end=False, closes_windows=False)
+        self._capture = capture
+        self._application_id = processor.application_id
+
+    async def start(self, engine: StreamingEngine) -> None:
+        await super().start(engine)
+        await self.block.enter_async_context(meanwhile(self._show_load(engine)))
+
+    async def _show_load(self, engine: StreamingEngine) -> None:
+        reading = Meter("reading a table", "rows")
+        has_loaded = False
+        with Meter("loading the views", "changes") as loading:
+            while True:
+                offsets = self.running.rebuilding
+                if (snapshot := self._capture.progress()) is not None:
+                    if not sys.stderr.isatty():  # where the connector has a bar
+                        reading.show(snapshot.rows, snapshot.estimate or snapshot.rows)
+                elif offsets:
+                    with suppress(AegisError):  # the worker reports an outage
+                        ends = await engine.offsets(self._capture.feed)
+                        loading.show(sum(offsets.values()), ends[0].high_watermark)
+                if has_loaded and not offsets and self.running.stats.tasks:
+                    loading.hide()
+                    note(f"{self._application_id} has loaded its views.")
+                has_loaded = bool(offsets)
+                await asyncio.sleep(LOOK_S)

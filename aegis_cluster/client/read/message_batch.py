@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import compress, islice, repeat
 from operator import length_hint
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Final, Generic
 
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.message import EPOCH, ReceivedMessage, from_columns, to_ms
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import Redelivery
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.ids import TopicPartition
+
+UNDECODED: Final = frozenset(["\0"])
+"""Stands for the fields of a reader that decodes the stored values by itself."""
 
 
 class MessageBatch(Generic[ModelT]):
@@ -220,7 +223,9 @@ def _typed_batch(partition: TopicPartition, columns: RecordColumns, typed: Typed
 def _decoded_batch(
     partition: TopicPartition, columns: RecordColumns, fields: frozenset[str] | None = None
 ) -> MessageBatch:
-    values = decode_payloads(columns.values, columns.headers, fields)
+    values = columns.values
+    if fields is not UNDECODED:
+        values = decode_payloads(values, columns.headers, fields)
     keys = decode_keys(columns.keys, columns.headers)
     return MessageBatch(*partition, None, None, keys, values, columns)
 

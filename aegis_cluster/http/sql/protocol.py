@@ -50,6 +50,12 @@ class AskCatalog(Struct, tag=True):
     topic: str
 
 
+class AskFeedNotes(Struct, tag=True):
+    """The answer has the `FeedNotes` of a feed."""
+
+    topic: str
+
+
 class AskPiece(Struct, tag=True):
     """The next `Piece` of a scan, of which these offsets are left, by partition."""
 
@@ -91,7 +97,9 @@ class Failed(Struct, tag=True):
     message: str
 
 
-Ask = AskNames | AskTopic | AskOffsets | AskCatalog | AskPiece | AskSchema | AskLatest
+Ask = (
+    AskNames | AskTopic | AskOffsets | AskCatalog | AskFeedNotes | AskPiece | AskSchema | AskLatest
+)
 
 
 def framed(message: Any) -> bytearray:

@@ -17,6 +17,7 @@ from aegis_cluster.http.data.decoding import UsersPayloads
 from aegis_cluster.http.sql import protocol
 from aegis_cluster.query.source import next_stored
 from aegis_cluster.schemas.feed_catalog import CatalogReader
+from aegis_cluster.schemas.feed_notes import feed_notes
 from aegis_cluster.schemas.model import InvalidSchema
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 
@@ -58,6 +59,8 @@ class Reading:
                 reader = CatalogReader(self._cluster, self._topics[name].name)
                 found = await reader.read(self._deadline())
                 return found and found.catalog
+            case protocol.AskFeedNotes(name):
+                return await feed_notes(self._cluster, self._topics[name].name, self._deadline())
             case protocol.AskPiece():
                 return await self._piece(asked)
             case protocol.AskSchema(schema_id, subject):

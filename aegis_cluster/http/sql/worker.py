@@ -24,6 +24,7 @@ from aegis_cluster.query import results
 from aegis_cluster.query.calls import require
 from aegis_cluster.schemas.catalog import Catalog
 from aegis_cluster.schemas.decoder import Decoder
+from aegis_cluster.schemas.feed_notes import FeedNotes
 from aegis_cluster.schemas.jobs import Source
 from aegis_cluster.wire.descriptions import TopicInfo
 from aegis_cluster.wire.exact_json import decimal_of, number
@@ -75,6 +76,10 @@ class Gateway:
     def catalog(self, feed: str) -> Catalog | None:
         catalog: Catalog | None = self._ask(protocol.AskCatalog(feed), Catalog | None)
         return catalog
+
+    def feed_notes(self, feed: str) -> FeedNotes:
+        notes: FeedNotes = self._ask(protocol.AskFeedNotes(feed), FeedNotes)
+        return notes
 
     def _schema(self, schema_id: int, subject: str) -> Source | None:
         source: Source | None = self._ask(protocol.AskSchema(schema_id, subject), Source | None)

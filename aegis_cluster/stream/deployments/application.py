@@ -21,7 +21,7 @@ from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import Continuity, check
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import GroupNotFound, TopicNotFound, TopologyChanged
+from aegis_cluster.errors import Forbidden, GroupNotFound, TopicNotFound, TopologyChanged
 from aegis_cluster.ids import GROUPS_TOPIC, TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.deployments.deployment import Deployment, superseded
@@ -31,6 +31,7 @@ from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import SAVED
 from aegis_cluster.stream.tables.rebuild import PROGRESS, Progress, has_guard
 from aegis_cluster.stream.topology import Topology
+from aegis_cluster.wire.view_topics import HEADER, header_of, view_in
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -132,6 +133,22 @@ class Application:
         topics = {self.names.changelog_topic(t): t for t in (*guessed, *read, *repartitions)}
         changelogs = {*names} - {self.names.topology_topic, self.names.offsets_topic}
         return repartitions, {topics[name]: name for name in sorted(changelogs & topics.keys())}
+
+    async def view_topics(self) -> list[str]:
+        """Return those of its views, also of earlier versions."""
+        names = filter(self.is_internal, await self.engine.list_topics())
+        return [name for name in names if (view := view_in(name)) and view[0] == self.id]
+
+    async def remove_views(self, *, but: Topology) -> None:
+        """Delete the topics of the views that a topology lacks. A processor's own ACLs do not allow
+        that; then the topic says that its view is gone."""
+        kept = {*map(but.view_topic, but.views)}
+        for topic in (topic for topic in await self.view_topics() if topic not in kept):
+            try:
+                with suppress(TopicNotFound):
+                    await self.engine.delete_topic(topic)
+            except Forbidden:
+                await self.engine.publish(topic, header_of([]), key=HEADER.decode())
 
     def is_internal(self, topic: str) -> bool:
         """Whether a topic exists, and some processor has created it for itself."""

@@ -35,7 +35,8 @@ from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
 from aegis_cluster.stream.tables.planner import distributed
-from aegis_cluster.stream.tables.specs import TableSpec, View
+from aegis_cluster.stream.tables.specs import TableSpec
+from aegis_cluster.stream.views.workspace import memory_of_each
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -59,7 +60,8 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         await check_topics(engine, comparison.topology)
         await _require_views(engine, topology, is_preview=True)
         catalogs = await check_catalogs(engine, topology)
-        steps = (_with_way(step, catalogs.ways.get(step.name)) for step in plan.steps)
+        ways = await catalogs.ways()
+        steps = (_with_way(step, ways.get(step.name)) for step in plan.steps)
         plan = replace(plan, steps=tuple(steps), warnings=(*plan.warnings, *catalogs.warnings))
         refusals = await losses(app, comparison.topology, comparison.deployment)
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
@@ -73,8 +75,7 @@ async def _require_views(engine: StreamingEngine, topology: Topology, *, is_prev
     cluster = engine.cluster
     if is_preview and len(cluster.metadata.nodes) < 2:
         return
-    has_views = any(isinstance(node.spec, View) for node in topology.nodes)
-    if has_views and not await cluster.may_write(versions.VIEWS, engine.deadline(None)):
+    if topology.views and not await cluster.may_write(versions.VIEWS, engine.deadline(None)):
         raise versions.not_finalized("Views in SQL", cluster.metadata.release)
 
 
@@ -105,10 +106,11 @@ async def _deployed(
 ) -> Layout:
     app = Application(engine, topology.application_id)
     await _require_views(engine, topology, is_preview=False)
+    memory_of_each(topology, settings)
     catalogs = await check_catalogs(engine, topology)
     for warning in catalogs.warnings:
         LOG.warning("%s: %s", app.id, warning)
-    for view, way in catalogs.ways.items():
+    for view, way in (await catalogs.ways()).items():
         LOG.info("%s: view %s: %s.", app.id, view, way)
     try:
         while (layout := await _deploy(app, topology, settings)) is None:
@@ -149,6 +151,7 @@ async def _deploy(
         return replace(layout, deployment=stored)
     if (deployment := await app.store(comparison.deployment)) is None:
         return None
+    await app.remove_views(but=comparison.topology)
     for step in comparison.plan.steps:
         level = logging.WARNING if step.action in ("partial", "dropped") else logging.INFO
         detail = f" ({step.detail})" if step.detail else ""

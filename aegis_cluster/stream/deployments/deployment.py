@@ -202,8 +202,12 @@ def captured_feeds(topology: Topology) -> set[str]:
 def table_feeds(topology: Topology) -> set[str]:
     """Return the feeds that are read for captured tables only."""
     sources = (node.spec for node in topology.nodes if isinstance(node.spec, Source))
-    others = {t for s in sources if not (s.reader and s.reader.is_table) for t in s.topics}
+    others = {t for s in sources if not _is_captured(s) for t in s.topics}
     return captured_feeds(topology) - others
+
+
+def _is_captured(source: Source) -> bool:
+    return source.reader is not None and source.reader.is_table and source.reader.is_feed
 
 
 def table_sources(topology: Topology) -> tuple[str, ...]:

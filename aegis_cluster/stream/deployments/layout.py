@@ -2,7 +2,8 @@
 
 The internal topics are named after the application: `….repartition` (records on their way to the
 task of their key), `….changelog` (state), `….progress` (event time of other processes),
-`….questions` (queries of state that other processes hold). The stored topology and the offsets of
+`….questions` (queries of state that other processes hold), `….view` (the rows of a view), `….shown`
+(how far the views have come). The stored topology and the offsets of
 sources are in topics that are named like changelogs, so that nodes of all releases treat them so.
 """
 
@@ -101,8 +102,9 @@ async def laid_out(
         await engine.create_topic(dead, exist_ok=True)
         message_bytes[dead] = (await engine.describe_topic(dead)).settings.max_message_bytes
     most = max(partitions.values())
-    for topic in topology.repartitions:
-        config = TopicConfig(most, retention=_REPARTITION, max_message_size=MESSAGE_BYTES_MAX)
+    for topic, node in topology.repartitions.items():
+        count = 1 if node.spec.is_single else most
+        config = TopicConfig(count, retention=_REPARTITION, max_message_size=MESSAGE_BYTES_MAX)
         await create_internal(engine, topic, config)
         described = await engine.describe_topic(topic)
         partitions[topic] = described.partitions
@@ -123,6 +125,9 @@ async def laid_out(
         await create_internal(engine, topology.questions_topic, _PROGRESS)
     if layout.stateful_tasks or topology.database_sinks:
         await create_internal(engine, topology.offsets_topic, compacted(1))
+    if topology.views:
+        for topic in (topology.shown_topic, *map(topology.view_topic, topology.views)):
+            await create_internal(engine, topic, compacted(1))
     return layout
 
 

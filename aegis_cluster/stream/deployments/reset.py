@@ -34,6 +34,7 @@ from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.running import state_directory
 from aegis_cluster.stream.runtime.own_offsets import read_entries
 from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
+from aegis_cluster.stream.topology import SINGLE
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import StartAt
@@ -137,9 +138,10 @@ async def delete_application(
     """
     app = await _Stopped.of(engine, application_id)
     names, before = app.names, app.stored
-    others = names.progress_topic, names.questions_topic, names.topology_topic
+    others = names.progress_topic, names.questions_topic, names.shown_topic, names.topology_topic
     topics = [
         *app.state_topics,
+        *await app.view_topics(),
         *(t for t in others if app.is_internal(t) and t not in app.sources),
     ]
     if app.committed and not topics:
@@ -190,6 +192,9 @@ class _Stopped(Application):
         partitions. A table sink replaces all its rows instead."""
         counts = {topic: len(self.logs([topic])) for topic in self.sources}
         most = max(counts.values(), default=0)
+        for topic, name in self.names.possible_repartitions.items():
+            if name.startswith(SINGLE):
+                counts[topic] = 1
         return tuple(
             step
             for step in self.stored.steps

@@ -11,7 +11,7 @@ from aegis_cluster.stream.deployments.deployment import (
 )
 from aegis_cluster.stream.tables.planner import with_snapshot_steps
 from aegis_cluster.stream.tables.specs import TableOutput, is_live
-from aegis_cluster.stream.topology import Topology
+from aegis_cluster.stream.topology import BY_KEYS, SINGLE, Topology
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment
@@ -40,8 +40,10 @@ def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
     steps = {topic: sorted(topology.stateful(topic), key=claim) for topic in topology.repartitions}
     for topic in sorted(steps, key=lambda topic: min(map(claim, steps[topic]), default=3)):
         node = topology.repartitions[topic]
-        found = [homes[step.name] for step in steps[topic] if homes.get(step.name) in free]
-        found += [unused for unused in free if unused not in stored.repartitions]
+        kind = SINGLE if node.spec.is_single else BY_KEYS
+        fitting = [other for other, name in free.items() if name.startswith(kind)]
+        found = [homes[step.name] for step in steps[topic] if homes.get(step.name) in fitting]
+        found += [unused for unused in fitting if unused not in stored.repartitions]
         if not found:
             raise TopologyChanged(
                 f"{topology.application_id} has used up the names for repartition topics. `aegis"

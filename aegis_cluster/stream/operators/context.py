@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.watermarks import TaskTime
     from aegis_cluster.stream.stores.state import TaskState
     from aegis_cluster.stream.topology import Node, Topology
+    from aegis_cluster.stream.views.workspace import Workspace
 
 FailedWindow = tuple[Any, int, int]
 """Key, start and end of a window."""
@@ -49,6 +50,13 @@ class Marked(NamedTuple):
     ready: int | None = None
 
 
+class Published(NamedTuple):
+    """Keys and values for the topic of a view."""
+
+    node: Node
+    batch: list[tuple[bytes, bytes | None]]
+
+
 class Dead(NamedTuple):
     """A record, a window (key, start, end) or a table's row (key, row) that failed."""
 
@@ -66,7 +74,7 @@ class Output:
     move event time. counts: by field of `Totals`. states: how often a window's state was
     taken up to be changed."""
 
-    sent: list[Sent | Marked] = field(default_factory=list)
+    sent: list[Sent | Marked | Published] = field(default_factory=list)
     dead: list[Dead] = field(default_factory=list)
     dropped: Counter[str] = field(default_factory=Counter)
     ahead: int = 0
@@ -119,8 +127,9 @@ class Context:
     """Runs long work of a library, so that the worker stays in its group meanwhile."""
     now_ms: Callable[[], int] = int
     """The worker's clock, which only views with a refresh interval read."""
-    catalog: Catalog | None = None
-    """That of the task's feed, once it is known."""
+    catalogs: Mapping[str, Catalog] | None = None
+    """For views, those of all feeds, once they are known."""
+    workspace: Workspace | None = None
     rebuild: Rebuild = field(init=False)
     consistency: Consistency = field(init=False)
 
@@ -198,6 +207,10 @@ class Context:
     def send(self, node: Node, output: int, batch: Columns) -> None:
         """Send records to a topic."""
         self.output.sent.append(Sent(node, output, batch, self.stamp))
+
+    def publish(self, node: Node, records: list[tuple[bytes, bytes | None]]) -> None:
+        """Send records to the topic of a view."""
+        self.output.sent.append(Published(node, records))
 
     def count(self, what: str, records: int) -> None:
         """Add to a field of `Totals`."""

@@ -151,10 +151,10 @@ class SourceStep(Step):
                     values += self.reader.read(part_of(records, index, index + 1))
                 except Exception as error:  # noqa: BLE001 - the record that failed
                     self.context.failed(self.node, offset, error)
-        batch = Columns.empty()
-        for offset, key, value, time in values:
-            batch.add(key, value, time, 0, offset)
-        return batch
+        if not values:
+            return Columns.empty()
+        offsets, keys, converted, times = map(list, zip(*values, strict=True))
+        return Columns(keys, converted, times, [0] * len(keys), offsets)
 
     def _timed(self, reader: Callable[[Any], int], given: list[Any], batch: Columns) -> Columns:
         """Return the records with their event times. given: for each record, the reader's

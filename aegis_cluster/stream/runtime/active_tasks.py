@@ -26,6 +26,7 @@ from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member, Written
 from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.stream.stores.state_queries import Answer
+from aegis_cluster.stream.views.workspace import Workspace, memory_of_each
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
@@ -55,6 +56,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
         )
         self._writers: dict[TopicPartition, FencedWriter] = {}
         self.catalogs = Catalogs(self.engine, self.layout.topology)
+        memory_bytes = memory_of_each(self.layout.topology, settings)
+        self._workspace = Workspace(files.folder.path / "views", memory_bytes, self.engine.session)
+        self._workspace.empty()
         self.cycle = Cycle(self.layout)
         self.lock = asyncio.Lock()
         """Held while tasks process or commit. Partitions are assigned and revoked in between."""
@@ -107,6 +111,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
         task.context.spill = partial(self._spill, partition)
         task.context.in_thread = in_thread_to_end
         task.context.now_ms = self.now_ms
+        task.context.workspace = self._workspace
+        if partition in self:
+            self[partition].drop_databases()
         return task
 
     @asynccontextmanager
@@ -134,7 +141,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
     def drop(self, partitions: list[TopicPartition]) -> None:
         """End tasks, without a commit."""
         for partition in partitions:
-            self.pop(partition, None)
+            if (task := self.pop(partition, None)) is not None:
+                task.drop_databases()
             self.cycle.changed.discard(partition)
             self.files.in_use.discard(partition)
             if partition in self.stores:
@@ -189,9 +197,12 @@ class ActiveTasks(dict[TopicPartition, Task]):
         for task in await self.catalogs.tend(self.values()):
             self.cycle.add(task)
 
-    async def process(self, batch: MessageBatch, fetched: int) -> None:
-        """Give a task the part of a batch that it has not processed yet. fetched: the offset up to
-        which the worker has records of that partition."""
+    async def process(self, batch: MessageBatch, fetched: int, *, has_more: bool) -> None:
+        """Give a task the part of a batch that it has not processed yet.
+
+        fetched: the offset up to which the worker has records of that partition.
+        has_more: whether fetched records of any partition wait.
+        """
         partition = TopicPartition(batch.topic, batch.partition)
         if (task := self.get(partition)) is None:
             raise MemberFenced(f"This worker does not run the task of {partition}.")
@@ -202,7 +213,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         new = part_of(batch, done, len(batch)) if done else batch
         self.touch(partition)
         await self.catalogs.give_for(task, new.offsets[-1] + 1, fetched)
-        task.context.consistency.fetched = fetched
+        task.context.consistency.has_more = has_more
         await task.process(new, self.now_ms(), new.columns.appended_ms)
         task.last = Point(task.position, batch.columns.fingerprint)
         self.cycle.absorbed += task.absorbed(len(new))

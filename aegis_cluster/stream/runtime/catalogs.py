@@ -23,7 +23,6 @@ from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.captured import Reading
 from aegis_cluster.stream.tables.declared import MOMENT
 from aegis_cluster.stream.tables.shapes import Refusal, Shapes
-from aegis_cluster.stream.tables.specs import View
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -112,10 +111,15 @@ class Catalogs:
         ]
         return [*hidden, *dict.fromkeys(self._shapes.warnings)]
 
-    @property
-    def ways(self) -> dict[str, str]:
-        """See `Shapes`."""
-        return self._shapes.ways
+    async def ways(self) -> dict[str, str]:
+        """Return how each view follows changes. Raises `ConfigError` for a wrong one."""
+        ways = {**self._shapes.ways}
+        for node in (node for node in self._topology.views if node.spec.topics):
+            from aegis_cluster.stream.views.checks import way_of  # it needs the extra `sql`
+
+            with suppress(TopicNotFound):  # which `laid_out` explains
+                ways[node.name] = await way_of(self._engine, node.name, node.spec, self._catalogs)
+        return ways
 
     def full_name(self, node: Node) -> str:
         """Return the name of a captured table with its schema; empty if that is not known."""
@@ -154,8 +158,8 @@ class Catalogs:
         topics, nodes = self._cluster.metadata.topics, self._topology.nodes
         partitions = {feed: len(topics[feed].partitions) for feed in self._catalogs.keys() & topics}
         derive = partial(Shapes, self._topology, self._catalogs, partitions)
-        has_views = any(isinstance(node.spec, View) for node in nodes)  # each takes DuckDB a moment
-        self._shapes = await in_thread_to_end(derive) if has_views else derive()
+        # Each view takes DuckDB a moment.
+        self._shapes = await in_thread_to_end(derive) if self._topology.views else derive()
         self._partitions = partitions
         self._readings = {
             number: Reading.of(self._catalogs[nodes[number].spec.feed], table)
@@ -226,15 +230,22 @@ class Catalogs:
         feed, since = task.source.topic, None
         if feed in self._readers:
             since = await self._read(feed, task.source.partition, self._engine.deadline(timeout_s))
+        for other in sorted({it for view in task.views for it in view.node.spec.feeds}):
+            if other not in self._catalogs:
+                await self._read(other, 0, self._engine.deadline(timeout_s))
         known = self._shapes, since, bool(self.refusals)
         if not self._readers or self._given.get(task) == known:
             return False
         self._given[task] = known
         for sink in task.table_sinks:
             sink.shape = self._shapes.of_input(sink.node)
+        consistency = task.context.consistency
+        consistency.is_refused = bool((task.captured or task.views) and self.refusals)
+        if task.views:
+            task.context.catalogs = {**self._catalogs}
+            consistency.is_settled = False
         if feed not in self._readers:
             return False
-        task.context.consistency.is_refused = bool(task.captured and self.refusals)
         catalog = self._catalogs.get(feed)
         await task.adopt(
             catalog,

@@ -17,7 +17,7 @@ from aegis_cluster.client.publish.columns import Columns, row_bytes
 from aegis_cluster.errors import AegisError, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, STREAM_CYCLE_RECORDS_MAX
 from aegis_cluster.stream.event_time import moment_of
-from aegis_cluster.stream.operators.context import Dead, Marked, Sent
+from aegis_cluster.stream.operators.context import Dead, Marked, Published, Sent
 from aegis_cluster.stream.runtime.message_keys import (
     NULL_KEY,
     key_in_topic,
@@ -136,10 +136,14 @@ class Cycle:
             limit = self._layout.message_bytes[topic]
             self._messages[topic].append(dead_message(dead, task, original, limit))
 
-    def _encode(self, task: Task, results: list[Sent | Marked]) -> None:
+    def _encode(self, task: Task, results: list[Sent | Marked | Published]) -> None:
         for sent in results:
             if isinstance(sent, Marked):
                 self._mark(task.name, sent)
+            elif isinstance(sent, Published):
+                keys, values = zip(*sent.batch, strict=True)
+                topic = self._layout.topology.view_topic(sent.node)
+                self._changes.append(Outgoing(topic, 0, [], Columns(now_ms(), keys, values, [])))
             elif isinstance(sent.node.spec, Repartition):
                 self._repartition(task, sent)
             else:

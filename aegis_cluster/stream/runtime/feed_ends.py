@@ -81,6 +81,7 @@ class FeedEnds:
         """Settle a task if it can be. read: the offset up to which its partition was read."""
         consistency = task.context.consistency
         was_reading = consistency.is_reading
+        consistency.is_merging = False
         if read >= (consistency.end or 0):
             consistency.end, consistency.is_postponed = 0, False
         if not consistency.is_at_point and (consistency.captured or was_reading):

@@ -11,11 +11,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc import commands, control_topic
-from aegis_cluster.cdc.engine import CDCEngine
-from aegis_cluster.cdc.snapshot_notes import NOTES, Note, Wish, notes_in
+from aegis_cluster.cdc.engine import running_connector
+from aegis_cluster.cdc.snapshot_notes import Wish, notes_in
 from aegis_cluster.client.read.continuity import has_lost_records
 from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.errors import Corruption, Forbidden, SourceError, TopicNotFound
+from aegis_cluster.schemas.feed_notes import NOTES, Note
 from aegis_cluster.security.acl.feed_topics import how_to_allow
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
@@ -176,17 +177,12 @@ class FeedRows:
         # A table that has moved to another schema has left a note under its old name.
         return {table: max(own, key=lambda it: it.begin) for table, own in found.items() if own}
 
-    def _connector_here(self) -> CDCEngine | None:
-        here = (work for work in self._engine.session.work if isinstance(work, CDCEngine))
-        running = (cdc for cdc in here if cdc.state and cdc.state.role == "running")
-        return next((cdc for cdc in running if cdc.feed == self._source.topic), None)
-
     async def _has_connector(self) -> bool:
         assert self._control is not None
         message = self._control.messages.get((control_topic.STATUS, self._source.topic))
         status = {} if message is None else commands.status_in(message)
         is_heard = status.get("role") == "running" and status["silent_s"] < commands.SILENT_S
-        return is_heard or self._connector_here() is not None
+        return is_heard or running_connector(self._engine, self._source.topic) is not None
 
     @property
     def _reason(self) -> str:
@@ -217,8 +213,9 @@ class FeedRows:
     async def _send(self, wishes: list[Wish]) -> bool:
         """Returns False if no connector can hear of them yet."""
         feed = self._source.topic
-        if (cdc := self._connector_here()) is not None:
-            cdc._wish(wishes)
+        if (connector := running_connector(self._engine, feed)) is not None:
+            for wish in wishes:
+                connector.snapshots.wish(wish)
         elif self._engine.is_exclusive:
             return False
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from aegis_cluster.client.read.message_batch import UNDECODED
 from aegis_cluster.stream.operators.terms import folding_of
 from aegis_cluster.stream.topology import Node, Port, RunningAggregate, Topology, WindowAggregate
 from aegis_cluster.stream.windows import Hopping, Tumbling
@@ -12,7 +13,9 @@ def needed_fields(topology: Topology) -> dict[str, frozenset[str]]:
     found = {}
     for topic in topology.source_topics:
         needs = [need for root in topology.roots(topic) for need in _of_source(topology, root)]
-        if None not in needs:
+        if topology.is_read_as_changes(topic):
+            found[topic] = UNDECODED
+        elif None not in needs:
             found[topic] = frozenset(name for need in needs for name in need or ())
     return found
 

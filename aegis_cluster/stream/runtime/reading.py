@@ -22,11 +22,17 @@ _TAIL: Final = 64
 """The offsets to read first, in a search from the end."""
 
 
-async def stored_offsets(engine: StreamingEngine, partition: TopicPartition) -> range:
-    """Return the offsets that a partition has now, with those of open transactions."""
+async def stored_offsets(
+    engine: StreamingEngine, partition: TopicPartition, *, settled: bool = False
+) -> range:
+    """Return the offsets that a partition has now.
+
+    settled: only those before the first open transaction.
+    """
     by_number = await list_offsets(engine.cluster, partition.topic, engine.deadline(None))
-    offsets = by_number.get(partition.partition)
-    return range(0) if offsets is None else range(offsets.log_start, offsets.high_watermark)
+    if (ends := by_number.get(partition.partition)) is None:
+        return range(0)
+    return range(ends.log_start, ends.last_stable_offset if settled else ends.high_watermark)
 
 
 async def read_some(

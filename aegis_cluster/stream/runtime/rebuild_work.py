@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.limits import STREAM_PAGE_ROWS
+from aegis_cluster.stream.envelopes import Changes
 from aegis_cluster.stream.operators.source_step import SourceStep
 from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import after, prefix_of, split_key
@@ -36,7 +37,9 @@ async def send_rows(task: Task) -> int:
     progress, context = task.rebuild.progress, task.context
     base = task.step(progress.bases[0])
     base.flush()
-    page, batch = await base.rows_from(progress.cursor, STREAM_PAGE_ROWS), Columns.empty()
+    is_read = bool(base.next)  # views load its rows by themselves
+    page = await base.rows_from(progress.cursor, STREAM_PAGE_ROWS) if is_read else []
+    batch = Columns.empty()
     mark = context.watermark - base.delay
     for name, row in page:
         if row is not None:
@@ -85,6 +88,7 @@ async def begin_load(task: Task, load: Load, since: int, position: int) -> None:
 async def read_behind(task: Task, load: Load, records: Records) -> None:
     """Give records that the task had passed to the tables that are being loaded."""
     sources = {step.node.inputs[0].node for step in loading(task, load)}
+    records = Changes.of(records)
     for root in task.roots:
         if isinstance(root, SourceStep) and root.node.number in sources:
             await root.emit(await root.read(records, task.time.watermark, 0))

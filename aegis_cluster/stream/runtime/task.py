@@ -21,6 +21,7 @@ from aegis_cluster.limits import STREAM_RELEASE_RECORDS
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.deployments.deployment import superseded
 from aegis_cluster.stream.deployments.migration import migrate
+from aegis_cluster.stream.envelopes import Changes
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.operators import join_steps
 from aegis_cluster.stream.operators import steps as stateless
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.stream.deployments.deployment import Deployment
     from aegis_cluster.stream.stores.state import Store
+    from aegis_cluster.stream.tables.base import WatchedStep
     from aegis_cluster.stream.tables.captured import Reading
     from aegis_cluster.stream.topology import Node, SpecialTopic, Topology
     from aegis_cluster.stream.views.step import ViewStep
@@ -94,6 +96,7 @@ _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     specs.TableOutput: OutputStep,
     specs.Route: routing.RouteStep,
     specs.Collect: routing.CollectStep,
+    specs.ViewInput: routing.ViewInputStep,
     specs.AwaitTable: snapshots.AwaitTableStep,
     specs.SeenKeys: snapshots.SeenKeysStep,
 }
@@ -129,10 +132,14 @@ class Task:
         self.last: Point | None = None
         """The checkpoint after its last record, which the worker sets."""
         self.processed = 0
+        self.shown: tuple[int, list[Any] | None] | None = None
+        """The offset up to which its steps have sent all results, and the source's commit there."""
+        self.views: list[ViewStep] = []
         self.is_behind_repartition = topic in topology.repartitions
+        self._reads_changes = topology.is_read_as_changes(topic)
         self.state = state = TaskState(store)
         self.time = TaskTime(writers, max_ahead_ms, by_clock=topic in topology.by_clock)
-        self._log, self._schemas, self._ordered = log, schemas, ordered or {}
+        self.log, self._schemas, self._ordered = log, schemas, ordered or {}
         self._wanted, self._generation = 0, deployment.generation if deployment else 0
         self._readers: dict[int, SpecialTopic | None] = {}
         """Those of the sources, once they follow a catalog."""
@@ -164,6 +171,10 @@ class Task:
         if appended_ms is not None:
             self.time.stored_ms = max(self.time.stored_ms, appended_ms)
             self._bound(now_ms, appended_ms)
+        if self._reads_changes and records.columns is not None:
+            records = Changes.of(records)  # once for all sources
+        if not self.context.consistency.tables:
+            self.context.consistency.merge(records.offsets[-1] + 1)
         if self.context.consistency.tables:
             await self._process_feed(records, now_ms, appended_ms or 0)
         elif not self.is_behind_repartition:
@@ -186,10 +197,12 @@ class Task:
                 await table.truncate()
         if records.columns is None:  # in the test driver, each batch is a transaction
             consistency.noted = records.offsets[-1] + 1
-        elif 0 < (point := last_point(records.values)) < count:
+        elif 0 < (point := last_point(Changes.of(records).values)) < count:
             parts = [part_of(records, 0, point), part_of(records, point, count)]
         for part in parts:
-            consistency.take(part.values, part.offsets[-1] + 1)
+            changes = () if part.columns is None else Changes.of(part).values
+            consistency.take(changes, part.offsets[-1] + 1)
+            consistency.merge(part.offsets[-1] + 1)
             await self._process_sources(part, now_ms, appended_ms)
 
     async def adopt(
@@ -204,7 +217,6 @@ class Task:
         """Follow the catalog of the task's feed. readings: of its live tables, by node. since: the
         offset from which the feed fits it. has_types: whether texts may get their types.
         is_shared: whether the feed has other partitions."""
-        self.context.catalog = catalog
         for step in self.captured:
             if (reading := readings.get(step.node.number)) is not None:
                 await step.adopt(reading, since)
@@ -227,6 +239,7 @@ class Task:
     async def settle(self) -> None:
         """Send what has waited for a consistent point, without a record."""
         self.context.origin = max(self.context.origin, self.position - 1)
+        self.context.consistency.is_merging = False
         await self._finish()
 
     async def _process_sources(self, records: Records, now_ms: int, appended_ms: int) -> None:
@@ -281,7 +294,10 @@ class Task:
                 await self._finish_steps()
                 await self.context.spill()
                 self.context.stamp += step.is_due  # a join takes all of one stamp into memory
-        self.context.consistency.is_settled = self.context.consistency.is_reached
+        consistency = self.context.consistency
+        consistency.is_settled = consistency.is_reached
+        if consistency.is_settled and not self.rebuild.progress.is_active:
+            self.shown = self.context.origin + 1, consistency.commit
 
     def _limit_time(self) -> None:
         if self._waiting:
@@ -433,7 +449,7 @@ class Task:
         position, watermark, stored_ms = self._progress()
         self.rebuild.progress.save(self.state)
         labels = self._labels | (GUARD if self.rebuild.progress.is_active else {})
-        saved = [position, watermark, self.time.writers, labels, self._log]
+        saved = [position, watermark, self.time.writers, labels, self.log]
         if self._labels:
             self.state.put(SAVED, pack(saved))
             self.state.put(STORED, pack(stored_ms))
@@ -475,14 +491,20 @@ class Task:
         self.state.numbers = numbers_of(topology, self.source.topic, labels, progress.numbers)
         if data is None:
             return
-        is_new_log = self._log is not None and more not in ([], [None], [self._log])
+        is_new_log = self.log is not None and more not in ([], [None], [self.log])
         if is_new_log:
             self.reload()
         self.position, self.time.watermark = 0 if is_new_log else position, watermark
         self.time.stored_ms = unpack(self.state.get(STORED) or pack(0))
         self.time.writers |= {name: at for name, at in writers.items() if self.time.is_writer(name)}
 
+    def drop_databases(self) -> None:
+        """Free what its views hold in memory and in files."""
+        for view in self.views:
+            view.drop_database()
+
     def _build(self) -> None:
+        self.drop_databases()
         self._steps = steps = self._wired()
         self.roots = [steps[root.number] for root in self.context.topology.roots(self.source.topic)]
         ends = [s for s in steps.values() if s.shifts and isinstance(s.node.spec, spec.Repartition)]
@@ -512,7 +534,7 @@ class Task:
             delays = {i: _delay_after(steps[port.node], port.output) for i, port in inputs}
             step.delay = max(delays.values())
             step.shifts = [step.delay - delays.get(i, step.delay) for i in range(len(node.inputs))]
-            for index, port in inputs:
+            for index, port in () if isinstance(node.spec, specs.View) else inputs:  # it watches
                 steps[port.node].next.setdefault(port.output, []).append((step, index))
         return steps
 
@@ -521,7 +543,8 @@ class Task:
         if isinstance(node.spec, specs.View):
             from aegis_cluster.stream.views.step import ViewStep  # it needs the extra `sql`
 
-            return ViewStep(node, context, [earlier[port.node] for port in node.inputs])
+            tables = [earlier[port.node] for port in node.inputs]
+            return ViewStep(node, context, cast("list[WatchedStep]", tables))
         is_end = isinstance(node.spec, spec.Repartition)
         if is_end and context.topology.repartition_topic(node) in self._ordered:
             return stateless.SendInOrderStep(node, context)

@@ -34,6 +34,7 @@ from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
 from aegis_cluster.stream.runtime.reporting import report_of, subject_of
 from aegis_cluster.stream.runtime.shared_time import Board, EventTime
+from aegis_cluster.stream.runtime.shown import ShownOffsets
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
 from aegis_cluster.stream.sinks.table_sinks import Databases, TableSinks
 from aegis_cluster.stream.stores.state import NO_TIME
@@ -96,6 +97,7 @@ class StreamWorker(Work):
         self._rebuilds, self._key_moves = Rebuilds(tasks), KeyMoves(tasks)
         self._desk = Desk(engine, layout.topology.questions_topic, folder.identity, self._answer)
         self._table_sinks = TableSinks(tasks)
+        self._shown = ShownOffsets(tasks)
         self._end: EndOfInput | None = None
         self._subject, self._links = (
             subject_of(layout.topology),
@@ -225,6 +227,11 @@ class StreamWorker(Work):
         return dict(self._tasks.files.restoring)
 
     @property
+    def rebuilding(self) -> Mapping[str, int]:
+        """The tasks that load or rebuild their live tables, each with its present offset."""
+        return {task.name: task.position for task in self._tasks.values() if task.rebuild.is_active}
+
+    @property
     def stats(self) -> WorkerStats:
         """The figures of this process."""
         tasks = [*self._tasks.values()]
@@ -294,12 +301,15 @@ class StreamWorker(Work):
                     await self._table_sinks.write(is_last=True)
                     await self._tasks.look_for_lost_rows(is_last=True)
                     await self._rebuilds.lift_guard()
+                    await self._shown.finish(subscriber)
 
     def _other_work(self, subscriber: Subscriber) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield the coroutines that run in parallel to the processing."""
         yield self._time.share()
         if self._tasks.layout.stateful_tasks:
             yield self._desk.serve()
+        if self._tasks.layout.topology.views:
+            yield self._shown.publish()
         if replicas := self._tasks.settings.standby_replicas:
             yield self._tasks.files.keep_standbys(subscriber, replicas)
         if self._tasks.layout.ordered != self._tasks.layout.topology.ordered:
@@ -317,6 +327,7 @@ class StreamWorker(Work):
                 if not (self._paused or subscriber.consumer.transactional.must_go_back):
                     await self._tasks.follow_catalogs()
                 is_paused = not await self._table_sinks.write() or self._paused
+                self._shown.note(subscriber)
                 is_joining = bool(self._tasks.layout.ordered) and not is_paused
                 await (asyncio.sleep(POLL_S) if is_paused else self._process(subscriber))
                 if is_tick := now() >= tick_at and not member.is_stopping:
@@ -356,7 +367,8 @@ class StreamWorker(Work):
                 subscriber.consumer.buffer.reader(),
                 TopicPartition(batch.topic, batch.partition),
             )
-            await tasks.process(batch, fetcher.position(source) if fetcher.reads(source) else 0)
+            fetched = fetcher.position(source) if fetcher.reads(source) else 0
+            await tasks.process(batch, fetched, has_more=subscriber.consumer.buffer.has_more)
         for task in due:
             if not self._member.is_stopping:
                 await self._joins.release(task)

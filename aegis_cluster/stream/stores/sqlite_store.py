@@ -2,7 +2,8 @@
 
 Everything between two commits is one transaction of SQLite, so a crash, or `rollback`, leaves the
 state of the last commit. Writes wait in memory until a scan or until there are many, because
-writing many rows together costs a fraction of writing single ones.
+writing many rows together costs a fraction of writing single ones. For the same reason, a file
+may stay some commits behind.
 
 The file is only a copy of the changelog. So nothing is synced, and a file from before the machine's
 last start is deleted, because a power loss may have damaged it.
@@ -14,7 +15,7 @@ import logging
 import os
 import sqlite3
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final
@@ -35,7 +36,11 @@ _WRITE: Final = "INSERT OR REPLACE INTO state VALUES (?, ?)"
 _TOGETHER: Final = 2_000
 """The most rows of one statement. SQLite's limit for values may allow fewer (before 3.32: 999
 values)."""
+_ROW_BYTES: Final = 160
+"""What a row takes in memory besides its value."""
 _READ: Final = "SELECT value FROM state WHERE name = ?"
+_READ_MANY: Final = "SELECT name, value FROM state WHERE name IN (?{})"
+_READ_TOGETHER: Final = 512
 _SCAN: Final = "SELECT name, value FROM state WHERE name >= ? AND name < ? ORDER BY name LIMIT ?"
 _DELETE: Final = "DELETE FROM state WHERE name = ?"
 
@@ -85,11 +90,18 @@ class SqliteStore:
     checkpoint: the file contains all of the changelog before this offset. known_ms: a time at which
     the file had seen all deletions in the changelog. fingerprint: of the record before the
     checkpoint; 0 in a file that a release up to 0.3 has written last.
+    behind_bytes: how much memory committed rows may take before they are written.
     """
 
-    def __init__(self, path: Path, identity: str) -> None:
+    def __init__(self, path: Path, identity: str, behind_bytes: int = 0) -> None:
         self._path = path
         self._waiting: dict[bytes, bytes | None] = {}
+        self._waiting_max = STREAM_STORE_ROWS_WAITING * (2 if behind_bytes else 1)
+        """It takes all rows of a commit, if these may stay in memory."""
+        self._committed: dict[bytes, bytes | None] = {}
+        """The rows of the commits that the file lacks. No transaction is open meanwhile."""
+        self._committed_bytes = 0
+        self._behind_bytes = behind_bytes
         self._in_transaction = False
         self.checkpoint = self.known_ms = self.fingerprint = 0
         try:
@@ -152,28 +164,50 @@ class SqliteStore:
         """Return the value for a key, or None."""
         if key in self._waiting:
             return self._waiting[key]
+        if key in self._committed:
+            return self._committed[key]
         try:
             row = self._database.execute(_READ, (key,)).fetchone()
         except sqlite3.Error as error:
             raise self._failed(error) from error
         return None if row is None else row[0]
 
+    def get_many(self, keys: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return the values of those keys that have one."""
+        found: dict[bytes, bytes] = {}
+        unknown = []
+        for key in keys:
+            rows = self._waiting if key in self._waiting else self._committed
+            if key not in rows:
+                unknown.append(key)
+            elif (value := rows[key]) is not None:
+                found[key] = value
+        try:
+            for start in range(0, len(unknown), _READ_TOGETHER):
+                some = unknown[start : start + _READ_TOGETHER]
+                size = 1 << (len(some) - 1).bit_length()  # so that few statements are prepared
+                some += some[-1:] * (size - len(some))
+                found.update(self._database.execute(_READ_MANY.format(",?" * (size - 1)), some))
+        except sqlite3.Error as error:
+            raise self._failed(error) from error
+        return found
+
     def put(self, key: bytes, value: bytes) -> None:
         """Add or replace a value."""
         self._waiting[key] = value
-        if len(self._waiting) >= STREAM_STORE_ROWS_WAITING:
+        if len(self._waiting) >= self._waiting_max:
             self._write()
 
     def put_many(self, values: Mapping[bytes, bytes]) -> None:
         """Add or replace many values."""
         self._waiting.update(values)
-        if len(self._waiting) >= STREAM_STORE_ROWS_WAITING:
+        if len(self._waiting) >= self._waiting_max:
             self._write()
 
     def delete(self, key: bytes) -> None:
         """Delete a value, if it exists."""
         self._waiting[key] = None
-        if len(self._waiting) >= STREAM_STORE_ROWS_WAITING:
+        if len(self._waiting) >= self._waiting_max:
             self._write()
 
     def scan(self, low: bytes, high: bytes, limit: int | None = None) -> list[tuple[bytes, bytes]]:
@@ -185,7 +219,17 @@ class SqliteStore:
         except sqlite3.Error as error:
             raise self._failed(error) from error
 
+    def _catch_up(self) -> None:
+        """Write the commits that the file lacks."""
+        if self._committed:
+            rows, self._committed = self._committed, {}
+            self._committed_bytes = 0
+            self._store(rows)
+            self._note_checkpoint()
+            self._end()
+
     def _write(self) -> None:
+        self._catch_up()
         if self._waiting:
             rows, self._waiting = self._waiting, {}
             self._store(rows)
@@ -232,6 +276,7 @@ class SqliteStore:
 
     def clear(self, known_ms: int) -> None:
         """Delete all state, so that the changelog is read from its beginning."""
+        self._catch_up()
         self._begin()
         self._reporting(self._database.execute, "DELETE FROM state")
         self.commit(0, known_ms)
@@ -245,6 +290,7 @@ class SqliteStore:
     ) -> None:
         """Write changes from the changelog, up to its offset `checkpoint`, and commit. This may run
         in a helper thread."""
+        self._catch_up()
         self._store(rows)
         self.commit(checkpoint, known_ms, fingerprint)
 
@@ -252,18 +298,37 @@ class SqliteStore:
         self, checkpoint: int | None = None, known_ms: int | None = None, fingerprint: int = 0
     ) -> None:
         """Commit all changes. checkpoint, known_ms: None leaves them unchanged."""
+        is_delayed = self._behind_bytes and known_ms is None and not self._in_transaction
+        if is_delayed and self._waiting:
+            self._committed_bytes += sum(map(len, filter(None, self._waiting.values())))
+            self._committed_bytes += len(self._waiting) * _ROW_BYTES
+            self._committed |= self._waiting
+            self._waiting = {}
+            if checkpoint is not None:
+                self.checkpoint = checkpoint
+                self.fingerprint = fingerprint
+            if self._committed_bytes > self._behind_bytes:
+                self._catch_up()
+            return
         self._write()
         if checkpoint is not None:
-            self.checkpoint, self.fingerprint = checkpoint, fingerprint
-            self._note("checkpoint", checkpoint)
-            self._note("fingerprinted", checkpoint)
-            self._note("fingerprint", fingerprint)
+            self.checkpoint = checkpoint
+            self.fingerprint = fingerprint
+            self._note_checkpoint()
         if known_ms is not None:
             self.known_ms = known_ms
             self._note("known", known_ms)
+        self._end()
+
+    def _end(self) -> None:
         if self._in_transaction:
             self._reporting(self._database.execute, "COMMIT")
             self._in_transaction = False
+
+    def _note_checkpoint(self) -> None:
+        self._note("checkpoint", self.checkpoint)
+        self._note("fingerprinted", self.checkpoint)
+        self._note("fingerprint", self.fingerprint)
 
     def _note(self, name: str, number: int) -> None:
         self._begin()
@@ -281,6 +346,7 @@ class SqliteStore:
         """Close the file without a commit."""
         with suppress(StorageFailed):
             self.rollback()
+            self._catch_up()
         self._database.close()
 
     def destroy(self) -> None:

@@ -15,7 +15,7 @@ with the state of another, and no state is silently lost.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import lru_cache
@@ -57,6 +57,9 @@ class Store(Protocol):
     def get(self, key: bytes) -> bytes | None:
         """Return the value for a key, or None."""
 
+    def get_many(self, keys: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return the values of those keys that have one."""
+
     def put(self, key: bytes, value: bytes) -> None:
         """Add or replace a value."""
 
@@ -80,6 +83,10 @@ class MemoryStore:
     def get(self, key: bytes) -> bytes | None:
         """Return the value for a key, or None."""
         return self._values.get(key)
+
+    def get_many(self, keys: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return the values of those keys that have one."""
+        return {key: self._values[key] for key in keys if key in self._values}
 
     def put(self, key: bytes, value: bytes) -> None:
         """Add or replace a value."""
@@ -137,6 +144,22 @@ class TaskState:
         if (old := self.get(key)) != value:
             self.delete(key) if value is None else self.put(key, value)
         return old
+
+    def replace_many(
+        self, keys: Sequence[bytes], values: Sequence[bytes | None]
+    ) -> list[bytes | None]:
+        """As `replace` for each key in turn, with one look at the store."""
+        stored = self._store.get_many(keys)
+        new: dict[bytes, bytes | None] = {}
+        olds = []
+        for key, value in zip(keys, values, strict=True):
+            olds.append(old := new[key] if key in new else stored.get(key))
+            if old != value:
+                new[key] = value
+        self.put_many({key: value for key, value in new.items() if value is not None})
+        for key in (key for key, value in new.items() if value is None):
+            self.delete(key)
+        return olds
 
     def prefix_of(self, node: int, tag: bytes) -> bytes:
         """Return the prefix of one step's keys with this tag."""

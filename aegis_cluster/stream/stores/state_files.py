@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.names import made
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
+from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BEHIND_BYTES
 from aegis_cluster.stream.deployments.layout import keys_have_moved
 from aegis_cluster.stream.stores.changelog import adopt, copied_here, restore
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
@@ -69,7 +69,7 @@ class StateFiles:
         path = self.folder.path / made(
             partition.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX
         )
-        store = SqliteStore(path, identity)
+        store = SqliteStore(path, identity, STREAM_VIEW_BEHIND_BYTES if topology.views else 0)
         name = str(partition)
 
         def tell(progress: Progress) -> None:

@@ -10,9 +10,11 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from aegis_cluster.errors import ProcessingFailed, SourceError
+import msgspec
+
+from aegis_cluster.errors import ProcessingFailed, SourceError, UnsupportedPayload
 from aegis_cluster.stream.stores.state import NEVER, key_bytes, split_key
-from aegis_cluster.stream.tables.base import QueriedStep, entries, has_entries
+from aegis_cluster.stream.tables.base import WatchedStep, entries, has_entries
 from aegis_cluster.stream.tables.consistency import is_among
 from aegis_cluster.stream.tables.declared import text_types, with_types
 from aegis_cluster.stream.tables.ordering import canonical
@@ -48,7 +50,7 @@ class Reading(NamedTuple):
         )
 
 
-class CapturedStep(QueriedStep):
+class CapturedStep(WatchedStep):
     """Applies the changes of one table. A row that a snapshot repeats changes nothing."""
 
     def __init__(self, node: Node, context: Context) -> None:
@@ -64,6 +66,8 @@ class CapturedStep(QueriedStep):
         """Whether its rows follow a catalog that the feed may not have reached."""
         self._is_blind = self._saved is not None and reading is None
         """Whether it has read records without a catalog."""
+        self._waiting: list[tuple[Any, Any]] = []
+        """Keys and rows of the present batch that are yet to be stored."""
         self._columns_since = NEVER
         """The offset from which the catalog's columns replace those of the newest row."""
         if is_early:
@@ -109,23 +113,33 @@ class CapturedStep(QueriedStep):
     # ---- changes
 
     async def process(self, batch: Columns, index: int) -> None:
-        self._time, is_indirect = batch.times[-1], self._is_indirect
-        for key, change, origin in zip(batch.keys, batch.values, batch.origins, strict=True):
+        self._time = batch.times[-1]
+        is_indirect = self._is_indirect
+        for record_key, change, origin in zip(batch.keys, batch.values, batch.origins, strict=True):
             try:
                 table = change["table"]
                 if (is_indirect or table != self.table) and not self._accepts(table):
                     continue
                 is_truncate = change["op"] == "truncate"
-                upsert = None if is_truncate else self._upsert(key, change)
+                upsert = None if is_truncate else self._upsert(record_key, change)
+                is_whole = upsert is None or not _lacks_values(upsert[1])
             except (KeyError, TypeError, ValueError, AttributeError) as error:
                 self.context.failed(self.node, origin, error)
                 continue
             if is_truncate:
+                await self._store_waiting()
                 await (self._empty(table) if is_indirect else self.truncate())
-            elif upsert is not None and is_indirect:
-                await self._place(key_bytes(table) + key_bytes(upsert[0]), upsert[1])
-            elif upsert is not None:
-                await self._take(0, *upsert)
+            elif upsert is None:
+                continue
+            elif is_indirect or self._has_failed or not is_whole:
+                await self._store_waiting()
+                await self._store_one(table, *upsert, is_insert=change["op"] == "insert")
+            else:
+                if upsert[1] is not None and [*upsert[1]] != self._columns:
+                    await self._store_waiting()
+                    self._show_columns([*upsert[1]])
+                self._waiting.append(upsert)
+        await self._store_waiting()
 
     async def finish(self, mark: int) -> None:
         self._is_blind |= self._reading is None and self.context.origin >= 0
@@ -148,25 +162,49 @@ class CapturedStep(QueriedStep):
         return True
 
     def _upsert(self, record_key: str | None, change: dict[str, Any]) -> tuple[Any, Any] | None:
-        """Return the record's key and the whole new row of a change."""
+        """Return the record's key and the new row of a change."""
         if record_key is None:
             if not self.parts:  # otherwise it has a key by now, and is read again
                 self._problem = "has no primary key. Add one, or read it with source()"
             return None
-        row, in_key = change.get("after"), json.loads(record_key)
+        row = change.get("after")
         image = row or change.get("before") or {}
-        values = [image.get(name, value) for name, value in in_key.items()]
-        key, self.key_names = canonical(values[0] if len(values) == 1 else values), [*in_key]
-        moved, self._deleted = self._deleted, None
-        if row is None:
-            self._deleted = self._row_of(change["table"], key)
-            return key, None
-        if Unchanged in map(type, row.values()):
-            old = (moved if change["op"] == "insert" else self._row_of(change["table"], key)) or {}
+        in_key = _key_in(record_key)
+        self.key_names = [*in_key]
+        values = [*map(image.get, in_key, in_key.values())]
+        return canonical(values[0] if len(values) == 1 else values), row
+
+    async def _store_waiting(self) -> None:
+        """Store the changes that need no earlier row, all together."""
+        if not self._waiting:
+            return
+        keys, rows = zip(*self._waiting, strict=True)
+        self._waiting = []
+        try:
+            changes = self._replace([*map(key_bytes, keys)], rows)
+        except UnsupportedPayload:
+            for key, row in zip(keys, rows, strict=True):
+                await self._store_one(self.table, key, row, is_insert=False)
+            return
+        old = changes[-1] and changes[-1][1]
+        self._deleted = unpack(old) if old and rows[-1] is None else None
+        for key, row, change in zip(keys, rows, changes, strict=True) if self.next else ():
+            if change is not None:
+                self._send_row(key, row)
+
+    async def _store_one(self, part: str, record_key: Any, row: Any, *, is_insert: bool) -> None:
+        """Store a row, with the long values that its change has left out."""
+        moved = self._deleted
+        self._deleted = self._row_of(part, record_key) if row is None else None
+        if _lacks_values(row):
+            old = (moved if is_insert else self._row_of(part, record_key)) or {}
             row |= {name: old[name] for name in old if row.get(name) is UNCHANGED}
-        if [*row] != self._columns and not self._is_indirect:
+        if self._is_indirect:
+            await self._place(key_bytes(part) + key_bytes(record_key), row)
+            return
+        if row is not None:
             self._show_columns([*row])
-        return key, row
+        await self._take(0, record_key, row)
 
     def _row_of(self, part: str, record_key: Any) -> Any:
         if not self._is_indirect:
@@ -176,18 +214,23 @@ class CapturedStep(QueriedStep):
         return self._load(self._unplaced + origin if name is None else self._rows + name)
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
-        if row is not None and Unchanged in map(type, row.values()):
+        if _lacks_values(row):
             advice = f"Run `aegis cdc snapshot {self.table or 'PARTITION'}`"
             raise SourceError(f"The feed has never had a long value of this row. {advice}.")
-        data = None if row is None else pack_record(row)
-        if self._state.replace(self._rows + key_bytes(key), data) != data:
-            self._add(key, row if row is None or self._reading is None else self._shown(row))
+        if any(self._replace([key_bytes(key)], [row])):
+            self._send_row(key, row)
+
+    def _send_row(self, key: Any, row: Any) -> None:
+        self._add(key, row if row is None or self._reading is None else self._shown(row))
 
     async def truncate(self) -> None:
         """Delete all rows."""
         for prefix in (self._failed + b"\0", self._rows, self._origins, self._unplaced):
             for name, _ in entries(self._state, prefix):
-                self._state.delete(prefix + name)
+                if prefix == self._rows:
+                    self._replace([name], [None])
+                else:
+                    self._state.delete(prefix + name)
                 if prefix not in (self._origins, self._unplaced):
                     self._add(split_key(name)[0], None)
                 await self._page()
@@ -330,3 +373,14 @@ class CapturedStep(QueriedStep):
             for rest, _ in entries(self._state, prefix + key_bytes(part)):
                 await self._place(key_bytes(part) + rest, None)
                 await self._page()
+
+
+def _lacks_values(row: Any) -> bool:
+    return row is not None and Unchanged in map(type, row.values())
+
+
+def _key_in(record_key: str) -> Any:
+    try:
+        return msgspec.json.decode(record_key)
+    except ValueError:  # it has an infinity, or half a surrogate pair
+        return json.loads(record_key)

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.limits import STREAM_MERGED_CHANGES_MAX
+from aegis_cluster.stream.envelopes import Envelope
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.specs import AwaitTable, CapturedTable, TableSpec, View
 from aegis_cluster.wire.values import pack, unpack
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Topology
 
 _KEY: Final = b"\xff\xffconsistency"
+_COMMIT: Final = b"\xff\xffsource commit"
 
 
 class Consistency:
@@ -56,8 +59,13 @@ class Consistency:
         """The offset after the last record; and the first one at which a point counts."""
         self.is_refused = False
         """Whether the topology does not fit the feed's catalog, as during a migration."""
-        self.fetched = 0
-        """The offset up to which the worker has records."""
+        self.has_more = False
+        """Whether the worker has fetched records that follow the task's present ones."""
+        self.is_merging = False
+        """Whether this point is passed over for that reason."""
+        self._has_views = bool(topology.views)
+        self.commit: list[Any] | None = unpack(state.get(_COMMIT) or pack(None))
+        """For views, the position, transaction and time of the last change before a point."""
         self._merges = topology.may_lag and any(isinstance(spec, View) for spec in specs)
         """Whether it passes over points while records wait. A view takes about as long for one
         transaction as for a thousand."""
@@ -74,20 +82,24 @@ class Consistency:
     @property
     def is_at_point(self) -> bool:
         """Whether the task is at a consistent point."""
-        if not self.tables:
-            return not self.is_postponed
-        if self.incomplete is None or self.is_postponed:
+        if self.is_postponed or self.is_merging or self.is_refused:
             return False
-        if self.is_refused or self.read_to < self.awaited:
+        if not self.tables:
+            return True
+        if self.incomplete is None or self.read_to < self.awaited:
             return False
         return not any(name == "*" or is_among(name, self.tables) for name in self.incomplete)
 
     def take(self, values: Sequence[Any], end: int) -> None:
-        """Note the next records of the feed. end: the offset after them."""
-        changes = [value for value in values if type(value) is dict]
-        self.is_settled = self.is_postponed = False
+        """Note the next records of the feed.
+
+        values: those of `Changes`.
+        end: the offset after them.
+        """
+        changes = [value for value in values if type(value) is Envelope]
+        self.is_settled = self.is_postponed = self.is_merging = False
         self.read_to = end
-        self.has_snapshot_rows = any(change.get("op") == "r" for change in changes)
+        self.has_snapshot_rows = "r" in map(attrgetter("op"), changes)
         if changes:
             self.incomplete = _mark_of(changes[-1])
         if end == self.noted:
@@ -96,8 +108,17 @@ class Consistency:
             self.has_marks, self.is_reading = True, not self.is_at_point
         else:  # a connector of a release up to 0.3 never says that its snapshot has ended
             self.is_reading = self.has_snapshot_rows or (self.is_reading and self.has_marks)
-        if self._merges and end < min(self.fetched, self._last_point + STREAM_MERGED_CHANGES_MAX):
-            self.is_postponed = True
+        if changes and self._has_views and self.incomplete is not None:
+            self.commit = _commit_of(changes[-1])
+
+    def merge(self, end: int) -> None:
+        """Decide whether to pass over the point after the next records.
+
+        end: the offset after them.
+        """
+        self.is_merging = False
+        if self._merges and self.has_more and end < self._last_point + STREAM_MERGED_CHANGES_MAX:
+            self.is_merging = True
         elif self.is_at_point:
             self._last_point = end
 
@@ -123,6 +144,8 @@ class Consistency:
         if self.tables:
             saved = [self.incomplete, self.noted, self.has_marks, self.is_reading]
             self._state.put(_KEY, pack(saved))
+        if self.commit is not None:
+            self._state.put(_COMMIT, pack(self.commit))
 
 
 def was_at_point(state: TaskState) -> bool:
@@ -135,15 +158,20 @@ def last_point(values: Sequence[Any]) -> int:
     """Return the number of records before the last point that is marked among them, or 0."""
     end = len(values)
     for index in reversed(range(end)):
-        if type(values[index]) is dict:
+        if type(values[index]) is Envelope:
             if _mark_of(values[index]) is not None:
                 return end
             end = index
     return 0
 
 
-def _mark_of(change: dict[str, Any]) -> list[str] | None:
-    tables = change.get("incomplete")
+def _commit_of(change: Envelope) -> list[Any]:
+    source = change.source
+    return [source.lsn, source.sequence, source.transaction_id, source.ts_ms]
+
+
+def _mark_of(change: Envelope) -> list[str] | None:
+    tables = change.incomplete
     return [*map(str, tables)] if type(tables) is list else None
 
 

@@ -39,9 +39,10 @@ class _Copy:
         self.nodes.append(Node(len(self.nodes), name, made, inputs, is_named=True))
         return Port(len(self.nodes) - 1)
 
-    def repartition(self, *inputs: Port) -> list[Port]:
+    def repartition(self, *inputs: Port, is_single: bool = False) -> list[Port]:
         self._repartitions += 1
-        port = self.add(f"keys-{self._repartitions}", spec.Repartition(), *inputs)
+        name = f"{spec.SINGLE if is_single else spec.BY_KEYS}-{self._repartitions}"
+        port = self.add(name, spec.Repartition(is_single), *inputs)
         return [Port(port.node, output) for output in range(len(inputs))]
 
     def topics(self, ports: Collection[Port]) -> set[str]:
@@ -71,22 +72,31 @@ def distributed(topology: Topology, partitions: Mapping[str, int]) -> Topology:
     copy = _Copy(topology)
     for node in topology.nodes:
         inputs = copy.inputs(node)
-        if isinstance(node.spec, specs.View) and partitions.get(node.spec.feed, 1) > 1:
-            raise ConfigError(
-                f"View {node.name} reads feed {node.spec.feed}, whose partitions have no common"
-                " order. Capture its tables into a feed with one partition.",
-                key="sql",
-            )
-        if isinstance(node.spec, specs.LiveJoin | specs.GroupBy):
-            topic, *others = copy.topics(inputs)
-            if others or not topic or partitions.get(topic, 1) > 1:
-                _distribute(copy, node, inputs)
-                continue
-        copy.keep(node, inputs)
+        if not isinstance(node.spec, specs.LiveJoin | specs.GroupBy | specs.View):
+            copy.keep(node, inputs)
+            continue
+        topic, *others = copy.topics(inputs)
+        is_scattered = bool(others) or not topic or partitions.get(topic, 1) > 1
+        if isinstance(node.spec, specs.View):
+            _gather(copy, node, inputs, is_scattered=is_scattered)
+        elif is_scattered:
+            _distribute(copy, node, inputs)
+        else:
+            copy.keep(node, inputs)
     return copy.topology
 
 
-def _distribute(copy: _Copy, node: Node, inputs: list[Port]) -> None:
+def _gather(copy: _Copy, node: Node, inputs: list[Port], *, is_scattered: bool) -> None:
+    """Give a view all rows in one task, each input in a step that it can watch."""
+    if is_scattered:
+        inputs = copy.repartition(*_routes(copy, node, inputs), is_single=True)
+    for side, port in enumerate(inputs):
+        if not isinstance(copy.nodes[port.node].spec, specs.CapturedTable):
+            inputs[side] = copy.add(f"{node.name}/rows-{side}", specs.ViewInput(), port)
+    copy.keep(node, inputs)
+
+
+def _routes(copy: _Copy, node: Node, inputs: list[Port]) -> list[Port]:
     routes = []
     for side, (port, given) in enumerate(zip(inputs, node.spec.inputs, strict=True)):
         is_live = isinstance(copy.nodes[port.node].spec, specs.TableSpec)
@@ -94,6 +104,11 @@ def _distribute(copy: _Copy, node: Node, inputs: list[Port]) -> None:
             port = copy.add(f"{node.name}/input-{side}", specs.TableOutput((Input("rows"),)), port)
         made = specs.Route((given._replace(lineage=""),))
         routes.append(copy.add(f"{node.name}/route-{side}", made, port))
+    return routes
+
+
+def _distribute(copy: _Copy, node: Node, inputs: list[Port]) -> None:
+    routes = _routes(copy, node, inputs)
     routed = tuple(Input(i.lineage, is_routed=i.route is not None) for i in node.spec.inputs)
     node = replace(node, spec=replace(node.spec, inputs=routed))
     results = copy.keep(node, copy.repartition(*routes))

@@ -225,24 +225,25 @@ class Shapes:
     # ---- views
 
     def _viewed(self, node: Node) -> Shape:
-        from aegis_cluster.stream.views import database  # it needs the extra `sql`
+        from aegis_cluster.stream.views import database, inputs  # they need the extra `sql`
 
         view = node.spec
-        catalog = self._catalogs.get(view.feed)
-        if catalog is None or (columns := database.columns_of(view, catalog)) is None:
-            return Shape()
-        try:
-            results, notes = database.bound(view, columns)
-        except database.ViewError as error:
-            self.refusals.append(Refusal(f"View {node.name} is wrong. {error}.", view.feed))
-            return Shape()
-        needed = (column for table in database.needed(view, columns) for column in table)
+        found = (inputs.TableInput.of(it, self._catalogs) for it in view.sources if it.table)
+        tables = [table for table in found if table is not None]
+        needed = (column for table in tables for column in table.needed_by(view).columns)
         if rounded := [column.name for column in needed if column.is_rounded]:
             self.warnings.append(
                 f"View {node.name} reads {', '.join(rounded)} as DOUBLE, which rounds. For exact"
                 " results, give a numeric column a size of at most 38 digits, as in numeric(12, 2)."
             )
-        self.ways[node.name] = "; ".join(notes) or "incremental"
+        if len(tables) < len(view.sources):  # later messages may widen the columns of a topic
+            return Shape()
+        try:
+            results, way = database.bound(view, tuple(table.columns for table in tables))
+        except database.ViewError as error:
+            self.refusals.append(Refusal(f"View {node.name} is wrong. {error}.", view.feeds[0]))
+            return Shape()
+        self.ways[node.name] = way
         fields = {it.name: Field(Column(it.name, it.declared), POSTGRES) for it in results}
         key = tuple(fields[name] for name in view.key)
         return Shape(fields, True, key or (Field(Column(specs.ROW, "text"), POSTGRES),))

@@ -84,23 +84,53 @@ class GroupBy(TableSpec):
     by: tuple[Any, ...] = ()
 
 
+class ViewSource(NamedTuple):
+    """What a view reads: a table of a feed, or without one the messages of a topic."""
+
+    topic: str
+    table: str = ""
+
+    @property
+    def path(self) -> list[str]:
+        """Its name in the stored queries, which no view can have."""
+        return [self.topic, self.table or "#messages"]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View(TableSpec):
     """Keeps the result of an SQL query.
 
     queries: the name and the text of each view that it reads, in order, and lastly its own.
-    tables: the name of each input in the feed. columns: the names that the queries may mean, in
-    lower case; None: any. key: the columns of its key; none: it may have duplicates.
+    sources: what each input has.
+    names: all in the queries that may be columns, as they are spelled.
+    has_star: whether they also take columns that they do not name.
+    types: those that the user has declared for the fields of topics, by path.
+    key: the columns of its key; none: it may have duplicates.
     refresh_ms: how often it reads the clock; None: it does not use it.
     """
 
     is_automatic: ClassVar[bool] = False
     queries: tuple[tuple[str, str], ...]
-    feed: str
-    tables: tuple[str, ...]
-    columns: frozenset[str] | None
+    sources: tuple[ViewSource, ...]
+    names: frozenset[str]
+    has_star: bool
+    types: tuple[tuple[str, str], ...] = ()
     key: tuple[str, ...]
     refresh_ms: int | None = None
+
+    @property
+    def feeds(self) -> list[str]:
+        """Those whose tables it reads."""
+        return sorted({source.topic for source in self.sources if source.table})
+
+    @property
+    def topics(self) -> list[str]:
+        """Those whose messages it reads."""
+        return [source.topic for source in self.sources if not source.table]
+
+
+class ViewInput(TableSpec):
+    """Keeps the rows of an input in the task of its view."""
 
 
 class TableOutput(TableSpec):
@@ -127,7 +157,7 @@ class SeenKeys(TableSpec):
     """Turns the rows that a snapshot repeats into updates, before an aggregate counts them."""
 
 
-DERIVED: Final = (LiveJoin, GroupBy, View, TableOutput, Route, Collect)
+DERIVED: Final = (LiveJoin, GroupBy, View, ViewInput, TableOutput, Route, Collect)
 """The steps whose state follows from the current rows of other steps."""
 
 

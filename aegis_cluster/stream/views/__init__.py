@@ -2,5 +2,6 @@
 
 `compiler` splits a query into `relations`, each of which follows the changes of its inputs by a few
 statements. These run in the view's own `database`, which is only a cache: `step` fills it from the
-captured tables at each start, and keeps the results in the task's state.
+stored tables and `messages` at each start, and `results` keeps its rows in the task's state.
+`freshness` is for the programs that read views.
 """

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import duckdb
 
-from aegis_cluster.query.trees import tables_in
+from aegis_cluster.query.trees import rename_table, tables_in
 from aegis_cluster.stream.views import syntax
 from aegis_cluster.stream.views.groups import Totals
 from aegis_cluster.stream.views.relations import Union, Whole, renamed
@@ -138,7 +138,7 @@ def point_to(query: Tree, path: Sequence[str], name: str) -> None:
     wanted = [part.lower() for part in path]
     for table in [*tables_in(query)]:
         if [part.lower() for part in table["qualified_name"]["path"]] == wanted:
-            syntax.rename_table(table, [name])
+            rename_table(table, [name])
 
 
 def _with_names(source: Source, first: Sequence[str]) -> Source:

@@ -58,11 +58,18 @@ class Groups(Relation):
         self._query = syntax.sql_of(query)
         self._source = source
         self._keys = numbered("k", keys)
-        what = "each changed group" if keys else "one group"
-        self.note = f"recomputes {what} for {', '.join(dict.fromkeys(reasons))}"
+        if reasons:
+            what = "each changed group" if keys else "one group"
+            self.note = f"recomputes {what} for {', '.join(dict.fromkeys(reasons))}"
+        if keys:
+            self.sorted_by = "k0"
+            source.look_up_by("c0")
+
+    def needs_table(self, source: Relation) -> bool:
+        return len(source.inputs) > 1  # each change would repeat a join
 
     def everything(self) -> str:
-        return self._over(self._source.name)
+        return self._over(self._source.rows())
 
     def _over(self, rows: str) -> str:
         named = renamed(rows, [*map(input_name, range(self._source.width))])
@@ -74,7 +81,7 @@ class Groups(Relation):
             return super().change(changed)
         source = self._source
         stale = _in_groups(self.name, self._keys, f"({renamed(source.delta, self._keys)})")
-        rows = _in_groups(source.name, numbered("c", len(self._keys)), source.delta)
+        rows = _in_groups(source.rows(), numbered("c", len(self._keys)), source.delta)
         return Change(stale, self._over(f"({rows})"))
 
 
@@ -110,7 +117,7 @@ class Total(NamedTuple):
         if self.function != "count":
             kind = f"DECIMAL(38, {self.scale})" if self.kind.id == "decimal" else "HUGEINT"
             signed = f"CASE WHEN w > 0 THEN {self.value}::{kind} ELSE -{self.value}::{kind} END"
-            terms[f"sum_{number}"] = f"CASE WHEN {counts} THEN {signed} ELSE 0 END"
+            terms[f"sum_{number}"] = f"CASE WHEN {self.condition} THEN {signed} END"
         return terms
 
     def result(self, number: int) -> str:
@@ -145,18 +152,25 @@ class Totals(Relation):
             self._terms |= total.terms(number)
         self._results = [*self._keys, *(it.result(at) for at, it in enumerate(totals))]
         self._extremes = [it.result(at) for at, it in enumerate(totals) if it.is_extreme]
+        self.sorted_by = "k0" if keys else ""
+        if keys and self._extremes:
+            source.look_up_by(f"c{keys[0]}")
+
+    def needs_table(self, source: Relation) -> bool:
+        return False
 
     def everything(self) -> str:
         return self._combined(self._terms_of_all())
 
     def change(self, changed: Collection[Relation]) -> Change:
         delta = self._terms_of(self._source.delta)
-        stale = _in_groups(self.name, self._keys, delta)
+        keys = ", ".join([*(f"{self._terms[key]} AS {key}" for key in self._keys), "w"])
+        stale = _in_groups(self.name, self._keys, f"(SELECT {keys} FROM {self._source.delta})")
         terms = f"(SELECT {', '.join(self._terms)} FROM ({stale}) UNION ALL FROM {delta})"
         if self._extremes and (lost := self._without_their_extremes()):
             others = _in_groups(terms, self._keys, lost, "ANTI")
             terms = f"({others} UNION ALL {_in_groups(self._terms_of_all(), self._keys, lost)})"
-        return Change(stale, self._combined(terms))
+        return Change(stale, self._combined(terms), may_repeat=False)
 
     def _without_their_extremes(self) -> str | None:
         """Return a table of the groups from which an extreme value is removed, if there are any."""
@@ -171,7 +185,7 @@ class Totals(Relation):
         return f"{self.name}_lost" if self.tables.store(f"{self.name}_lost", groups) else None
 
     def _terms_of_all(self) -> str:
-        return self._terms_of(f"(SELECT *, 1 AS w FROM {self._source.name})")
+        return self._terms_of(f"(SELECT *, 1 AS w FROM {self._source.rows()})")
 
     def _terms_of(self, rows: str) -> str:
         terms = (f"{term} AS {name}" for name, term in self._terms.items())

@@ -3,39 +3,41 @@
 Each result has one row of every table that no outer join can leave out. These tables are
 *preserved*, and a result stores the ids of their rows. When such a row changes, its results are
 computed again. A change in any other table counts as a change of the rows that it is linked to.
+
+Most readers need neither these ids nor a table. Then the outdated results are computed too, from
+the rows as they were.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster.stream.views.relations import Change, Relation, Tables, numbered, renamed
 from aegis_cluster.stream.views.syntax import quoted, text_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.views.scopes import Item, Link
+    from aegis_cluster.stream.views.scopes import Item, Link, Reader
 
 
 class Joined(Relation):
-    """query: selects its columns, and then the ids of the preserved items.
-    others: the other items, each before the one that it is linked to. Without a link, its changes
-    concern all results."""
+    """The rows of one FROM and WHERE.
 
-    def __init__(
-        self,
-        tables: Tables,
-        query: str,
-        width: int,
-        preserved: Sequence[Item],
-        others: Mapping[Item, Link | None],
-    ) -> None:
+    query: selects its columns, and then the ids of the preserved items.
+    width: the number of these columns.
+    """
+
+    def __init__(self, tables: Tables, query: str, width: int, reader: Reader) -> None:
+        self._preserved = preserved = reader.preserved
+        self._others = others = reader.others()
         super().__init__(tables, width, (item.relation for item in (*preserved, *others)))
         self._query = query
-        self._preserved = preserved
-        self._others = others
+        self._plain = reader.plain_columns()
+        self._is_repeatable = reader.is_repeatable
+        self._has_table = True
         self._origins = dict(zip(preserved, numbered("origin", len(preserved)), strict=True))
         self._conditions = {item: _condition(link) for item, link in others.items() if link}
+        self.sorted_by = "origin0" if preserved else ""
         if unlinked := [item.label for item, link in others.items() if link is None]:
             names = ", ".join(dict.fromkeys(unlinked))
             self.note = f"rereads all rows when {names} changes, which no equality ties to them"
@@ -48,7 +50,7 @@ class Joined(Relation):
         items = []
         for item in (*self._preserved, *self._others):
             ids = [f"id AS {quoted(item.id_name)}"] if item.has_id else []
-            rows = renamed(sources.get(item, item.relation.name), item.columns, *ids)
+            rows = renamed(sources.get(item) or item.relation.rows(), item.columns, *ids)
             items.append(f"{quoted(item.table_name)} AS NOT MATERIALIZED ({rows})")
         names = ", ".join([*self.columns, *self._origins.values()])
         return f"WITH {', '.join(items)} FROM ({self._query}) AS q({names})"
@@ -57,36 +59,84 @@ class Joined(Relation):
         affected = self._affected(changed)
         if affected is None:
             return super().change(changed)
-        sources: dict[Item, str] = {}
         stale, fresh = [], []
-        for item in self._preserved:
-            if rows := affected.get(item):
-                stale.append(f"{self._origins[item]} IN (SELECT id FROM {rows})")
-                fresh.append(self._over({**sources, item: f"{rows} WHERE w > 0"}))
-                # A result with several affected rows belongs to the first of them.
-                sources[item] = f"{item.relation.name} ANTI JOIN {rows} USING (id)"
+        for item, rows, earlier in self._turns(affected):
+            stale.append(f"{self._origins[item]} IN (SELECT id FROM {rows})")
+            fresh.append(self._over({**earlier, item: f"{rows} WHERE w >= 0"}))
         return Change(
             f"FROM {self.name} WHERE {' OR '.join(stale)}",
-            " UNION ALL ".join(f"({query})" for query in fresh),
-            may_repeat=any(item in affected for item in self._others),
+            _all_of(fresh),
+            may_repeat=not affected.keys().isdisjoint(self._others),
         )
 
+    def _turns(self, affected: Mapping[Item, str]) -> Iterator[tuple[Item, str, dict[Item, str]]]:
+        """Yield each preserved item with its affected rows, and the unaffected ones of the items
+        before it. So a result with several affected rows belongs to the first of them."""
+        items = [item for item in self._preserved if item in affected]
+        for place, item in enumerate(items):
+            earlier = {it: _without(it.relation, affected[it]) for it in items[:place]}
+            yield item, affected[item], earlier
+
+    # ---- without a table
+
+    def give_up_table(self) -> None:
+        self._has_table = bool(self.note) or not self._is_repeatable
+
+    def look_up_by(self, column: str) -> None:
+        if column in self._plain and len(self.inputs) == 1:
+            self.inputs[0].look_up_by(self._plain[column])
+
+    def rows(self) -> str:
+        return self.name if self._has_table else f"({self.everything()})"
+
+    def fill(self) -> None:
+        if self._has_table:
+            super().fill()
+
+    def refresh(self, changed: Collection[Relation]) -> bool:
+        if self._has_table:
+            return super().refresh(changed)
+        return bool(self.tables.store(self.delta, self._difference(changed)))
+
+    def _difference(self, changed: Collection[Relation]) -> str:
+        """Return a query for the affected results, before and after a change."""
+        affected = self._affected(changed)
+        assert affected is not None  # it would have a note
+        columns = ", ".join(self.columns)
+        altered = [it for it in (*self._preserved, *self._others) if it.relation in changed]
+        parts = []
+        for item, rows, earlier in self._turns(affected):
+            old = {it: _before(it.relation) for it in altered if it not in (item, *earlier)}
+            if old:
+                stale = self._over({**earlier, **old, item: f"{rows} WHERE w <= 0"})
+                fresh = self._over({**earlier, item: f"{rows} WHERE w >= 0"})
+                parts.append(f"SELECT {columns}, -1 AS w FROM ({stale})")
+                parts.append(f"SELECT {columns}, 1 AS w FROM ({fresh})")
+            else:  # one join does for both, with the weight in the place of the id
+                both = self._over({**earlier, item: f"(SELECT * REPLACE (w AS id) FROM {rows})"})
+                parts.append(f"SELECT {columns}, {self._origins[item]} AS w FROM ({both})")
+        if affected.keys().isdisjoint(self._others):
+            return _all_of(parts)
+        return self._without_repeats(_all_of(parts), self.columns)
+
+    # ---- which rows a change concerns
+
     def _affected(self, changed: Collection[Relation]) -> dict[Item, str] | None:
-        """Return tables like deltas, with the rows that count as changed; None: all do."""
+        """Return tables like deltas, with the rows that count as changed; None: all do. Those that
+        are only linked to a change have the weight 0."""
         affected: dict[Item, str] = {}
         linked: dict[Item, list[str]] = {}
         for number, item in enumerate((*self._others, *self._preserved)):
-            relation = item.relation
+            relation, delta = item.relation, item.relation.delta
             if item in linked:
-                rows = f"SELECT *, 1 AS w FROM {relation.name}"
-                rows += f" WHERE id IN ({' UNION ALL '.join(linked[item])})"
+                distinct = "DISTINCT ON (id)" if len(linked[item]) > 1 else ""
+                rows = f"SELECT {distinct} *, 0 AS w FROM ({_all_of(linked[item])})"
                 if relation in changed:
-                    delta = relation.delta
-                    rows += f" AND id NOT IN (SELECT id FROM {delta}) UNION ALL FROM {delta}"
+                    rows += f" ANTI JOIN {delta} USING (id) UNION ALL FROM {delta}"
                 affected[item] = f"{self.name}_affected{number}"
                 self.tables.store(affected[item], rows)
             elif relation in changed:
-                affected[item] = relation.delta
+                affected[item] = delta
             if item in affected and item in self._others:
                 if (link := self._others[item]) is None:
                     return None
@@ -94,15 +144,29 @@ class Joined(Relation):
         return affected
 
     def _linked(self, item: Item, link: Link, rows: str) -> str:
-        """Return a query for the ids of the rows that these rows of an item are linked to."""
+        """Return a query for the rows that these rows of an item are linked to."""
         own, condition = self._conditions[item]
         keys = f"SELECT {own} FROM ({renamed(rows, item.columns)}) AS {quoted(item.alias)}"
         target = link.target
-        named = renamed(target.relation.name, target.columns, 'id AS "#id"')
-        ids = f'SELECT "#id" FROM ({named}) AS {quoted(target.alias)}'
+        named = renamed(f'{target.relation.rows()} AS "#row"', target.columns, '"#row"')
+        found = f'SELECT unnest("#row") FROM ({named}) AS {quoted(target.alias)}'
         if link.is_membership:  # a null on either side can change the answer of IN
-            return f"{ids} WHERE ({condition} IN ({keys})) IS NOT FALSE"
-        return f'{ids} SEMI JOIN ({keys}) AS "#keys" ON {condition}'
+            return f"{found} WHERE ({condition} IN ({keys})) IS NOT FALSE"
+        return f'{found} SEMI JOIN ({keys}) AS "#keys" ON {condition}'
+
+
+def _all_of(queries: Sequence[str]) -> str:
+    return " UNION ALL ".join(f"({query})" for query in queries)
+
+
+def _without(relation: Relation, rows: str) -> str:
+    return f"{relation.rows()} ANTI JOIN {rows} USING (id)"
+
+
+def _before(relation: Relation) -> str:
+    """Return the rows that a relation had before its delta."""
+    removed = f"SELECT * EXCLUDE (w) FROM {relation.delta} WHERE w < 0"
+    return f"(FROM {_without(relation, relation.delta)} UNION ALL {removed})"
 
 
 def _condition(link: Link) -> tuple[str, str]:

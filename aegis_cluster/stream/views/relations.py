@@ -1,9 +1,12 @@
 """Keeps the parts of a view up to date, each as a table of DuckDB.
 
-All parts follow one rule: find the stored rows that a change may concern, compute these rows again,
-and pass on the difference. A part's table has its columns `c0`, `c1`, …, then what it needs to find
-its rows, and an `id` that no row has had before. Its *delta* is a second table with the rows that
-the last change has removed or added, and their weight `w` of -1 or 1.
+All parts follow one rule: find the rows that a change may concern, compute these rows again, and
+pass on the difference. A part's table has its columns `c0`, `c1`, …, then what it needs to find its
+rows, and an `id` that tells them apart. Its *delta* is a second table with the rows that the last
+change has removed or added, and their weight `w` of -1 or 1.
+
+A table is sorted by the column by which its rows are looked up. That is its index, since DuckDB
+skips the row groups whose least and greatest values rule a key out.
 """
 
 from __future__ import annotations
@@ -15,9 +18,9 @@ from typing import Any, Final, NamedTuple
 
 from aegis_cluster.stream.views.syntax import quoted
 
-GARBAGE_ROWS: Final = 100_000
-"""DuckDB keeps deleted rows in memory. A table is copied once it has this many more of them than
-it has rows."""
+UNSORTED_ROWS: Final = 100_000
+"""A table is sorted again once it has changed by this many rows and half its size. That also frees
+the space of deleted rows."""
 
 
 class Tables:
@@ -26,6 +29,7 @@ class Tables:
     def __init__(self, connection: Any) -> None:
         self.connection = connection
         self._numbers = count()
+        self.run("CREATE TEMPORARY SEQUENCE ids")
 
     def new_name(self) -> str:
         return f"r{next(self._numbers)}"
@@ -36,7 +40,8 @@ class Tables:
         return rows[0][0] if rows else 0
 
     def store(self, name: str, query: str) -> int:
-        return self.run(f"CREATE OR REPLACE TABLE {name} AS {query}")
+        """Keep the rows of a query until the next change. Returns their number."""
+        return self.run(f"CREATE OR REPLACE TEMPORARY TABLE {name} AS {query}")
 
     def types(self, query: str) -> list[Any]:
         return [*self.connection.sql(query).types]
@@ -47,7 +52,9 @@ class Tables:
 
 class Change(NamedTuple):
     """Queries for the stored rows that are outdated, and for those that take their place.
-    may_repeat: whether these may be the same rows."""
+
+    may_repeat: whether these may be the same rows.
+    """
 
     stale: str
     fresh: str
@@ -55,10 +62,15 @@ class Change(NamedTuple):
 
 
 class Relation(ABC):
-    """A part of a view. width: the number of its columns. note: for `plan`, unless its work follows
-    the change."""
+    """A part of a view.
+
+    width: the number of its columns.
+    note: for `plan`, unless its work follows the change.
+    sorted_by: the column by which its rows are looked up, if there is one.
+    """
 
     note = ""
+    sorted_by = ""
 
     def __init__(self, tables: Tables, width: int, inputs: Iterable[Relation]) -> None:
         self.tables = tables
@@ -66,10 +78,9 @@ class Relation(ABC):
         self.delta = f"{self.name}_delta"
         self.width = width
         self.inputs = [*inputs]
-        self._comparable = ""
+        self._comparable: dict[str, list[str]] = {}
         self._size = 0
-        self._garbage = 0
-        self._last_id = 0
+        self._unsorted = 0
 
     @abstractmethod
     def everything(self) -> str:
@@ -79,92 +90,88 @@ class Relation(ABC):
         """Return what follows from the deltas of these relations."""
         return Change(f"FROM {self.name}", self.everything())
 
+    def needs_table(self, source: Relation) -> bool:
+        """Whether an input has to store its rows for it."""
+        return True
+
+    def give_up_table(self) -> None:
+        """Compute rows whenever they are read, if it can. Most kinds cannot."""
+        return
+
+    def look_up_by(self, column: str) -> None:
+        """Note that rows are looked up by a column. Only one such wish counts."""
+        self.sorted_by = self.sorted_by or column
+
+    def rows(self) -> str:
+        """Return what reads its present rows in a FROM."""
+        return self.name
+
     @property
     def columns(self) -> list[str]:
         return numbered("c", self.width)
 
     def create(self) -> None:
         """Create its tables without rows, and bind the statements for a change of all inputs."""
-        self.tables.store(self.name, f"{self._with_ids()} LIMIT 0")
+        self.tables.run(f"CREATE TABLE {self.name} AS {self._with_ids()} LIMIT 0")
         self.tables.store(self.delta, f"SELECT *, 1 AS w FROM {self.name}")
         stored = f"SELECT * EXCLUDE (id) FROM {self.name}"
-        types = dict(zip(self.tables.names(stored), self.tables.types(stored), strict=True))
-        # One month equals 30 days, and yet they are different results.
-        texts = [f"{name}::VARCHAR" for name, kind in types.items() if "INTERVAL" in str(kind)]
-        self._comparable = ", ".join([*types, *texts])
+        for name, kind in zip(self.tables.names(stored), self.tables.types(stored), strict=True):
+            # One month equals 30 days, and yet they are different results.
+            self._comparable[name] = [name, f"{name}::VARCHAR"][: 1 + ("INTERVAL" in str(kind))]
         if self.inputs:
             self.tables.types(self._delta_for(self.inputs))
 
     def fill(self) -> None:
         """Compute all rows from those of the inputs."""
-        self._size = self._last_id = self.tables.run(f"INSERT INTO {self.name} {self._with_ids()}")
+        self._size = self._insert(self._with_ids())
 
     def _with_ids(self) -> str:
-        return f"SELECT *, row_number() OVER () AS id FROM ({self.everything()})"
+        return f"SELECT *, nextval('ids') AS id FROM ({self.everything()})"
 
     def refresh(self, changed: Collection[Relation]) -> bool:
         """Follow the deltas of these relations. Returns whether it has changed."""
         if not self.tables.store(self.delta, self._delta_for(changed)):
             return False
-        self._apply_delta()
+        self._apply(self.delta)
         return True
 
     def _delta_for(self, changed: Collection[Relation]) -> str:
         stale, fresh, may_repeat = self.change(changed)
         delta = (
-            f"SELECT *, -1 AS w FROM ({stale}) UNION ALL"
-            f" SELECT *, {self._last_id} + row_number() OVER (), 1 FROM ({fresh})"
+            f"SELECT *, -1 AS w FROM ({stale}) UNION ALL SELECT *, nextval('ids'), 1 FROM ({fresh})"
         )
-        if not may_repeat:
-            return delta
+        return self._without_repeats(delta, self._comparable) if may_repeat else delta
+
+    def _without_repeats(self, delta: str, columns: Iterable[str]) -> str:
+        """Leave out the rows that a delta both removes and adds."""
+        same = ", ".join(term for name in columns for term in self._comparable[name])
         return (
-            f"FROM ({delta}) QUALIFY row_number() OVER (PARTITION BY {self._comparable}, w)"
-            f" <= w * sum(w) OVER (PARTITION BY {self._comparable})"
+            f"FROM ({delta}) QUALIFY row_number() OVER (PARTITION BY {same}, w)"
+            f" <= w * sum(w) OVER (PARTITION BY {same})"
         )
 
-    def _apply_delta(self) -> None:
-        totals = (
-            f"SELECT count(*) FILTER (w < 0), count(*) FILTER (w > 0), max(id) FROM {self.delta}"
-        )
-        ((removed, added, last_id),) = self.tables.connection.execute(totals).fetchall()
-        if removed:
-            ids = f"SELECT id FROM {self.delta} WHERE w < 0"
-            self.tables.run(f"DELETE FROM {self.name} WHERE id IN ({ids})")
-        if added:
-            rows = f"SELECT * EXCLUDE (w) FROM {self.delta} WHERE w > 0"
-            self.tables.run(f"INSERT INTO {self.name} {rows}")
-        self._last_id = max(self._last_id, last_id)
+    def _apply(self, delta: str) -> None:
+        same = "own.id = other.id AND other.w < 0"
+        if column := self.sorted_by:
+            same += f" AND own.{column} IS NOT DISTINCT FROM other.{column}"
+        removed = self.tables.run(f"DELETE FROM {self.name} own USING {delta} other WHERE {same}")
+        added = self._insert(f"SELECT * EXCLUDE (w) FROM {delta} WHERE w > 0")
         self._size += added - removed
-        self._garbage += removed
-        if self._garbage > self._size + GARBAGE_ROWS:
-            self.tables.store(self.name, f"FROM {self.name}")
-            self._garbage = 0
+        self._unsorted += max(added, removed)
+        if self._unsorted > self._size // 2 + UNSORTED_ROWS:
+            self._sort()
 
+    def _insert(self, query: str) -> int:
+        return self.tables.run(f"INSERT INTO {self.name} {self._sorted(query)}")
 
-class Captured(Relation):
-    """The rows of a captured table, by their encoded keys. Changes are collected in its *inbox*, of
-    which the last one of each key counts."""
+    def _sorted(self, query: str) -> str:
+        return f"FROM ({query}) ORDER BY {self.sorted_by}" if self.sorted_by else query
 
-    def __init__(self, tables: Tables, types: Sequence[str]) -> None:
-        super().__init__(tables, len(types), ())
-        self.inbox = f"{self.name}_inbox"
-        columns = [f"{name} {kind}" for name, kind in zip(self.columns, types, strict=True)]
-        more = ["key BLOB", "is_there BOOLEAN", "place BIGINT"]
-        tables.run(f"CREATE TABLE {self.inbox} ({', '.join([*columns, *more])})")
-
-    def everything(self) -> str:
-        return f"SELECT * EXCLUDE (is_there, place) FROM {self.inbox}"
-
-    def change(self, changed: Collection[Relation]) -> Change:
-        return Change(
-            f"FROM {self.name} SEMI JOIN {self.inbox} USING (key)",
-            f"{self.everything()} WHERE is_there"
-            f" AND place IN (SELECT max(place) FROM {self.inbox} GROUP BY key)",
-            may_repeat=False,
-        )
-
-    def empty_inbox(self) -> None:
-        self.tables.store(self.inbox, f"FROM {self.inbox} LIMIT 0")
+    def _sort(self) -> None:
+        rows = self._sorted(f"FROM {self.name}")
+        self._size = self.tables.run(f"CREATE OR REPLACE TABLE {self.name} AS {rows}")
+        self._unsorted = 0
+        self.tables.run("CHECKPOINT")
 
 
 class Whole(Relation):
@@ -178,33 +185,34 @@ class Whole(Relation):
         self.note = f"recomputed, because of {reason}" if self.inputs else ""
 
     def everything(self) -> str:
+        for source in self.inputs:
+            source.rows()  # its query names their tables, which may be behind until then
         return f"FROM ({self._query}) AS q({', '.join(self.columns)})"
 
 
 class Union(Relation):
-    """The rows of all its inputs. It stores the input and the id that each comes from."""
+    """The rows of all its inputs. It stores the id that each comes from."""
+
+    sorted_by = "origin"
 
     def __init__(self, tables: Tables, inputs: Sequence[Relation]) -> None:
         super().__init__(tables, inputs[0].width, inputs)
 
     def everything(self) -> str:
-        return self._rows(it.name for it in self.inputs)
+        return self._rows(it.rows() for it in self.inputs)
 
     def _rows(self, sources: Iterable[str]) -> str:
         return " UNION ALL ".join(
-            f"SELECT {', '.join(self.columns)}, {side} AS side, id AS origin FROM {source}"
-            for side, source in enumerate(sources)
+            f"SELECT {', '.join(self.columns)}, id AS origin FROM {source}" for source in sources
         )
 
     def change(self, changed: Collection[Relation]) -> Change:
         # An unchanged input still has a say in the types.
         added = (f"{it.delta} WHERE w > 0 AND {it in changed}" for it in self.inputs)
-        removed = " UNION ALL ".join(
-            f"SELECT {side} AS side, id AS origin FROM {it.delta}"
-            for side, it in enumerate(self.inputs)
-            if it in changed
+        ids = " UNION ALL ".join(
+            f"SELECT id FROM {it.delta}" for it in self.inputs if it in changed
         )
-        stale = f"FROM {self.name} SEMI JOIN ({removed}) USING (side, origin)"
+        stale = f"FROM {self.name} WHERE origin IN ({ids})"
         return Change(stale, self._rows(added), may_repeat=False)
 
 

@@ -123,6 +123,14 @@ class Scope:
         owners = self.owners_in(expression)
         return owners.pop() if len(owners) == 1 and self.is_over_columns(expression) else None
 
+    def stored_name(self, expression: Tree) -> str:
+        """Return the name of a column in its item's relation; empty for other expressions."""
+        if not syntax.is_column(expression) or (item := self.only_item(expression)) is None:
+            return ""
+        names = [name.lower() for name in item.columns]
+        name = expression["column_names"][-1].lower()
+        return f"c{names.index(name)}" if name in names else ""
+
     def identity(self, expression: Tree) -> str:
         """Return a text that is the same for all spellings of an expression's columns."""
 
@@ -141,7 +149,9 @@ class Scope:
 class Reader:
     """Reads one `SELECT`, and changes it in place to name its items. Raises `Unsupported`.
 
-    scope: that of the query itself. shown: the columns that `*` stands for.
+    scope: that of the query itself.
+    shown: the columns that `*` stands for.
+    is_repeatable: whether the same rows give the same results to the bit, in any order.
     """
 
     def __init__(self, query: Tree, sources: Sources) -> None:
@@ -151,6 +161,7 @@ class Reader:
         """The items that no result may have a row of; see `halves`."""
         self._items: list[Item] = []
         self._links: dict[Item, dict[Item, Link]] = {}
+        self.is_repeatable = True
         self.scope, self.shown = self._from(query, None)
         for item in self.scope.items:
             item.has_id = True
@@ -179,6 +190,11 @@ class Reader:
                     waiting.append(item)
         linked = {item: link for item, link in reversed(reached.items()) if link is not None}
         return {item: None for item in self._items if item not in reached} | linked
+
+    def plain_columns(self) -> dict[str, str]:
+        """Return the results that are just columns, with their names in their relations."""
+        selected = enumerate(self._query["select_list"])
+        return {f"c{at}": name for at, it in selected if (name := self.scope.stored_name(it))}
 
     # ---- FROM
 
@@ -245,6 +261,8 @@ class Reader:
                 if is_strict and source in sources and target in targets:
                     link = self._links[source].setdefault(target, Link(target, []))
                     link.equal.append((own, other))
+                    source.relation.look_up_by(scope.stored_name(own))
+                    target.relation.look_up_by(scope.stored_name(other))
 
     def _clauses(self, query: Tree, scope: Scope) -> None:
         nullable = {item for item in self._items if item.is_nullable}
@@ -262,6 +280,7 @@ class Reader:
         if (source := self._sources.of_subquery(query)) is None:
             if query["type"] != "SELECT_NODE" or query["cte_map"]["map"] or has_sets(query):
                 raise Unsupported("a correlated subquery with WITH, UNION or ROLLUP")
+            self.is_repeatable &= expression["subquery_type"] != "SCALAR" and _is_plain(query)
             self._clauses(query, self._from(query, scope)[0])
             return
         item = self._item(source, table := {"alias": ""})
@@ -295,6 +314,13 @@ def halves(table: Tree) -> list[Tree]:
 def has_sets(query: Tree) -> bool:
     """Whether a query has grouping sets, as with `ROLLUP`."""
     return query["group_sets"] not in ([], [[*range(len(query["group_expressions"]))]])
+
+
+def _is_plain(query: Tree) -> bool:
+    """Whether the order of its rows cannot change the results of a query."""
+    clauses = [query[name] for name in _CLAUSES]
+    has_windows = any(it["class"] == "WINDOW" for it in syntax.expressions_in(clauses))
+    return not (query["modifiers"] or has_windows or syntax.has_aggregate(clauses))
 
 
 def _is_strict(expression: Tree, may_be_missing: bool) -> bool:

@@ -13,12 +13,14 @@ from aegis_cluster.stream.views.joins import Joined
 from aegis_cluster.stream.views.relations import Union, Whole
 from aegis_cluster.stream.views.scopes import Reader, Source, Sources, halves, has_sets
 from aegis_cluster.stream.views.syntax import Unsupported
+from aegis_cluster.stream.views.top import Top, wanted_rows
 
 if TYPE_CHECKING:
     from aegis_cluster.query.trees import Tree
     from aegis_cluster.stream.views.relations import Relation
 
 _STAR_OPTIONS: Final = ("columns", "replace_list", "rename_list", "qualified_exclude_list")
+_UNNESTING: Final = ("unnest", "unlist", "generate_subscripts", "regexp_split_to_table")
 
 
 class _Columns:
@@ -155,12 +157,11 @@ class Select:
         width = len(query["select_list"])
         reader = Reader(query, self._compiler)
         reader.read_conditions()
-        preserved, others = reader.preserved, reader.others()
-        query["select_list"] += [syntax.column(item.id_name) for item in preserved]
-        text = syntax.sql_of(query)
-        if not reader.scope.items and not others:
+        ids = [syntax.column(item.id_name) for item in reader.preserved]
+        text = syntax.sql_of({**query, "select_list": [*query["select_list"], *ids]})
+        if not reader.scope.items and not reader.others():
             return self._compiler.checked(Whole(self._tables, text, ()))
-        return self._compiler.checked(Joined(self._tables, text, width, preserved, others))
+        return self._compiler.checked(Joined(self._tables, text, width, reader))
 
     def _from_below(self, expression: Tree) -> Tree:
         return syntax.column(input_name(self._below.add(expression)))
@@ -254,4 +255,16 @@ class Select:
             "modifiers": self._replaced(modifiers, from_rows),
         }
         source = self._joined(self._below.expressions)
+        if names == ["LIMIT"] and not _has_unnest(selected):
+            *order, limit = clauses["modifiers"]
+            wanted = wanted_rows(limit, self._tables.types(f"FROM {source.name}"))
+            if wanted is not None:
+                source = self._compiler.checked(Top(source, next(iter(order), None), wanted))
+                names = []
         return self._compiler.checked(Groups(source, keys, selected, clauses, names))
+
+
+def _has_unnest(expressions: Sequence[Tree]) -> bool:
+    """Whether they may turn a row into none or several."""
+    parts = syntax.expressions_in([*expressions])
+    return any(it.get("function_name") in _UNNESTING for it in parts)

@@ -8,11 +8,11 @@ from collections.abc import Collection, Mapping, Sequence
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.text.hints import hint
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.query.statement import Statement, parsed
-from aegis_cluster.query.trees import nodes_in, tables_in
-from aegis_cluster.stream.tables.specs import View
+from aegis_cluster.query.trees import nodes_in, point_at, tables_in
+from aegis_cluster.query.wanted import types_by_topic
+from aegis_cluster.stream.tables.specs import View, ViewSource
 from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.scopes import has_sets
 
@@ -30,24 +30,22 @@ def view_of(
     name: str,
     text: str,
     earlier: Mapping[str, View],
-    feed: str | None,
-    key: Sequence[str] | None,
+    *,
+    feed: str | None = None,
+    key: Sequence[str] | None = None,
     refresh_ms: int | None = None,
+    types: Mapping[str, str] = {},
 ) -> View:
-    """Return the spec of a view, without its inputs. earlier: the views that it may read. feed,
-    key, refresh_ms: see `StreamProcessor.sql`. Raises `ConfigError`."""
+    """Return the spec of a view, without its inputs. Raises `ConfigError`.
+
+    earlier: the views that it may read.
+    feed, key, refresh_ms, types: see `StreamProcessor.sql`.
+    """
     read, query = _read(name, text)
-    tables, views = _sources(name, query, earlier, feed)
-    tables |= {(view.feed, table) for view in views for table in view.tables}
-    feeds = sorted({feed for feed, _ in tables})
-    if len(feeds) != 1:
-        raise ConfigError(
-            f"View {name} reads {f'the feeds {feeds}' if feeds else 'no table'}. A view reads"
-            " tables of one feed, as in shop.orders; join() can combine two views.",
-            key="sql",
-        )
-    names = [None if read.has_star else {*map(str.lower, read.columns)}]
-    names += [None if view.columns is None else {*view.columns} for view in views]
+    own, views = _sources(query, earlier, feed)
+    sources = sorted(own.union(*(view.sources for view in views)))
+    if not sources:
+        raise ConfigError(f"View {name} reads no table, so it would never change.", key="sql")
     queries = dict.fromkeys(each for view in views for each in view.queries)
     key = _key(query) if key is None else tuple(key)
     intervals = [view.refresh_ms for view in views if view.refresh_ms]
@@ -60,16 +58,31 @@ def view_of(
             )
         intervals.append(refresh_ms)
         clock.point_to_table(query)
-    edition = json.dumps([text, key, feeds, [view.detail for view in views]])
+    declared = {path: kind for view in views for path, kind in view.types}
+    declared |= _with_topics(name, types, [it.topic for it in sources if not it.table])
+    edition = json.dumps([text, key, sources, declared, [view.detail for view in views]])
     return View(
         detail=blake2b(edition.encode(), digest_size=8).hexdigest(),
         queries=(*queries, (name, syntax.sql_of(query))),
-        feed=feeds[0],
-        tables=tuple(sorted(table for _, table in tables)),
-        columns=None if None in names else frozenset(n for each in names for n in each or ()),
+        sources=tuple(sources),
+        names=read.columns.union(*(view.names for view in views)),
+        has_star=read.has_star or any(view.has_star for view in views),
+        types=tuple(declared.items()),
         key=key,
         refresh_ms=min(intervals, default=None),
     )
+
+
+def _with_topics(name: str, types: Mapping[str, str], topics: Sequence[str]) -> dict[str, str]:
+    """Return declared types by paths that begin with their topic."""
+    if types and not topics:
+        raise ConfigError(f"View {name} reads no topic, so leave types= out.", key="types")
+    try:
+        types_by_topic(types, topics)
+    except Misuse as error:
+        raise ConfigError(f"View {name}: {error}", key="types") from None
+    prefixes = tuple(f"{topic}." for topic in topics)
+    return {p if p.startswith(prefixes) else prefixes[0] + p: kind for p, kind in types.items()}
 
 
 def within(name: str, text: str, database: str, feed: str) -> str:
@@ -77,10 +90,9 @@ def within(name: str, text: str, database: str, feed: str) -> str:
     Raises `ConfigError`."""
     _, query = _read(name, text)
     for table in [*tables_in(query)]:
-        first, *rest = path = table["qualified_name"]["path"]
+        first, *rest = table["qualified_name"]["path"]
         if rest and first == database:
-            _shorten_columns(query, path)
-            syntax.rename_table(table, [feed, *rest])
+            point_at(query, table, [feed, *rest])
     return syntax.sql_of(query)
 
 
@@ -99,38 +111,20 @@ def _read(name: str, text: str) -> tuple[Statement, Tree]:
 
 
 def _sources(
-    name: str, query: Tree, earlier: Mapping[str, View], feed: str | None
-) -> tuple[set[tuple[str, str]], list[View]]:
-    """Return the feed and name of each table of a query, and its views. Afterwards the query names
-    each table by these two."""
+    query: Tree, earlier: Mapping[str, View], feed: str | None
+) -> tuple[set[ViewSource], list[View]]:
+    """Return the sources and the views of a query. Afterwards it names each source by its path."""
     by_small = {other.lower(): view for other, view in earlier.items()}
-    tables, views = set(), set()
+    sources, views = set(), set()
     for table in [*tables_in(query)]:
         path = table["qualified_name"]["path"]
         if len(path) == 1 and path[0].lower() in by_small:
             views.add(by_small[path[0].lower()])
             continue
-        own, *rest = path if feed is None or (path[1:] and path[0] == feed) else [feed, *path]
-        if not rest:
-            others = f" Among the earlier views, {hint(own, earlier)}" if earlier else ""
-            raise ConfigError(
-                f"View {name} reads {own!r}. Name a captured table with its feed, as in shop.{own},"
-                f" or give feed=. A view cannot read topics.{others}",
-                key="sql",
-            )
-        tables.add((own, ".".join(rest)))
-        _shorten_columns(query, path)
-        syntax.rename_table(table, [own, ".".join(rest)])
-    return tables, [view for view in earlier.values() if view in views]
-
-
-def _shorten_columns(query: Tree, path: Sequence[str]) -> None:
-    """Turn `shop.orders.id` into `orders.id`, since the table gets that alias."""
-    wanted = [part.lower() for part in path]
-    for node in nodes_in(query):
-        names = node.get("column_names", ())
-        if len(names) > len(path) and [it.lower() for it in names[: len(path)]] == wanted:
-            node["column_names"] = names[len(path) - 1 :]
+        topic, *rest = path if feed is None or (path[1:] and path[0] == feed) else [feed, *path]
+        sources.add(source := ViewSource(topic, ".".join(rest)))
+        point_at(query, table, source.path)
+    return sources, [view for view in earlier.values() if view in views]
 
 
 def _problem(query: Tree, table_functions: Collection[str]) -> str:

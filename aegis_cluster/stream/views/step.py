@@ -1,206 +1,198 @@
-"""Runs a view as a step of live tables, and keeps its result in the task's state."""
+"""Runs a view as a step of live tables: gives the changes of its inputs to its database."""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+import logging
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from functools import partial
-from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import ProcessingFailed, UnsupportedPayload
-from aegis_cluster.limits import STREAM_PAGE_ROWS
-from aegis_cluster.stream.stores.state import NEVER, key_bytes, split_key
-from aegis_cluster.stream.tables.base import QueriedStep, entries
-from aegis_cluster.stream.tables.ordering import canonical
-from aegis_cluster.stream.views.database import ViewDatabase, ViewError, columns_of, needed
-from aegis_cluster.wire.values import pack_record
+from aegis_cluster.limits import STREAM_VIEW_PAGE_ROWS
+from aegis_cluster.query.shapes import Mismatch
+from aegis_cluster.stream.views.checks import ADVICE
+from aegis_cluster.stream.views.database import ViewDatabase, ViewError
+from aegis_cluster.stream.views.inputs import TableInput
+from aegis_cluster.stream.views.messages import TopicInput
+from aegis_cluster.stream.views.results import ResultStep
+from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.operators.steps import Step
-    from aegis_cluster.stream.runtime.columns import Columns as Batch
+    from aegis_cluster.stream.tables.base import Replaced, WatchedStep
+    from aegis_cluster.stream.tables.specs import View
     from aegis_cluster.stream.topology import Node
-    from aegis_cluster.stream.views.database import Columns, Page
+    from aegis_cluster.stream.views.inputs import Input
+
+LOG = logging.getLogger(__name__)
+TOLD_PAGES: Final = 100
+"""A long load says how far it is after so many pages."""
 
 
-class ViewStep(QueriedStep):
-    """Stores the rows of a view by their key. Without one, a row's key is its digest and its number
-    among its duplicates.
+class ViewStep(ResultStep):
+    """Keeps the result of a query.
 
-    captured: the steps of its inputs, from which it fills its database at a consistent point.
+    tables: the steps that store its inputs. It loads its database from them at a consistent point.
     """
 
-    def __init__(self, node: Node, context: Context, captured: Sequence[Step]) -> None:
+    def __init__(self, node: Node, context: Context, tables: Sequence[WatchedStep]) -> None:
         super().__init__(node, context)
-        self._captured = captured
-        self._key: tuple[str, ...] = node.spec.key
+        self._view: View = node.spec
+        self._tables = tables
+        for side, table in enumerate(tables):
+            table.watchers.append(partial(self._take_changes, side))
+        self._inputs_now: dict[int, Input] = {}
+        self._catalogs: Mapping[str, Catalog] | None = None
         self._database: ViewDatabase | None = None
-        self._catalog: Catalog | None = None
-        self._columns: Columns = ()
-        self._changes: defaultdict[int, dict[bytes, Any]] = defaultdict(dict)
+        self._changes: defaultdict[int, list[Replaced]] = defaultdict(list)
         """For each input, the changes that its database has yet to get."""
-        self._is_outdated = False
-        self._refresh_at_ms = 0
-        if context.catalog is None:
-            context.consistency.awaited = NEVER  # until the task knows its catalog
-
-    def _shown(self, stored: Any) -> Any:
-        return stored
-
-    async def process(self, batch: Batch, index: int) -> None:
-        self._time = batch.times[-1]
-        if self._database is None:
-            return
         self._is_outdated = True
-        self._changes[index].update(zip(map(key_bytes, batch.keys), batch.values, strict=True))
-        if len(self._changes[index]) >= STREAM_PAGE_ROWS:
-            try:
-                await self._hand_over()
-            except ViewError:  # the row may be gone by the next consistent point
-                self._close()
-
-    async def _hand_over(self) -> None:
-        assert self._database is not None
-        changes, self._changes = self._changes, defaultdict(dict)
-        for side, rows in changes.items():
-            await self.context.in_thread(
-                partial(self._database.add, side, [*rows], [*rows.values()])
-            )
+        self._refresh_at_ms = 0
+        if self._view.feeds and context.catalogs is None:
+            context.consistency.is_refused = True  # until the task knows its catalogs
 
     @property
     def is_due(self) -> bool:
         """Whether it has to read the clock again."""
-        return bool(self.node.spec.refresh_ms) and self.context.now_ms() >= self._refresh_at_ms
+        return bool(self._view.refresh_ms) and self.context.now_ms() >= self._refresh_at_ms
 
-    async def _settle(self) -> None:
-        if self._catalog is None or self._catalog is not self.context.catalog:
-            self._follow_catalog()
-        try:
-            if self._database is None:
-                await self._load_tables()
-            if self._is_outdated or self.is_due:
-                await self._refresh()
-        except (ViewError, UnsupportedPayload) as error:
-            self._close()
-            if not self._postpone():
-                text = f"View {self.node.name} has failed. {error}. Correct the row or the query."
-                raise ProcessingFailed(text, step=self.node.name) from error
-
-    def _close(self) -> None:
+    def drop_database(self) -> None:
+        """Free its memory and its files. The next consistent point loads it again."""
         self._changes.clear()
+        self._is_outdated = True
         if self._database is not None:
             self._database.close()
             self._database = None
 
-    # ---- its tables
-
-    def _follow_catalog(self) -> None:
-        view, catalog = self.node.spec, self.context.catalog
-        columns = None if catalog is None else columns_of(view, catalog)
-        if columns is None:
-            raise ProcessingFailed(
-                f"View {self.node.name} needs the catalog of feed {self.context.source.topic}."
-                " Start its connector with this release on a finalized cluster, and allow this user"
-                " to read the catalog.",
-                step=self.node.name,
-            )
-        self._catalog = catalog
-        if (columns := needed(view, columns)) != self._columns:
-            self._columns = columns
-            self._close()
-
-    async def _load_tables(self) -> None:
-        create = partial(ViewDatabase, self.node.spec, self._columns)
-        self._database = database = await self.context.in_thread(create)
-        self._is_outdated, self._refresh_at_ms = True, 0
-        for side, table in enumerate(self._captured):
-            low = b""
-            while page := await table.rows_from(low, STREAM_PAGE_ROWS):
-                names, rows = zip(*page, strict=True)
-                await self.context.in_thread(partial(database.add, side, names, rows))
-                low = names[-1] + b"\0"
-
-    # ---- its result
+    async def _settle(self) -> None:
+        if self._view.feeds and (not self._catalogs or self._catalogs is not self.context.catalogs):
+            self._follow_catalogs()
+        try:
+            while self._is_outdated or self.is_due:
+                await self._refresh()
+        except (ViewError, UnsupportedPayload) as error:
+            self.drop_database()
+            if not self._postpone():
+                advice = ADVICE if self._view.topics else "Correct the row or the query"
+                text = f"View {self.node.name} has failed. {error}. {advice}."
+                raise ProcessingFailed(text, step=self.node.name) from error
 
     async def _refresh(self) -> None:
-        assert self._database is not None
-        await self._hand_over()
-        if self.is_due:
-            now_ms, interval_ms = self.context.now_ms(), self.node.spec.refresh_ms
-            self._refresh_at_ms = (now_ms // interval_ms + 1) * interval_ms
-            await self.context.in_thread(partial(self._database.set_time, now_ms))
         self._is_outdated = False
-        is_whole, pages = await self.context.in_thread(self._database.refresh)
-        await (self._replace_rows(pages) if is_whole else self._change_rows(pages))
-
-    async def _replace_rows(self, pages: Iterator[Page]) -> None:
-        """Send how these rows differ from the stored ones."""
-        names: set[bytes] = set()
-        copies: Counter[str] = Counter()
-        for page in pages:
-            for _, row in page:
-                if self._key:
-                    key = self._key_of(row)
-                else:
-                    copies[digest := _digest(row)] += 1
-                    key = f"{digest}-{copies[digest]}"
-                if (name := key_bytes(key)) in names:
-                    raise self._twice(key)
-                names.add(name)
-                await self._put(key, row)
-        for name, _ in entries(self._state, self._rows):
-            if name not in names:
-                await self._put(split_key(name)[0], None)
-
-    async def _change_rows(self, pages: Iterator[Page]) -> None:
-        for page in pages:
-            for weight, row in page:
-                if self._key:
-                    key = self._key_of(row)
-                    if weight > 0 and self._has(key):
-                        raise self._twice(key)
-                else:
-                    digest = _digest(row)
-                    key = f"{digest}-{self._copies(digest) + (weight > 0)}"
-                await self._put(key, row if weight > 0 else None)
-
-    async def _put(self, key: Any, row: dict[str, Any] | None) -> None:
-        data = None if row is None else pack_record(row)
-        if self._state.replace(self._rows + key_bytes(key), data) != data:
-            self._add(key, row)
-        await self._page()
-
-    def _has(self, key: Any) -> bool:
-        return self._state.get(self._rows + key_bytes(key)) is not None
-
-    def _key_of(self, row: dict[str, Any]) -> Any:
-        values = [row[name] for name in self._key]
         try:
-            return canonical(values[0] if len(values) == 1 else values)
-        except TypeError as error:
-            raise ViewError(f"{error}, or give the view key=()") from None
+            await self._hand_over()
+            if (database := self._database or await self._load_database()) is None:
+                return
+        except Mismatch:
+            self.drop_database()
+            return
+        if self.is_due:
+            await self.context.in_thread(partial(database.set_time, self._read_clock()))
+        is_whole, pages = await self.context.in_thread(database.refresh)
+        await (self._replace_rows(pages, database) if is_whole else self._change_rows(pages))
 
-    def _twice(self, key: Any) -> ViewError:
-        return ViewError(
-            f"Two rows have ({', '.join(self._key)}) = {key!r:.80}; give the view another key=, or"
-            " key=() to allow duplicates"
-        )
+    def _read_clock(self) -> int:
+        now_ms = self.context.now_ms()
+        if interval_ms := self._view.refresh_ms:
+            self._refresh_at_ms = (now_ms // interval_ms + 1) * interval_ms
+        return now_ms
 
-    def _copies(self, digest: str) -> int:
-        """Return how many rows have this digest. They are numbered from 1, without gaps."""
-        present, absent = 0, 1
-        while self._has(f"{digest}-{absent}"):
-            present, absent = absent, 2 * absent
-        while absent - present > 1:
-            middle = (present + absent) // 2
-            if self._has(f"{digest}-{middle}"):
-                present = middle
-            else:
-                absent = middle
-        return present
+    # ---- changes
 
+    async def _take_changes(self, side: int, changes: list[Replaced]) -> None:
+        self._is_outdated = True
+        if self._database is None:
+            return
+        self._changes[side] += changes
+        if len(self._changes[side]) >= STREAM_VIEW_PAGE_ROWS:
+            try:
+                await self._hand_over()
+            except (ViewError, Mismatch):  # the row may be gone by the next consistent point
+                self.drop_database()
 
-def _digest(row: dict[str, Any]) -> str:
-    return blake2b(pack_record(row), digest_size=16).hexdigest()
+    async def _hand_over(self) -> None:
+        waiting, self._changes = self._changes, defaultdict(list)
+        for side, changes in waiting.items():
+            assert self._database is not None
+            source = self._inputs_now[side]
+            if isinstance(source, TopicInput):
+                changes[:] = [it for it in changes if it[2] is None or source.is_row(it[2])]
+                await source.prepare([row for _, _, row in changes if row is not None])
+            await self.context.in_thread(partial(self._database.add, side, changes))
+
+    # ---- loading
+
+    def _follow_catalogs(self) -> None:
+        self._catalogs = self.context.catalogs
+        for side, source in enumerate(self._view.sources):
+            if not source.table:
+                continue
+            if (table := TableInput.of(source, self._catalogs or {})) is None:
+                raise ProcessingFailed(
+                    f"View {self.node.name} needs the catalog of feed {source.topic}. Start its"
+                    " connector with this release on a finalized cluster, and allow this user to"
+                    " read the catalog.",
+                    step=self.node.name,
+                )
+            if (table := table.needed_by(self._view)) != self._inputs_now.get(side):
+                self._inputs_now[side] = table
+                self.drop_database()
+
+    async def _load_database(self) -> ViewDatabase | None:
+        """Returns None while a topic without messages leaves its columns unknown."""
+        workspace = self.context.workspace
+        assert workspace is not None
+        topics = [
+            await self._learn(side, source.topic)
+            for side, source in enumerate(self._view.sources)
+            if not source.table
+        ]
+        inputs = [self._inputs_now[side] for side in range(len(self._tables))]
+        create = partial(ViewDatabase, self._view, inputs, workspace.folder, workspace.memory_bytes)
+        try:
+            database: ViewDatabase = await self.context.in_thread(create)
+        except ViewError:
+            if not any(topic.is_empty for topic in topics):
+                raise
+            self._read_clock()
+            return None
+        self._database = database
+        self._refresh_at_ms = 0
+        pages = count(1)
+        for side in range(len(inputs)):
+            low = b""
+            while (page := await self._page_from(side, low)) is not None:
+                low, rows = page
+                await self.context.in_thread(partial(database.load, side, rows))
+                if (number := next(pages)) % TOLD_PAGES == 0:
+                    loaded = f"{number * STREAM_VIEW_PAGE_ROWS:,}"
+                    LOG.info("View %s has loaded about %s rows.", self.node.name, loaded)
+        return database
+
+    async def _learn(self, side: int, topic: str) -> TopicInput:
+        """Find the columns of a topic's messages."""
+        assert self.context.workspace is not None
+        source = self._inputs_now.get(side)
+        if not isinstance(source, TopicInput):
+            source = await TopicInput.of(self.context.workspace.session, self._view, topic)
+            self._inputs_now[side] = source
+        low = b""
+        while (page := await self._page_from(side, low)) is not None:
+            low, rows = page
+            if rows:
+                await self.context.in_thread(partial(source.learn, [*rows.values()]))
+        source.settle()
+        return source
+
+    async def _page_from(self, side: int, low: bytes) -> tuple[bytes, dict[bytes, Any]] | None:
+        """Return where the page after the next begins, and the rows of the next by their names."""
+        if not (page := self._tables[side].stored_from(low, STREAM_VIEW_PAGE_ROWS)):
+            return None
+        rows = {name: unpack(data) for name, data in page}
+        if isinstance(source := self._inputs_now[side], TopicInput):
+            rows = {name: row for name, row in rows.items() if source.is_row(row)}
+            await source.prepare([*rows.values()])
+        return page[-1][0] + b"\0", rows

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from typing import Any, Final
 
 import duckdb
 
-from aegis_cluster.query.trees import SETTINGS, Tree, nodes_in, tree_of
+from aegis_cluster.query import trees
+from aegis_cluster.query.trees import SETTINGS, Tree, nodes_in, rename_table, tree_of
 
 _PLACES: Final = ("query_location", "query_location_length")
 
@@ -43,13 +43,16 @@ def _without_places(tree: Any) -> Any:
 
 
 def sql_of(query: Tree) -> str:
-    data = json.dumps({"error": False, "statements": [{"node": query, "named_param_map": []}]})
-    ((text,),) = parser().execute("SELECT json_deserialize_sql(?)", [data]).fetchall()
-    return str(text)
+    return trees.sql_of(parser(), query)
 
 
 def text_of(expression: Tree) -> str:
     return sql_of(select([named(expression, "")])).removeprefix("SELECT ")
+
+
+def order_text(order: Tree) -> str:
+    """Return the terms of an ORDER BY."""
+    return sql_of({**_empty_select(), "modifiers": [order]}).partition(" ORDER BY ")[2]
 
 
 def quoted(name: str) -> str:
@@ -76,13 +79,6 @@ def table(name: str, alias: str = "") -> Tree:
     node = {**_plain_table(), "alias": alias or name}
     rename_table(node, [name])
     return node
-
-
-def rename_table(node: Tree, path: Sequence[str]) -> None:
-    """Let a table stand for another one, in place. Its columns keep their prefix."""
-    node["alias"] = node["alias"] or node["table_name"]
-    node["qualified_name"] = {"path": [*path]}
-    node["catalog_name"], node["schema_name"], node["table_name"] = ["", "", *path][-3:]
 
 
 @cache
@@ -132,8 +128,13 @@ def bare_names(tree: Any) -> set[str]:
 
 def ordinal(expression: Tree) -> int | None:
     """Return the index of the selected column that a number stands for, as in `GROUP BY 1`."""
+    number = whole_number(expression)
+    return None if number is None else number - 1
+
+
+def whole_number(expression: Tree) -> int | None:
     literal = expression.get("literal", {})
-    return int(literal["text"]) - 1 if literal.get("kind") == "INTEGER" else None
+    return int(literal["text"]) if literal.get("kind") == "INTEGER" else None
 
 
 def modifier(query: Tree, kind: str) -> Tree | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from datetime import date, datetime, time
+from decimal import Decimal
 from functools import partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -76,6 +77,12 @@ class Incoming(NamedTuple):
             return pa.array(values, pa.float64())
         if self.kind == "VARCHAR" and kinds <= {str} and not self.is_padded:
             return pa.array(values, pa.string())
+        if (
+            kinds
+            and kinds <= {Decimal, date, datetime}
+            and not self.kind.startswith(("JSON", "INTERVAL"))
+        ):
+            return pa.array([None if it is None else str(it) for it in values], pa.string())
         if self.kind.endswith("[]"):
             lists = self._only(values, kinds, {list})
             return pa.array([it and [*map(self._text, it)] for it in lists], pa.list_(pa.string()))

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from aegis_cluster import Message
-from aegis_cluster.cdc.envelope import rows_in
+from aegis_cluster.cdc.values import decode_row, with_exact_json
 from aegis_cluster.errors import ProcessingFailed
 from aegis_cluster.schemas.catalog import (
     IS_VIEW,
@@ -321,9 +321,8 @@ def test_intervals_add_up_as_in_postgresql(intervals, total, mean):
 
 def test_long_numbers_in_documents_keep_their_digits():
     after = {"v": '{"a": 0.1, "b": [0.12345678901234567890123, 1e999]}'}
-    envelope = {"before": None, "after": after, "types": {"after": {"v": "json"}}}
     wanted = {"a": 0.1, "b": [Decimal("0.12345678901234567890123"), Decimal("1e999")]}
-    assert rows_in(envelope, is_exact=True)["after"] == {"v": wanted}
+    assert decode_row(after, with_exact_json({"v": "json"})) == {"v": wanted}
 
 
 # ---- planning

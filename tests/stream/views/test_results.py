@@ -9,38 +9,48 @@ from random import Random
 import duckdb
 import pytest
 
-from aegis_cluster.stream.views import groups, joins, relations, scopes
-from aegis_cluster.stream.views.database import ViewDatabase, needed
+from aegis_cluster.stream.views import groups, joins, relations, scopes, sources, top
+from aegis_cluster.stream.views.database import ViewDatabase
+from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
 from aegis_cluster.stream.views.values import Incoming
+from aegis_cluster.wire.values import pack
 from tests.stream.views.queries import TABLES, Queries, some_changes
 
 
 def follow(query, seed=0, commits=12):
     """Compare a view with its query through generated commits. Returns the notes of its plan."""
-    rng, view = Random(seed), view_of("v", query, {}, None, None)
-    columns = tuple(tuple(Incoming(it, "INTEGER") for it in TABLES[name]) for name in view.tables)
+    rng, view = Random(seed), view_of("v", query, {})
+    names = [source.table for source in view.sources]
+    tables = (TableInput(tuple(Incoming(it, "INTEGER") for it in TABLES[name])) for name in names)
     shown = Counter()
     with (
         duckdb.connect(config={"threads": 1}) as judge,
-        closing(ViewDatabase(view, needed(view, columns))) as database,
+        closing(ViewDatabase(view, [table.needed_by(view) for table in tables])) as database,
     ):
         judge.execute("CREATE SCHEMA shop")
         rows = {name: {} for name in TABLES}
         for commit in range(commits):
-            changes = [*some_changes(rng, rng.choice((1, 1, 2, 6)) if commit else 20)]
-            for name, number, row in changes:
-                rows[name][number] = row
-            for side, name in enumerate(view.tables):
-                own = [(number, row) for table, number, row in changes if table == name]
-                if own := own if commit else [it for it in rows[name].items() if it[1]]:
-                    database.add(side, [bytes([it]) for it, _ in own], [row for _, row in own])
-                if own or not commit:
-                    store(judge, name, filter(None, rows[name].values()))
+            changes = {name: [] for name in TABLES}
+            for name, number, row in some_changes(rng, rng.choice((1, 1, 2, 6)) if commit else 20):
+                old = rows[name].get(key := bytes([number]))
+                changes[name].append((key, old and pack(old), row))
+                rows[name][key] = row
+            for side, name in enumerate(names):
+                present = {key: row for key, row in rows[name].items() if row}
+                if commit:
+                    cut = rng.randrange(3)
+                    database.add(side, changes[name][:cut])
+                    database.add(side, changes[name][cut:])
+                else:
+                    database.load(side, present)
+                if changes[name] or not commit:
+                    store(judge, name, present.values())
             is_whole, pages = database.refresh()
             shown = Counter() if is_whole else shown
-            for weight, row in (change for page in pages for change in page):
+            for weight, row, _ in (change for page in pages for change in page):
                 shown[repr([*row.values()])] += weight
+                assert shown[repr([*row.values()])] >= 0 or view.key, f"commit {commit} of {query}"
             wanted = Counter(repr([*row]) for row in judge.execute(query).fetchall())
             assert shown == wanted, f"commit {commit} of {query} over {rows}"
         return database.notes
@@ -68,7 +78,10 @@ BEHIND_A_NULL = (
 NOT_IN = "SELECT id FROM shop.a WHERE k NOT IN (SELECT y FROM shop.b WHERE k = 1)"
 SELF = "SELECT l.id, r.x FROM shop.a l JOIN shop.a r ON l.k = r.k"
 SUMS = "SELECT k, sum(x), avg(x * 0.25), count(x) FILTER (id > 1) FROM shop.a GROUP BY k"
+FIRST = "SELECT a.x, b.y FROM shop.a JOIN shop.b USING (k) ORDER BY x + y DESC, x, y LIMIT 1"
 INCREMENTAL = [
+    FIRST,
+    "SELECT -k AS k FROM shop.a GROUP BY a.k ORDER BY k LIMIT 2 OFFSET 1",
     LEFT,
     NOT_IN,
     SELF,
@@ -92,7 +105,7 @@ RECOMPUTED = {
     "SELECT *, lag(x) OVER (PARTITION BY k ORDER BY id) FROM shop.a": (
         "recomputes each changed group for lag() OVER"
     ),
-    "SELECT -k AS k FROM shop.a GROUP BY a.k ORDER BY k LIMIT 2": "recomputes one group for LIMIT",
+    "SELECT id FROM shop.a ORDER BY id LIMIT 50%": "recomputes one group for LIMIT",
     "SELECT id FROM shop.a ANTI JOIN shop.b ON x = y": "recomputed, because of its ANTI JOIN",
     "SELECT k, x, count(*) FROM shop.a GROUP BY ROLLUP (k, x)": (
         "recomputed, because of GROUPING SETS, ROLLUP or CUBE"
@@ -129,22 +142,30 @@ def test_each_way_to_read_the_clock_gives_the_time_of_the_refresh():
         "age(now() - INTERVAL 2 DAY)": "1 day 18:53:53",
     }
     query = f"SELECT {', '.join(f'{it}::VARCHAR' for it in wanted)} FROM shop.a"
-    view = view_of("v", query, {}, None, None, refresh_ms=1)
-    with closing(ViewDatabase(view, ((Incoming("id", "INTEGER"),),))) as database:
-        database.add(0, [b"1"], [{"id": 1}])
+    view = view_of("v", query, {}, refresh_ms=1)
+    with closing(ViewDatabase(view, [TableInput((Incoming("id", "INTEGER"),))])) as database:
+        database.load(0, {b"1": {"id": 1}})
         database.set_time(1_772_600_767_000)
-        (((_, row),),) = database.refresh()[1]
+        (((_, row, _),),) = database.refresh()[1]
     assert [*row.values()] == [*wanted.values()]
 
 
-def test_deleted_rows_are_given_up(monkeypatch):
-    monkeypatch.setattr(relations, "GARBAGE_ROWS", -1000)
-    assert follow(SELF) == []
+def test_tables_are_sorted_again_and_logs_applied(monkeypatch):
+    monkeypatch.setattr(relations, "UNSORTED_ROWS", -1000)
+    monkeypatch.setattr(sources, "WAITING_ROWS", 2)
+    assert follow(f"{SELF} UNION {LEFT}") == []
+
+
+def test_the_first_rows_are_found_again_when_the_stored_ones_have_gone(monkeypatch):
+    monkeypatch.setattr(top, "SPARE_ROWS", 0)
+    assert follow(FIRST, commits=40) == []
 
 
 MISTAKES = {
     "a null does not count for IN": (NOT_IN, joins.Joined, "_linked", " IS NOT FALSE", ""),
     "a result of two changed rows comes twice": (SELF, joins.Joined, "_over", "ANTI", "SEMI"),
+    "the old rows are the new ones": (LEFT, joins, "_before", "w < 0", "w > 0"),
+    "a row behind the stored ones counts": (FIRST, top.Top, "_known", "QUALIFY", "QUALIFY true OR"),
     "null is no group": (SUMS, groups, "_in_groups", "IS NOT DISTINCT FROM", "="),
 }
 
@@ -154,6 +175,7 @@ MISTAKES = {
 def test_a_planted_mistake_is_found(mistake, monkeypatch):
     query, owner, method, right, wrong = MISTAKES[mistake]
     original = getattr(owner, method)
+    monkeypatch.setattr(top, "SPARE_ROWS", 0)
 
     def mistaken(*arguments):
         return original(*arguments).replace(right, wrong)

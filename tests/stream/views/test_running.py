@@ -26,7 +26,7 @@ REVENUE = """
 
 @pytest.fixture
 def shop(tmp_path, monkeypatch):
-    monkeypatch.setattr(step, "STREAM_PAGE_ROWS", 7)
+    monkeypatch.setattr(step, "STREAM_VIEW_PAGE_ROWS", 7)
     monkeypatch.setattr(database, "STREAM_PAGE_ROWS", 2)
     run(
         f"sqlite:{tmp_path}/shop.db",
@@ -170,9 +170,24 @@ def test_a_view_waits_for_the_cluster_to_be_finalized(shop, monkeypatch):
     assert not [topic for topic in shop.topics() if topic.startswith("app.")]
 
 
-def test_a_feed_with_partitions_is_refused(shop):
-    capture(shop, partitions=2)
-    shop.refusal(viewing(shop, REVENUE), "a feed with one partition", ConfigError)
+def test_the_partitions_of_a_feed_meet_in_one_task(shop):
+    def app(query=REVENUE):
+        made = viewing(shop, query)
+        made.sql("SELECT count(*) AS n FROM shop.orders", name="all", key="n")
+        return made
+
+    capture(shop, partitions=3)
+    assert shop.process(app())["all"] == {30: {"n": 30}}
+    assert reported(shop) == [("Chile", 10, 100), ("Ghana", 10, 100), (None, 10, 100)]
+    capture(shop, "DELETE FROM orders WHERE id = 0", partitions=3)
+    assert sent_by(shop, app(f"{REVENUE} HAVING country IS NOT NULL")) == [
+        ("Chile", {"country": "Chile", "orders": 9, "revenue": 90}),
+        (None, None),
+    ]
+    shop.aegis("stream reset app --yes")
+    capture(shop, "DELETE FROM users WHERE id = 0", partitions=3)
+    assert ("Chile", None) in sent_by(shop, app(f"{REVENUE} HAVING country IS NOT NULL"))
+    assert reported(shop) == [("Ghana", 10, 100)]
 
 
 @pytest.mark.sampled

@@ -1,0 +1,245 @@
+"""Adds the changes of a feed up to the current rows of one table, for `feed.table`.
+
+The rule it protects: the rows are those at a consistent point of each partition, so they show no
+part of a transaction or of a snapshot there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from aegis_cluster.basics.text.hints import listed
+from aegis_cluster.errors import CorruptRecord, Misuse
+from aegis_cluster.query.bounds import Bounds
+from aegis_cluster.query.decoding import of_changes
+from aegis_cluster.query.fields import Fields
+from aegis_cluster.query.records import Records
+from aegis_cluster.query.remarks import Losses
+from aegis_cluster.query.rows import Slices
+from aegis_cluster.query.wanted import Wanted
+from aegis_cluster.schemas.declared import inside, merged, of_column
+from aegis_cluster.wire.types import PLACEHOLDER
+
+if TYPE_CHECKING:
+    from aegis_cluster.query.records import Part
+    from aegis_cluster.query.source import Topics
+    from aegis_cluster.schemas.catalog import Catalog, CatalogTable
+    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.feed_notes import FeedNotes
+
+_UNCHANGED: Final = msgspec.json.encode(PLACEHOLDER)
+_PAGE_ROWS: Final = 10_000
+_ALL_TABLES: Final = "*"
+
+
+class _Source(msgspec.Struct, gc=False):
+    table: str
+    schema: str | None = None
+
+
+class _Change(msgspec.Struct, gc=False):
+    op: str
+    source: _Source
+    after: msgspec.Raw
+    incomplete: list[str] | None = None
+
+
+_CHANGE: Final = msgspec.json.Decoder(_Change).decode
+_ROW: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def current_rows(source: Topics, feed: str, name: str, wanted: Wanted) -> tuple[Any, list[str]]:
+    """Return an Arrow table and the remarks. Raises `Misuse`, and the errors of reading."""
+    notes = source.feed_notes(feed)  # before the offsets, which then include all that it names
+    records = Records(source, feed)
+    if (catalog := records.catalog) is None:
+        raise Misuse(
+            f"{feed}.{name} needs the feed's catalog. Start its connector with this release, and"
+            " allow this user to read the catalog."
+        )
+    table = _table_in(catalog, feed, name)
+    _require_all_rows(records, notes, catalog, table)
+    rows: list[bytes] = []
+    remarks = []
+    types: Declared = None
+    for number, offsets in records.ranges.items():
+        partition = _Partition([part.full_name for part in catalog.parts(table)])
+        for part in records.parts({number: offsets}, Bounds()):
+            types = merged(types, partition.take(part, notes.consistent[number]))
+        partition.reach(offsets.stop, notes.consistent[number])
+        if not partition.has_point and len(offsets):
+            raise Misuse(
+                f"The connector still reads {feed}.{name}. Ask again once it has all rows."
+            )
+        if partition.is_being_read:
+            remarks = [f"The connector reads {feed}.{name} again; these are its earlier rows."]
+        rows += partition.rows()
+    losses = Losses()
+    arrow = _as_arrow(rows, _columns(catalog, table, wanted, inside(types, "after")), losses)
+    return arrow, [*remarks, *losses.remarks(f"{feed}.{name}")]
+
+
+def _table_in(catalog: Catalog, feed: str, name: str) -> CatalogTable:
+    found = catalog.named(name)
+    if not found:
+        there = (it.full_name if "." in name else it.name for it in catalog.tables)
+        raise Misuse(f"Feed {feed} has no table {name!r}; {listed(name, there)}")
+    if len(found) > 1:
+        raise Misuse(f"Write {feed}.{found[0].full_name} or {feed}.{found[1].full_name}.")
+    for part in catalog.parts(found[0]):
+        if part.obstacle or not part.record_key:
+            problem = part.obstacle or "has no primary key, so its changes do not add up to rows"
+            raise Misuse(f"Table {part.full_name} of feed {feed} {problem}.")
+    return found[0]
+
+
+def _require_all_rows(
+    records: Records, notes: FeedNotes, catalog: Catalog, table: CatalogTable
+) -> None:
+    def has_snapshot(of: CatalogTable) -> bool:
+        note = notes.snapshots.get(of.full_name)
+        if note is None or note.end is None:
+            return False
+        return all(note.begins_at(n) >= offsets.start for n, offsets in records.ranges.items())
+
+    if notes.has_lost and not (has_snapshot(table) or all(map(has_snapshot, catalog.parts(table)))):
+        feed = records.info.name
+        raise Misuse(
+            f"Feed {feed} no longer has all rows of {table.full_name}. Run `aegis cdc snapshot"
+            f" {table.full_name} --feed {feed}`, and ask again when that has ended."
+        )
+
+
+class _Partition:
+    """The rows in one partition of a feed.
+
+    parts: the full names under which the feed has the table's rows.
+    has_point: whether it has had a consistent point for them.
+    is_being_read: whether its last mark says that a snapshot of them is under way.
+    """
+
+    def __init__(self, parts: Collection[str]) -> None:
+        self.has_point = False
+        self.is_being_read = False
+        self._rows: dict[str, dict[bytes, bytes]] = {part: {} for part in parts}
+        self._changed: dict[str, dict[bytes, bytes | None]] = {}
+        self._truncated: set[str] = set()
+        """These two have the changes since the last consistent point."""
+        self._deleted: bytes | None = None
+        """A row whose key changes is deleted, and inserted again without its long values."""
+        self._end = 0
+
+    def rows(self) -> Iterator[bytes]:
+        return (row for rows in self._rows.values() for row in rows.values())
+
+    def take(self, part: Part, noted: int | None) -> Declared:
+        """Follow records. Returns the types that those of the table declare."""
+        rows = part.rows
+        envelopes = rows.values.array()
+        is_own = np.zeros(len(envelopes), bool)
+        records = zip(
+            rows.offsets.tolist(), rows.keys.array().to_pylist(), envelopes.to_pylist(), strict=True
+        )
+        for place, (offset, key, envelope) in enumerate(records):
+            self.reach(offset, noted)
+            self._end = offset + 1
+            try:
+                change = _CHANGE(envelope)
+            except msgspec.DecodeError as error:
+                raise CorruptRecord(f"The record at offset {offset} is no change.") from error
+            source = change.source
+            table = f"{source.schema}.{source.table}" if source.schema else source.table
+            if table in self._rows:
+                is_own[place] = True
+                self._apply(table, key, change)
+            if change.incomplete is not None:
+                self.is_being_read = not {*change.incomplete}.isdisjoint({*self._rows, _ALL_TABLES})
+                if not self.is_being_read:
+                    self._settle()
+        types: Declared = None
+        for declared in of_changes(envelopes.filter(is_own)) if is_own.any() else ():
+            types = merged(types, declared)
+        return types
+
+    def reach(self, offset: int, noted: int | None) -> None:
+        """Note that no change comes before an offset. noted: see `FeedNotes.consistent`."""
+        if noted is not None and self._end <= noted <= offset and noted:
+            self.is_being_read = False
+            self._settle()
+
+    def _apply(self, table: str, key: bytes, change: _Change) -> None:
+        changed = self._changed.setdefault(table, {})
+        moved, self._deleted = self._deleted, None
+        if change.op == "t":
+            changed.clear()
+            self._truncated.add(table)
+        elif change.op == "d":
+            self._deleted = self._row(table, key)
+            changed[key] = None
+        elif _UNCHANGED in (row := bytes(change.after)):
+            changed[key] = _completed(row, moved if change.op == "c" else self._row(table, key))
+        else:
+            changed[key] = row
+
+    def _row(self, table: str, key: bytes) -> bytes | None:
+        if key in self._changed[table] or table in self._truncated:
+            return self._changed[table].get(key)
+        return self._rows[table].get(key)
+
+    def _settle(self) -> None:
+        self.has_point = True
+        for table, changed in self._changed.items():
+            rows = self._rows[table]
+            if table in self._truncated:
+                rows.clear()
+            for key, row in changed.items():
+                if row is None:
+                    rows.pop(key, None)
+                else:
+                    rows[key] = row
+        self._changed = {}
+        self._truncated = set()
+
+
+def _completed(row: bytes, old: bytes | None) -> bytes:
+    """Return a row with the long values that its change has left out."""
+    before = _ROW(old or b"{}")
+    values = _ROW(row)
+    values |= {name: before[name] for name in before if bytes(values.get(name, b"")) == _UNCHANGED}
+    return msgspec.json.encode(values)
+
+
+def _columns(
+    catalog: Catalog, table: CatalogTable, wanted: Wanted, seen: Declared
+) -> dict[str, Declared]:
+    """Return the type of each column that a query may read, and at least of one."""
+    names = {name.lower() for name in wanted.names}
+    used = [it for it in table.columns if wanted.takes_all or it.name.lower() in names]
+    return {
+        it.name: of_column(catalog.connector, it) or inside(seen, it.name)
+        for it in used or table.columns[:1]
+    }
+
+
+def _as_arrow(rows: Sequence[bytes], columns: dict[str, Declared], losses: Losses) -> Any:
+    fields = Fields(Wanted(frozenset(columns)))
+    fields.declare([{name: kind for name, kind in columns.items() if kind}])
+    pages = [Slices.of(rows[at : at + _PAGE_ROWS]) for at in range(0, len(rows), _PAGE_ROWS)]
+    for page in pages:
+        if fields.parser.columns(page) is None:
+            fields.learn(page, Losses())
+    names = [name for name in columns if name in fields.shapes]
+    tables = [pa.table(fields.columns(names, [], losses))]
+    for page in pages:
+        arrays = fields.parser.columns(page) or fields.columns(
+            names, fields.learn(page, losses), losses
+        )
+        tables.append(pa.table({name: arrays[name] for name in names}))
+    whole = pa.concat_tables(tables)
+    absent = pa.nulls(len(rows), pa.string())  # no row has had such a column
+    return pa.table({name: whole[name] if name in names else absent for name in columns})

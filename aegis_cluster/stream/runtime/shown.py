@@ -1,0 +1,118 @@
+"""Says how far a worker's views have come, in a compacted topic of their application.
+
+The rule it protects: an offset is published only once all results of the records before it are
+committed, and written to the table sinks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from aegis_cluster.client.message import Message
+from aegis_cluster.errors import AegisError
+from aegis_cluster.stream.sinks.table_sinks import Databases
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.read.subscriber import Subscriber
+    from aegis_cluster.ids import TopicPartition
+    from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
+    from aegis_cluster.stream.runtime.task import Task
+    from aegis_cluster.stream.topology import Node, Topology
+
+REPEAT_S: Final = 60.0
+"""All is published again after this time. So readers find it near the topic's end, and a late
+message of a replaced worker does not stay."""
+RETRY_S: Final = 1.0
+
+
+class Shown(msgspec.Struct, frozen=True):
+    """How far one task has come.
+
+    log: that of its partition, which is another one if its topic is created again.
+    commit: see `Consistency`.
+    """
+
+    log: int
+    offset: int
+    commit: list[Any] | None = None
+
+
+def key_of_task(partition: TopicPartition) -> str:
+    """Return the key of a task's `Shown`."""
+    return f"task {partition}"
+
+
+def key_of_view(name: str) -> str:
+    """Return the key of the topics whose tasks feed a view, each after those that write to it."""
+    return f"view {name}"
+
+
+class ShownOffsets:
+    """The offsets of one worker."""
+
+    def __init__(self, tasks: ActiveTasks) -> None:
+        self._tasks = tasks
+        self._topology = topology = tasks.layout.topology
+        self._routes = {key_of_view(it.name): _topics_of(topology, it) for it in topology.views}
+        self._known: dict[str, Any] = {}
+        self._unsent: dict[str, Any] = {}
+        self._has_news = asyncio.Event()
+        self._repeat_at = 0.0
+
+    def note(self, subscriber: Subscriber) -> None:
+        """Call it between a commit's write to the table sinks and the next records."""
+        tasks = self._tasks
+        if not self._routes or subscriber.consumer.transactional.must_go_back:
+            return
+        if (now := tasks.engine.cluster.now()) >= self._repeat_at:
+            self._repeat_at = now + REPEAT_S
+            self._known = {}
+        found: dict[str, Any] = {**self._routes}
+        for source, task in tasks.items():
+            if shown := self._shown(task, subscriber.consumer.buffer.position(source)):
+                found[key_of_task(source)] = shown
+        if news := {key: value for key, value in found.items() if self._known.get(key) != value}:
+            self._known |= news
+            self._unsent |= news
+            self._has_news.set()
+
+    def _shown(self, task: Task, read: int | None) -> Shown | None:
+        """read: the offset up to which its partition was read, with the ends of transactions."""
+        is_pending = task.source in self._tasks.cycle.changed or Databases.unwritten([task])
+        if task.shown is None or task.log is None or read is None or is_pending:
+            return None
+        offset, commit = task.shown
+        is_idle = task.context.consistency.is_settled and not task.rebuild.progress.is_active
+        return Shown(task.log, max(offset, read) if is_idle else offset, commit)
+
+    async def publish(self) -> None:
+        """Run until cancelled."""
+        while await self._has_news.wait():
+            try:
+                await self._send()
+            except AegisError:
+                await asyncio.sleep(RETRY_S)
+
+    async def finish(self, subscriber: Subscriber) -> None:
+        """Publish the last offsets before a stop."""
+        self.note(subscriber)
+        with suppress(AegisError):  # the next worker does it
+            await self._send()
+
+    async def _send(self) -> None:
+        sent = {**self._unsent}
+        messages = [Message(key, msgspec.json.encode(value)) for key, value in sent.items()]
+        if messages:
+            await self._tasks.engine.publish_many(self._topology.shown_topic, messages)
+        self._unsent = {key: it for key, it in self._unsent.items() if sent.get(key) != it}
+        if not self._unsent:
+            self._has_news.clear()
+
+
+def _topics_of(topology: Topology, view: Node) -> list[str]:
+    (own,) = (topic for topic in topology.task_topics if view in topology.steps(topic))
+    return [*topology.upstream(own), own]

@@ -1,0 +1,64 @@
+"""Checks the views over topics at a start, by the messages that these topics have."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.other_sources import stored_messages
+from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
+from aegis_cluster.stream.views.database import ViewError, bound
+from aegis_cluster.stream.views.inputs import TableInput
+from aegis_cluster.stream.views.messages import TopicInput
+
+if TYPE_CHECKING:
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog
+    from aegis_cluster.stream.tables.specs import View
+
+SAMPLED_OFFSETS: Final = 200
+"""So many of the last offsets of each partition are read first."""
+ADVICE: Final = "If no message has had a field yet, declare it with types="
+
+
+async def way_of(
+    engine: StreamingEngine, name: str, view: View, catalogs: Mapping[str, Catalog]
+) -> str:
+    """Return how a view follows changes; empty if that is not known yet. Raises `ConfigError`,
+    `TopicNotFound`."""
+    topics = {topic: await TopicInput.of(engine.session, view, topic) for topic in view.topics}
+    for most in (SAMPLED_OFFSETS, None):
+        for topic in topics.values():
+            await _learn(engine, topic, most)
+        inputs = [
+            TableInput.of(it, catalogs) if it.table else topics[it.topic] for it in view.sources
+        ]
+        columns = tuple(it.columns for it in inputs if it is not None)
+        if len(columns) < len(inputs):
+            return ""
+        try:
+            return (await in_thread_to_end(partial(bound, view, columns))).way
+        except ViewError as error:
+            problem = error
+    if empty := [topic.topic for topic in topics.values() if topic.is_empty]:
+        return f"it is checked once {empty[0]} has messages"
+    raise ConfigError(f"View {name} is wrong. {problem}. {ADVICE}.", key="sql")
+
+
+async def _learn(engine: StreamingEngine, topic: TopicInput, most: int | None) -> None:
+    info = await engine.cluster.topic(topic.topic, engine.deadline(None))
+    for number in range(len(info.partitions)):
+        partition = TopicPartition(topic.topic, number)
+        left = await stored_offsets(engine, partition, settled=True)
+        left = left if most is None else left[-most:]
+        while left:
+            batches, left = await read_some(engine, partition, left)
+            rows = [row for batch in batches for row in stored_messages(number, batch)]
+            if rows := [*filter(topic.is_row, rows)]:
+                await topic.prepare(rows)
+                await in_thread_to_end(partial(topic.learn, rows))
+    topic.settle()

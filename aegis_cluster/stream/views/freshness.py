@@ -1,0 +1,237 @@
+"""Tells any process how fresh a view is, and lets it wait for one; see `runtime.shown`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from aegis_cluster.basics import arguments
+from aegis_cluster.client.message import Offset, from_ms, now_ms
+from aegis_cluster.errors import RequestTimeout, SourceUnavailable, TopicNotFound
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
+from aegis_cluster.stream.runtime.shown import Shown, key_of_task, key_of_view
+from aegis_cluster.stream.topology import Topology
+from aegis_cluster.wire.descriptions import FEED_KIND
+from aegis_cluster.wire.view_topics import find_view, view_in
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.cdc.events import Position
+    from aegis_cluster.client.read.subscriber import Subscriber
+    from aegis_cluster.engine import StreamingEngine
+
+
+@dataclass(frozen=True, slots=True)
+class SourceCommit:
+    """A transaction of a captured database.
+
+    position: that of its last change. In PostgreSQL, `position.lsn` is the commit's LSN.
+    transaction_id: as the database has it; None for a snapshot.
+    timestamp: the time of the commit.
+    """
+
+    position: Position
+    transaction_id: str | None
+    timestamp: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class Freshness:
+    """How far a view has come.
+
+    commits: for each feed, the last commit that the view shows. Of several partitions, the latest.
+    lag: the age in seconds of the oldest change or message that it does not show yet; 0 if there is
+        none. That includes what a connector reports, and the time since one has fallen silent.
+    lag_records: how many offsets of its sources it has yet to show.
+    is_loaded: False until it has shown a whole result.
+    """
+
+    commits: Mapping[str, SourceCommit]
+    lag: float
+    lag_records: int
+    is_loaded: bool
+
+
+class _Place(NamedTuple):
+    """Where a view says how far it has come. name: without its application."""
+
+    partition: TopicPartition
+    name: str
+
+
+class MaterializedView:
+    """A view of `StreamProcessor.sql` or `aegis view run`, as any process sees it.
+
+    name: that of the view, or `APPLICATION.NAME`.
+
+    Its calls raise `TopicNotFound` if there is no such view, and `Misuse` if there are several.
+    """
+
+    def __init__(self, engine: StreamingEngine, name: str) -> None:
+        arguments.engine(engine, "MaterializedView")
+        self.name = arguments.instance(name, str, "name", "give the name of a view")
+        self._engine = engine
+
+    def __repr__(self) -> str:
+        return f"<MaterializedView {self.name}>"
+
+    async def freshness(self) -> Freshness:
+        """Return the source commits that the view shows, and its lag. No worker has to run."""
+        place = await self._place()
+        topics = await self._topics(place)
+        commits: dict[str, SourceCommit] = {}
+        lags = [0.0]
+        lag_records = 0
+        is_loaded = bool(topics)
+        for topic in topics:
+            logs = await self._logs(topic)
+            shown = await self._shown(place, logs)
+            is_loaded &= shown.keys() == logs.keys()
+            for partition in logs:
+                offset = shown[partition].offset if partition in shown else 0
+                count, age_s = await self._backlog(partition, offset)
+                lag_records += count
+                lags.append(age_s)
+            if found := [it.commit for it in shown.values() if it.commit]:
+                commits[topic] = _commit_of(max(found, key=lambda commit: commit[:2]))
+            if self._is_feed(topic):
+                lags.append(await _connector_lag(self._engine, topic))
+        return Freshness(commits, max(lags), lag_records, is_loaded)
+
+    async def wait(self, *, timeout: Timeout = None) -> None:
+        """Wait until the view and its table sinks include all that was committed to its databases
+        and topics before this call.
+
+        timeout: None: the engine's `request_timeout`.
+
+        Raises `RequestTimeout`, which says who is behind, and `SourceUnavailable` if a feed has no
+        connector.
+        """
+        engine = self._engine
+        seconds = engine.request_timeout if timeout is None else arguments.seconds(timeout)
+        awaited = ["its first worker"]
+        try:
+            async with engine.cluster.delays.timeout(seconds):
+                await self._wait(awaited, seconds)
+        except TimeoutError:
+            raise RequestTimeout(
+                f"After {seconds:g} s, view {self.name} still waits for {awaited[-1]}. Check `aegis"
+                " cluster status`, or wait longer."
+            ) from None
+
+    async def _wait(self, awaited: list[str], seconds: float) -> None:
+        """awaited: gets what it waits for, in words."""
+        place = await self._place()
+        start = Offset.at((await stored_offsets(self._engine, place.partition)).stop)
+        async with self._engine.subscribe(place.partition.topic, start=start) as news:
+            while not (topics := await self._topics(place)):
+                await anext(news)
+            for topic in topics:
+                logs = await self._logs(topic)
+                awaited.append(f"the connector of {topic}")
+                ends = await self._ends(topic, seconds)
+                awaited.append(f"the worker that reads {topic}")
+                shown = await self._shown(place, logs)
+                await _until_shown(news, logs, ends, shown)
+
+    async def _ends(self, topic: str, seconds: float) -> dict[TopicPartition, int]:
+        """Return the offsets before which a topic has all that is committed now."""
+        if self._is_feed(topic):
+            from aegis_cluster.cdc.engine import running_connector  # it imports all of CDC
+            from aegis_cluster.cdc.verify.requests import ConnectorLink, Unanswered
+
+            connector = running_connector(self._engine, topic)
+            try:
+                await ConnectorLink(self._engine, topic, connector, None, seconds).checkpoint()
+            except Unanswered as error:
+                raise SourceUnavailable(f"View {self.name} reads feed {topic}. {error}") from None
+        found = await self._engine.offsets(topic)
+        return {TopicPartition(topic, n): ends.high_watermark for n, ends in found.items()}
+
+    # ---- what the workers have published
+
+    async def _place(self) -> _Place:
+        topic = find_view(await self._engine.list_topics(), self.name)
+        if topic is None or (view := view_in(topic)) is None:
+            raise TopicNotFound(f"There is no view {self.name!r}, or this user may not see it.")
+        application_id, name = view
+        return _Place(TopicPartition(Topology(application_id, ()).shown_topic, 0), name)
+
+    async def _topics(self, place: _Place) -> list[str]:
+        key = key_of_view(place.name).encode()
+        found = await last_values(self._engine, place.partition, [key])
+        return msgspec.json.decode(found.get(key, b"[]"), type=list[str])
+
+    async def _logs(self, topic: str) -> dict[TopicPartition, int]:
+        await self._engine.describe_topic(topic)
+        info = await self._engine.cluster.topic(topic, self._engine.deadline(None))
+        return {TopicPartition(topic, it.partition): it.log_id for it in info.partitions}
+
+    def _is_feed(self, topic: str) -> bool:
+        return self._engine.cluster.metadata.topic(topic).settings.kind == FEED_KIND
+
+    async def _shown(
+        self, place: _Place, logs: Mapping[TopicPartition, int]
+    ) -> dict[TopicPartition, Shown]:
+        partitions = {key_of_task(partition).encode(): partition for partition in logs}
+        found = await last_values(self._engine, place.partition, partitions)
+        shown = {partitions[key]: _decoded(value) for key, value in found.items()}
+        return {at: it for at, it in shown.items() if it is not None and it.log == logs[at]}
+
+    async def _backlog(self, partition: TopicPartition, offset: int) -> tuple[int, float]:
+        """Return the offsets from one on, and the age of the first record there."""
+        kept = await stored_offsets(self._engine, partition, settled=True)
+        left = range(max(offset, kept.start), kept.stop)
+        batches, _ = await read_some(self._engine, partition, left, records=1)
+        if not batches:
+            return 0, 0.0
+        first = batches[0]
+        # A change has the time of its commit, and any other record one that its sender has chosen.
+        since_ms = first.timestamps[0] if self._is_feed(partition.topic) else first.appended_ms
+        return len(left), max(0, now_ms() - (since_ms or 0)) / 1000
+
+
+async def _until_shown(
+    news: Subscriber,
+    logs: Mapping[TopicPartition, int],
+    ends: Mapping[TopicPartition, int],
+    shown: dict[TopicPartition, Shown],
+) -> None:
+    partitions = {key_of_task(partition): partition for partition in logs}
+    while any(it not in shown or shown[it].offset < ends[it] for it in logs):
+        message = await anext(news)
+        partition = partitions.get(str(message.key))
+        if partition and (found := _decoded(message.payload)) and found.log == logs[partition]:
+            shown[partition] = found
+
+
+def _decoded(value: Any) -> Shown | None:
+    with suppress(msgspec.DecodeError, TypeError):  # any client may write there
+        return msgspec.json.decode(value, type=Shown)
+    return None
+
+
+def _commit_of(stored: list[Any]) -> SourceCommit:
+    from aegis_cluster.cdc.events import Position
+
+    lsn, sequence, transaction_id, time_ms = stored
+    return SourceCommit(Position(lsn, sequence), transaction_id, from_ms(time_ms))
+
+
+async def _connector_lag(engine: StreamingEngine, feed: str) -> float:
+    """Return 0 if its status is hidden from this user."""
+    from aegis_cluster.cdc import commands, control_topic
+
+    message = (await control_topic.newest(engine, control_topic.STATUS, feed)).get(feed)
+    if message is None or engine.is_exclusive:  # then its connector publishes none
+        return 0.0
+    status = commands.status_in(message)
+    is_running = status.get("role") == "running" and status["silent_s"] < commands.SILENT_S
+    return float(status.get("lag_seconds") or 0 if is_running else status["silent_s"])
