@@ -22,15 +22,17 @@ def _start(*arguments: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(children.python_command(__name__, *arguments))
 
 
-async def play(source: str, seed: int, directory: Path) -> None:
+async def play(source: str, seed: int, directory: Path, *, in_sql: bool = False) -> None:
     """Raise `AssertionError` if a result is wrong. source: the address of an empty database."""
-    trial, programs = Trial(source, seed, directory), Programs()
+    trial = Trial(source, seed, directory, in_sql=in_sql)
+    programs = Programs()
+    kind = "views" if in_sql else "tables"
     with using_keys(directory, True), ExitStack() as stack:
         async with running_stage(directory, "fsync", 1, probe=cluster_status, secure=True) as stage:
             stack.callback(programs.end)
             await trial.prepare(stage.engine)
             for role in ("connector", "worker", "worker"):
-                arguments = source, str(seed), str(directory), role, bootstrap_of(stage.nodes)
+                arguments = source, str(seed), str(directory), kind, role, bootstrap_of(stage.nodes)
                 programs.begin(role, partial(_start, *arguments))
             await trial.write_some(20)
             for victim in trial.rng.sample(["connector", "worker", "worker", "node"], 4):
@@ -48,5 +50,5 @@ async def play(source: str, seed: int, directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    address, number, place, *how = sys.argv[1:]
-    asyncio.run(Trial(address, int(number), Path(place)).serve(*how))
+    address, number, place, kind, *how = sys.argv[1:]
+    asyncio.run(Trial(address, int(number), Path(place), in_sql=kind == "views").serve(*how))

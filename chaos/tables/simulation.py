@@ -66,10 +66,17 @@ def _change(what: str, cluster: Cluster, trial: Trial, workers: list[_Program]) 
 
 
 def simulate(
-    seed: int, directory: Path, *, partitions: int = 1, nodes: int = 3, changes: Sequence[str] = ()
+    seed: int,
+    directory: Path,
+    *,
+    partitions: int = 1,
+    nodes: int = 3,
+    changes: Sequence[str] = (),
+    in_sql: bool = False,
 ) -> None:
     """Raise `AssertionError` if a result is wrong. changes: some of `CHANGES`, in any order."""
-    trial, cluster = Trial(f"sqlite:{directory}/shop.db", seed, directory, partitions), Cluster()
+    trial = Trial(f"sqlite:{directory}/shop.db", seed, directory, partitions, in_sql=in_sql)
+    cluster = Cluster()
 
     def differences() -> list[str]:
         for program in programs:

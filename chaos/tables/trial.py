@@ -23,7 +23,7 @@ from aegis_cluster.errors import GroupNotEmpty, TopologyChanged
 from aegis_cluster.stream import StreamProcessor, changes, reset_application
 from aegis_cluster.stream.deployments.application import Application
 from chaos.cdc.databases import connect, kind_of
-from chaos.tables import queries, schemas, writes
+from chaos.tables import queries, schemas, views, writes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -40,9 +40,16 @@ Answer = dict[Any, tuple[Any, Any]]
 
 
 class Trial:
-    """The programs and the writes of one seed. source: the address of an empty database."""
+    """The programs and the writes of one seed.
 
-    def __init__(self, source: str, seed: int, directory: Path, partitions: int = 1) -> None:
+    source: the address of an empty database.
+    in_sql: its pipelines are views in SQL.
+    """
+
+    def __init__(
+        self, source: str, seed: int, directory: Path, partitions: int = 1, *, in_sql: bool = False
+    ) -> None:
+        self._in_sql = in_sql
         self.source, self.partitions, self.rng = source, partitions, Random(seed)
         self._seed, self._directory = seed, directory
         is_postgres = kind_of(source) not in ("sqlite", "mysql")
@@ -63,21 +70,36 @@ class Trial:
             "revision": revision,
         }
         app = StreamProcessor(None, "live", **settings)
+        drawn = self._views(app, revision) if self._in_sql else self._tables(app, revision)
+        for topic, query in drawn.items():
+            query.table.sink(topic)
+        return app, drawn
+
+    def _rng_of(self, number: int, revision: int) -> Random:
+        return Random(f"{self._seed} {number} {number >= PIPELINES - revision}")
+
+    def _views(self, app: StreamProcessor, revision: int) -> dict[str, queries.Query]:
+        texts = {"money": views.MONEY.format(revision)}
+        for number in range(PIPELINES):
+            texts[f"drawn-{number}"] = views.drawn(self._rng_of(number, revision), 1 + number)
+        return {
+            name: queries.Query(app.sql(text, name=name, feed=FEED, key="k"), text)
+            for name, text in texts.items()
+        }
+
+    def _tables(self, app: StreamProcessor, revision: int) -> dict[str, queries.Query]:
         tables = cache(lambda name: app.table(changes(FEED, name)))
         table, sql = queries.money(tables)
         table = table.map(lambda row: row | {"a": row["a"] + revision})
         drawn = {"money": queries.Query(table, sql.replace("count(*)", f"count(*) + {revision}"))}
         for number in range(PIPELINES):
-            rng = Random(f"{self._seed} {number} {number >= PIPELINES - revision}")
-            table, sql = queries.drawn(rng, tables, 1 + number)
+            table, sql = queries.drawn(self._rng_of(number, revision), tables, 1 + number)
             if self.partitions > 1:  # an output cannot move from the feed's tasks to others
                 table = table.join(table, lambda row, _: row, how="left")
             drawn[f"drawn-{number}"] = queries.Query(table, sql)
         if self.schema:
             drawn["typed"] = self.schema.query(Random(self._seed), tables)
-        for topic, query in drawn.items():
-            query.table.sink(topic)
-        return app, drawn
+        return drawn
 
     @property
     def app(self) -> StreamProcessor:

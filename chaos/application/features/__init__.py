@@ -41,9 +41,12 @@ FEATURES: Final[dict[str, type[Feature]]] = {
     "windows": processors.Windows,
     "feed_totals": processors.FeedTotals,
     "live_tables": processors.LiveTables,
+    "views": processors.Views,
     "schemas": schemas.Schemas,
     "background": background.Block,
     "monitoring": monitoring.Monitoring,
 }
 if not all(map(find_spec, HTTP_LIBRARIES)):  # the extra `http`
     del FEATURES["schemas"]
+if not find_spec("duckdb"):  # the extra `sql`
+    del FEATURES["views"]

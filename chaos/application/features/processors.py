@@ -225,3 +225,16 @@ class LiveTables(Captured, Processor):
 
     def reset_state(self) -> None:
         self.aegis("stream reset {group} --yes")
+
+
+class Views(LiveTables):
+    """The same as a view in SQL, whose text each version edits."""
+
+    group = "views"
+
+    def steps(self, app: StreamProcessor) -> Table:
+        query = f"""
+            SELECT customer, list({{id: o.id, state: state, version: {self.shop.version}}}) AS own
+            FROM shop.orders o LEFT JOIN shop.carts USING (id) GROUP BY customer
+        """
+        return app.sql(query, name="by_customer").map(lambda row: row["own"])

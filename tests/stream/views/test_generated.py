@@ -1,0 +1,40 @@
+"""Generated views equal their source's own answer at every commit, through kills."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from aegis_cluster.stream.tables.consistency import Consistency
+from aegis_cluster.testing.postgres_server import postgres
+from chaos.tables.processes import play
+from chaos.tables.simulation import CHANGES, simulate
+from tests.needs import needs_postgres
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("quiet")]
+
+
+@pytest.mark.simulation
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("seed", "partitions", "nodes", "changes"),
+    [(0, 1, 1, ()), (1, 1, 3, ()), (2, 2, 1, ()), (3, 1, 3, CHANGES), (4, 2, 1, CHANGES)],
+)
+def test_on_simulated_nodes(tmp_path, seed, partitions, nodes, changes):
+    simulate(seed, tmp_path, partitions=partitions, nodes=nodes, changes=changes, in_sql=True)
+
+
+@pytest.mark.release
+def test_the_judge_finds_results_from_within_a_transaction(tmp_path, monkeypatch):
+    monkeypatch.setattr(Consistency, "is_reached", property(lambda it: not it.is_reading))
+    with pytest.raises(AssertionError, match="never gave"):
+        simulate(0, tmp_path, nodes=1, in_sql=True)
+
+
+@pytest.mark.release
+@needs_postgres()
+@pytest.mark.parametrize("seed", [6, 7])
+def test_with_postgres_and_real_processes(tmp_path, seed):
+    with postgres() as server:
+        asyncio.run(play(server.dsn, seed, tmp_path, in_sql=True))
