@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import importlib
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,6 +35,11 @@ MAXIMUM: Final = "times the CPU of deleting a maximum beside 100,000 rows"
 MEMORY: Final = "times the peak memory with 100,000 rows"
 ONE_USER: Final = "times the peak memory, once a user with 100,000 orders has moved"
 QUERY: Final = "times as long as the query in PostgreSQL"
+# Those of views.
+OF_LIVE_TABLE: Final = "of the changes/s of release 0.4's live table"
+OF_CONNECTOR: Final = "of the changes/s of the connector alone"
+CHANGE_BESIDE_MANY: Final = "times the CPU of a change beside 1,000,000 rows"
+PEAK_MB: Final = "MB at the peak"
 SNAPSHOT_S: Final = "snapshot rows/s"
 ROWS: Final = 200_000
 PER_TRANSACTION: Final = 4
@@ -152,16 +157,22 @@ def _execute(connection: Any, number: int) -> None:
         cursor.execute("INSERT INTO wide (id, c) VALUES (%s, 'new')", (ROWS + number + 1,))
 
 
-async def live_tables(stage: Stage, seconds: float) -> Sample:
-    """Run a measurement of some minutes that only the source repository has."""
-    try:
-        module = importlib.import_module("peers.live_tables")
-    except ModuleNotFoundError as error:
-        if error.name != "peers":
-            raise
-        raise ConfigError(
-            "The scenario cdc_tables is not installed with the package. Run `./tools/bench --only"
-            " cdc_tables` in a checkout of the source repository."
-        ) from None
-    sample: Sample = await module.live_tables(stage, seconds)
-    return sample
+def in_checkout(
+    scenario: str, module: str, name: str
+) -> Callable[[Stage, float], Awaitable[Sample]]:
+    """Return a measurement of some minutes that only the source repository has."""
+
+    async def measure(stage: Stage, seconds: float) -> Sample:
+        try:
+            found = importlib.import_module(f"peers.{module}")
+        except ModuleNotFoundError as error:
+            if error.name != "peers":
+                raise
+            raise ConfigError(
+                f"The scenario {scenario} is not installed with the package. Run `./tools/bench"
+                f" --only {scenario}` in a checkout of the source repository."
+            ) from None
+        sample: Sample = await getattr(found, name)(stage, seconds)
+        return sample
+
+    return measure

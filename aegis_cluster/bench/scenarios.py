@@ -166,12 +166,25 @@ SCENARIOS: Final = (
             Goal(STOP_LONGER_S, None, 1.0, 0.1),
         ),
     }, apart=True),
-    Scenario("cdc_tables", "live tables over PostgreSQL, 1,000,000 orders", capture.live_tables, {
+    Scenario("cdc_tables", "live tables over PostgreSQL, 1,000,000 orders",
+             capture.in_checkout("cdc_tables", "live_tables", "live_tables"), {
         FSYNC: (
             Goal(capture.UPDATE, None, 2.0), Goal(capture.MAXIMUM, None, 2.0),
             Goal(capture.MEMORY, None, 1.5), Goal(capture.ONE_USER, None, 1.5),
             Goal(capture.CHANGES_S, None), Goal(P50_MS, None), Goal(capture.QUERY, None),
         ),
+    }, apart=True),
+    Scenario("cdc_views", "a view in SQL over PostgreSQL, 1,000,000 orders",
+             capture.in_checkout("cdc_views", "views", "speed"), {
+        FSYNC: (
+            Goal(capture.CHANGES_S, None), Goal(capture.OF_LIVE_TABLE, None, 30.0),
+            Goal(capture.OF_CONNECTOR, None, 0.7), Goal(P50_MS, None),
+            Goal(capture.QUERY, None, 0.1),
+        ),
+    }, apart=True),
+    Scenario("cdc_views_large", "the same view, 10,000,000 orders",
+             capture.in_checkout("cdc_views_large", "views", "growth"), {
+        FSYNC: (Goal(capture.CHANGE_BESIDE_MANY, None, 2.0), Goal(capture.PEAK_MB, None, 500.0)),
     }, apart=True),
     Scenario("cdc_rebuild", "rebuilds of a live table of 100,000 rows", rebuilds.rebuild_tables, {
         FSYNC: tuple(Goal(ratio, None, 1.5) for ratio in rebuilds.RATIOS.values()),
