@@ -98,7 +98,9 @@ def parse_duration(value: object) -> int:
         raise TwoReadings(
             f'{shown(value)} may be minutes or months; write "{match[1]}min", or the months in days'
         )
-    total, longer, at = 0, _QUANTITY_MAX, 0
+    total = 0
+    longer = _QUANTITY_MAX
+    at = 0
     text = value if isinstance(value, str) else ""
     while at < len(text):
         part = _DURATION_PART.match(text, at)
@@ -106,7 +108,8 @@ def parse_duration(value: object) -> int:
         if part is None or unit >= longer:  # "30m 1h" is probably a mistake
             break
         total += _checked(_times(part, unit), value, DURATION_ALLOWED)
-        longer, at = unit, part.end()
+        longer = unit
+        at = part.end()
     if not text or at < len(text):
         raise ValueError(f"{shown(value)} is not {DURATION_ALLOWED}")
     return total

@@ -139,7 +139,10 @@ class StoredHeaders(dict[str, str | bytes]):
         self.pairs = [pair for pair in pairs if pair[0] not in RESERVED_HEADERS]
 
     def restored(self, rows: list[tuple[str, bytes | None]]) -> list[tuple[str, bytes | None]]:
-        """Return the headers as they were stored. rows: the encoded items of the dict."""
+        """Return the headers as they were stored.
+
+        rows: the encoded items of the dict.
+        """
         last = {name: content or b"" for name, content in self.pairs}
         same = {name for name, content in rows if last.get(name) == content}
         kept = [pair for pair in self.pairs if pair[0] in same]
@@ -153,8 +156,8 @@ class Message:
 
     key: `str`, `bytes` or None. Messages of one key always go to the same partition.
     payload: `bytes`, `str`, a JSON-like value, a model, or None, which deletes the key in a
-    compacted topic. A reader gets an equal value; a model only with `type=`. JSON-like values may
-    hold decimals, UUIDs, dates, times, durations and bytes.
+        compacted topic. A reader gets an equal value; a model only with `type=`. JSON-like values
+        may hold decimals, UUIDs, dates, times, durations and bytes.
     headers: names with `str` or `bytes`. A reader gets `str` for UTF-8, and `bytes` for the rest.
     timestamp: a `datetime` with a time zone; default: now. Stored to the millisecond.
     """
@@ -170,6 +173,8 @@ class ReceivedMessage(Message, Generic[PayloadT]):
 
     It behaves as a frozen dataclass, and is created three times as fast: it has plain private
     fields with read-only properties, and creates the `datetime` only on request.
+
+    time_ms: milliseconds since 1970, in place of `timestamp`.
     """
 
     __slots__ = (
@@ -193,7 +198,6 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         source: Redelivery | None = None,
         time_ms: int | None = None,
     ) -> None:
-        """time_ms: milliseconds since 1970, in place of `timestamp`."""
         self._key = key
         self._payload = payload
         self._headers = headers
@@ -307,8 +311,9 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         """Have the message delivered again, before any later one of its partition.
 
         delay: wait at least this long. Other partitions continue meanwhile. The call has no effect
-        once the subscriber is closed. Raises `Misuse` for a message that was not read by a
-        subscriber.
+            once the subscriber is closed.
+
+        Raises `Misuse` for a message that was not read by a subscriber.
         """
         if self._source is None:
             raise Misuse("This message was not read by a subscriber, so it cannot be given back.")
@@ -334,8 +339,10 @@ class Acknowledging(Protocol):
 
 
 class Receipt(NamedTuple):
-    """The position of a published message. timestamp: the time at which the leader stored it. A
-    delayed message has the partition and offset -1."""
+    """The position of a published message. A delayed one has the partition and offset -1.
+
+    timestamp: the time at which the leader stored it.
+    """
 
     topic: str
     partition: int
@@ -439,8 +446,11 @@ StartAt: TypeAlias = Offset | Literal["earliest", "latest"] | datetime
 
 
 def offset_in(offsets: FoundOffsets, start: Offset, end: int) -> int:
-    """The offset of `start` in a partition. found: its present offsets. end: the offset of
-    `LATEST`."""
+    """The offset of `start` in a partition.
+
+    found: its present offsets.
+    end: the offset of `LATEST`.
+    """
     return start.resolve(log_start=offsets.log_start, high_watermark=end, at_time=offsets.at_time)
 
 
@@ -448,9 +458,9 @@ def offset_in(offsets: FoundOffsets, start: Offset, end: int) -> int:
 class PartitionOffsets:
     """The offsets at the beginning and the end of a partition.
 
-    log_start: the first offset that the partition has. high_watermark: the first offset that is not
-    committed. last_stable_offset: the first offset of the oldest open transaction, or the high
-    watermark.
+    log_start: the first offset that the partition has.
+    high_watermark: the first offset that is not committed.
+    last_stable_offset: the first offset of the oldest open transaction, or the high watermark.
     """
 
     log_start: int
@@ -551,7 +561,8 @@ def from_columns(
 def _keys_and_payloads(columns: RecordColumns) -> tuple[list[Any], list[Any]] | None:
     """Decode both columns. None: each record is to be decoded by itself, because there are few, one
     is damaged, or they may have headers of the program."""
-    keys, count = columns.keys, len(columns.keys)
+    keys = columns.keys
+    count = len(columns.keys)
     has_keys = keys != [None] * count
     if not columns.has_headers:
         return decode_keys(keys, [()] * count) if has_keys else keys, columns.values

@@ -162,9 +162,12 @@ class Session:
         self._reporter: Reporter | None = None
 
     def use(self, cluster: ClusterClient, connect: Callable[[], ClusterClient]) -> None:
-        """Send requests to this cluster, whose nodes may not answer yet. connect: creates a client
-        for another event loop."""
-        self._cluster, self.connect = cluster, connect
+        """Send requests to this cluster, whose nodes may not answer yet.
+
+        connect: creates a client for another event loop.
+        """
+        self._cluster = cluster
+        self.connect = connect
         for observer in OBSERVERS:
             observer.opened.append(self)
 
@@ -223,8 +226,10 @@ class Session:
         return self._cluster
 
     def deadline(self, timeout: Timeout, default: float | None = None) -> float:
-        """The deadline of a call with this `timeout`, in the event loop's time. default: the
-        seconds to use if `timeout` is None; default: the engine's `request_timeout`."""
+        """The deadline of a call with this `timeout`, in the event loop's time.
+
+        default: the seconds to use if `timeout` is None, instead of the engine's `request_timeout`.
+        """
         if timeout is not None:
             return self.cluster.deadline_in(arguments.seconds(timeout))
         return self.cluster.deadline_in(self.request_timeout if default is None else default)
@@ -257,13 +262,18 @@ class Session:
 
     async def _close_links(self) -> None:
         self.isolation = None  # it belongs to this event loop
-        background, self._background = self._background, None
-        cluster, self._cluster, self._reporter = self._cluster, None, None
+        background = self._background
+        self._background = None
+        cluster = self._cluster
+        self._cluster = None
+        self._reporter = None
         self.append_queues.clear()
-        ledgers, self.ledgers = self.ledgers, {}
+        ledgers = self.ledgers
+        self.ledgers = {}
         try:
-            for ledger in () if self.home and self.home.is_closed else ledgers.values():
-                await ledger.close()
+            if not (self.home and self.home.is_closed):
+                for ledger in ledgers.values():
+                    await ledger.close()
             if background is not None:
                 await background.close()
         finally:

@@ -160,15 +160,15 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         uses it. `aegis cluster up --from PATH` makes a cluster of it, with all its data.
 
         durability: with `"fsync"` an acknowledged message is on disk. With `"memory"` the operating
-        system has it, and writes it later: a crash of the process loses nothing, a power cut loses
-        the last moments.
-        request_timeout: the default of every call's `timeout`. config: defaults of topics and
-        clients; None: from `./aegis.toml` and the environment.
-        kafka: an address such as `"127.0.0.1:9092"`, at which Kafka clients on this machine use
-        the same topics while the engine is open. With port 0 it is any free one; see
-        `kafka_address`. `config.kafka` says which topics these clients create.
+            system has it, and writes it later: a crash of the process loses nothing, a power cut
+            loses the last moments.
+        request_timeout: the default of every call's `timeout`.
+        config: defaults of topics and clients; None: from `./aegis.toml` and the environment.
+        kafka: an address such as `"127.0.0.1:9092"`, at which Kafka clients on this machine use the
+            same topics while the engine is open. With port 0 it is any free one; see
+            `kafka_address`. `config.kafka` says which topics these clients create.
         shared: let other processes of this user and machine open it in the same way. One of them
-        serves the others, and another takes over when it ends.
+            serves the others, and another takes over when it ends.
         """
         from aegis_cluster.config import SERVED_HERE
 
@@ -214,13 +214,15 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         or `/`.
 
         bootstrap: None: the value of `AEGIS_BOOTSTRAP`, or `default` if that is not set.
-        request_timeout: the default of every call's `timeout`. config: defaults of topics and
-        clients; None: from `./aegis.toml` and the environment.
+        request_timeout: the default of every call's `timeout`.
+        config: defaults of topics and clients; None: from `./aegis.toml` and the environment.
         keys: this client's key pair and the nodes' public keys, which encrypt every connection.
-        None: those of `[streaming.security]`. Without any keys, it only connects to this machine.
-        A directory needs none, and ignores them.
+            None: those of `[streaming.security]`. Without any keys, it only connects to this
+            machine. A directory needs none, and ignores them.
         cluster_id: connect only to the cluster with this id, which `aegis cluster status --json`
-        shows. Raises `ConfigError`; entering raises `Unavailable` if no node answers in time,
+            shows.
+
+        Raises `ConfigError`; entering raises `Unavailable` if no node answers in time,
         `WrongCluster`, and `Unauthorized` if the nodes do not accept the key.
         """
         from aegis_cluster.client.location import locate
@@ -284,7 +286,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             except OSError as error:  # some file systems have no sockets
                 obstacle = error
             else:
-                self._node, self._directory = shared, Path(shared.path)
+                self._directory = Path(shared.path)
+                self._node = shared
                 return cluster, shared.another_client
         itself = weakref.ref(self)
         is_dropped = self._is_dropped or (lambda: itself() is None)
@@ -292,7 +295,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             directory, self._durability, self._kafka, self.settings.kafka, is_dropped
         )
         cluster = await node.start()
-        self._node, self._is_shared = node, False
+        self._node = node
+        self._is_shared = False
         if obstacle is not None:
             log.warning(
                 "%s cannot be shared, so only this process uses it: %s", directory, obstacle
@@ -356,8 +360,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         Subscriptions are closed, too.
 
         timeout: seconds after which producers give up messages that are still in flight; default:
-        the engine's `request_timeout`. A warning in the log has the number of messages that are not
-        stored and whose sender has not got an error.
+            the engine's `request_timeout`. A warning in the log has the number of messages that are
+            not stored and whose sender has not got an error.
 
         After the end of its event loop, the call still releases the directory and the connections.
         Raises `Misuse` on another event loop while the engine's own is open. In a forked process it
@@ -386,8 +390,10 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def _close_producers(
         self, until: float, outwaits_quota: bool, kind: type[BaseException] | None, *_: object
     ) -> None:
-        """Close all producers by the time `until`. kind: the exception of the step before; after a
-        cancellation, do not wait."""
+        """Close all producers by the time `until`.
+
+        kind: the exception of the step before; after a cancellation, do not wait.
+        """
         left = until - asyncio.get_running_loop().time()
         if leaving_s(kind) is not None:
             left = 0.0
@@ -402,7 +408,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         )
 
     async def _close_node(self) -> None:
-        node, self._node = self._node, None
+        node = self._node
+        self._node = None
         if node is not None:
             await node.close()
 
@@ -428,7 +435,12 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def healthy(self, topics: str | Sequence[str] = (), *, timeout: Timeout = None) -> Health:
         """Whether the engine can work now, for a probe: it is open, the cluster has a majority, and
         all partitions of these topics have a leader. Otherwise the result is false, and has the
-        `reason`. timeout: default: 2 seconds. Raises only `Misuse`, for a wrong argument."""
+        `reason`.
+
+        timeout: 2 seconds by default.
+
+        Raises only `Misuse`, for a wrong argument.
+        """
         from aegis_cluster.client.cluster_health import check_cluster
         from aegis_cluster.client.health import health_of
 
@@ -446,16 +458,19 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         """Add a backup of everything to a directory, or to an object store such as
         "s3://bucket/path", while the engine serves. It has all that was acknowledged before.
 
-        full: rely on no earlier backup there. on_progress: gets the bytes that were copied, and an
-        estimate of all. timeout: the longest wait for a partition's leader, not for the whole
-        backup. Raises `ConfigError`, `StorageFailed`, `RequestTimeout`.
+        full: rely on no earlier backup there.
+        on_progress: gets the bytes that were copied, and an estimate of all.
+        timeout: the longest wait for a partition's leader, not for the whole backup.
+
+        Raises `ConfigError`, `StorageFailed`, `RequestTimeout`.
         """
         from aegis_cluster.backup.create import create_backup
         from aegis_cluster.backup.location import open_archive
         from aegis_cluster.backup.notice import note_finished, noticed
         from aegis_cluster.backup.summary import summary_of
 
-        on_progress, archive = checked_progress(on_progress), open_archive(location)
+        on_progress = checked_progress(on_progress)
+        archive = open_archive(location)
         patience_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
         async with contextlib.nullcontext() if self.is_embedded else noticed(self.cluster):
             manifest = await create_backup(
@@ -495,7 +510,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         """The calls of this engine for one topic, without its name as the first argument.
 
         type: the `type` of all its readers, as in `subscribe`. Publishing a payload that does not
-        fit it raises `UnsupportedPayload`.
+            fit it raises `UnsupportedPayload`.
         """
 
         return Channel(self, arguments.name(topic), typed_reader(self.session, type))

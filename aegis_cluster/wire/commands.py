@@ -50,7 +50,12 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CommandCodec:
-    """Encodes and decodes the commands of one log."""
+    """Encodes and decodes the commands of one log.
+
+    kinds: the union of the log's command types.
+    typed: the `dec_hook` for fields that are not stored as msgspec would store them.
+    plain: returns what is stored of such a value.
+    """
 
     def __init__(
         self,
@@ -59,8 +64,6 @@ class CommandCodec:
         typed: Callable[[Any, Any], Any] | None = None,
         plain: Callable[[Any], Any] | None = None,
     ) -> None:
-        """kinds: the union of the log's command types. For fields that are not stored as msgspec
-        would store them, typed: its `dec_hook`; plain: returns what is stored of such a value."""
         self._known = known
         self._decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kinds, dec_hook=typed).decode
         self._encode: Callable[[Any], bytes] = (

@@ -85,8 +85,9 @@ _reader: Final = READ_STORED.get
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a writer says about its JSON.
 
-    values: the `Types` that every reader gets back. model: these and those of models' fields, which
-    stay text for readers without a type. name: of the class, if the whole is a model.
+    values: the `Types` that every reader gets back.
+    model: these and those of models' fields, which stay text for readers without a type.
+    name: of the class, if the whole is a model.
     """
 
     values: Any = None
@@ -209,14 +210,18 @@ def to_json(value: Any, name: str = "payload", *, same_types: bool = False) -> b
     "payload['lines'][0]['tax'] is …". Raises `MessageTooLarge` for more values than a message can
     hold.
 
-    name: the name of the value in errors. same_types: refuse all but JSON's own types.
+    name: the name of the value in errors.
+    same_types: refuse all but JSON's own types.
     """
     return _json(value, None if same_types else [], name)
 
 
 def _json(value: Any, headers: list[Header] | None, name: str = "payload") -> bytes:
-    """headers: gets the value's declaration as its first, if it has one. None: refuse all but
-    JSON's own types."""
+    """Encode a value as JSON.
+
+    headers: gets the value's declaration as its first, if it has one. None: refuse all but JSON's
+        own types.
+    """
     kind = type(value)
     if not _is_flat(value if kind is dict else {name: value}):
         is_whole_model = (
@@ -246,7 +251,10 @@ def _of_model(model: Any, name: str) -> tuple[bytes, bytes]:
 
 
 def _of_values(value: Any, kinds: set[type[Any]], name: str) -> tuple[bytes, bytes]:
-    """kinds: the classes in it that are not JSON's own."""
+    """Encode a value that has other types than JSON's, and its declaration.
+
+    kinds: the classes in it that are not JSON's own.
+    """
     data = _WRITE(_base_values(value, name))
     if isinstance(value, Declared):
         return data, to_json(value.types, "types")
@@ -337,8 +345,10 @@ def as_declared(value: Any, declaration: Declaration) -> Any:
 def decode_payloads(
     values: Sequence[Any], headers: Sequence[Any], fields: frozenset[str] | None = None
 ) -> list[Any]:
-    """Decode many payloads, in one pass if all are plain JSON. fields: the only ones that the
-    caller reads, so objects may come as `Fields`."""
+    """Decode many payloads, in one pass if all are plain JSON.
+
+    fields: the only ones that the caller reads, so objects may come as `Fields`.
+    """
     if values and all(values) and all(map(_is_plain_json, distinct_headers(headers))):
         decoded = read_all(values, fields)
         if decoded is not None:

@@ -47,7 +47,10 @@ _TERMS: Final = msgspec.msgpack.Decoder(Terms)
 
 
 class TaskHeader(NamedTuple):
-    """A header's content. max_deliveries: 0: that of the queue."""
+    """A header's content.
+
+    max_deliveries: 0: that of the queue.
+    """
 
     priority: int = NORMAL
     max_deliveries: int = 0

@@ -93,7 +93,7 @@ def test_entries_deleted_before_they_are_sent_are_skipped() -> None:
         acknowledged=LogIndex(0),
         last_index=LogIndex(1),
     )
-    leader.partition(log_id)._send_all((Envelope(to, message),))
+    leader.partition(log_id).sending.send_all((Envelope(to, message),))
     client = Client(cluster, leader)
     client.stored(log_id, batch(VALUE))
     cluster.until(lambda: all(holds_all(h, cluster, log_id) for h in cluster.alive), "all go on")

@@ -136,7 +136,8 @@ class _PendingDelayed(Pending):
         self, topic: str, batch: BatchOutcome, index: int, session: Session, when: When
     ) -> None:
         super().__init__(topic, batch, index)
-        self._session, self._when = session, when
+        self._session = session
+        self._when = when
 
     async def receipt(self) -> Receipt:
         stored = await self._batch.waiter()
@@ -153,15 +154,20 @@ def _id_of(topic: str, offset: int, stored_ms: int) -> str:
 async def send(
     session: Session, accumulator: Accumulator, topic: str, row: Row, when: When, deadline: float
 ) -> Pending:
-    """Add a message to a producer's batches. row: made at the time `UNDATED`. Raises the errors of
-    `Accumulator.send`, and `UnsupportedVersion`."""
+    """Add a message to a producer's batches.
+
+    row: made at the time `UNDATED`.
+
+    Raises the errors of `Accumulator.send`, and `UnsupportedVersion`.
+    """
     cluster = session.cluster
     timestamp_ms, key, value, headers = row
     dated_ms = None if timestamp_ms == UNDATED else timestamp_ms
     check_row(0, dated_ms or 0, headers)
     info = await _checked_topic(accumulator, cluster, topic, row, deadline)
     later = cluster.metadata.topics.get(LATER_TOPIC) or await _create(cluster, deadline)
-    name, log_id = info.name.encode(), info.identity
+    name = info.name.encode()
+    log_id = info.identity
     schedule = Schedule(
         log_id,
         when.delay_ms,
@@ -218,8 +224,8 @@ async def cancel(cluster: ClusterClient, message_id: str, deadline: float) -> bo
 class WaitingCount:
     """The messages that wait for one topic.
 
-    size: about their bytes. next_due: the time of the first one, which is in the past if its
-    partition takes no messages.
+    size: about their bytes.
+    next_due: the time of the first one, which is in the past if its partition takes no messages.
     """
 
     topic: str
@@ -230,7 +236,11 @@ class WaitingCount:
 
 @dataclass(frozen=True, slots=True)
 class WaitingMessage:
-    """A message that waits. id: for `engine.cancel`. due: about when it arrives."""
+    """A message that waits.
+
+    id: for `engine.cancel`.
+    due: about when it arrives.
+    """
 
     id: str
     topic: str

@@ -31,9 +31,10 @@ if TYPE_CHECKING:
 class Continuity(StrEnum):
     """How a topic relates to a checkpoint.
 
-    CONTINUES: it has every record after it. HOLE: retention or a truncation has removed records
-    that were not read. DIVERGED: records that were read are not part of its history, as after a
-    restore or a recovery, or in a topic that was created again.
+    CONTINUES: it has every record after it.
+    HOLE: retention or a truncation has removed records that were not read.
+    DIVERGED: records that were read are not part of its history, as after a restore or a recovery,
+        or in a topic that was created again.
     """
 
     CONTINUES = "continues"

@@ -39,14 +39,14 @@ class DeliveryMode(StrEnum):
     """Says how often a consumer group handles a message if processes fail.
 
     AT_MOST_ONCE: the position is committed before messages are delivered, up to `max_poll_records`
-    at a time. A consumer that dies loses these messages, and no message is handled twice.
+        at a time. A consumer that dies loses these messages, and no message is handled twice.
     AT_LEAST_ONCE: the position moves over acknowledged messages. A consumer that dies loses
-    nothing, and messages that were not committed are delivered again. EXACTLY_ONCE: only
-    `tx.send_offsets` commits positions, in one transaction with the results of the messages. A
-    consumer that dies leaves both or none of them. Messages that were not committed are delivered
-    again, also after an abort. This covers messages that are written in the transaction, for
-    readers with `read_committed`; other effects of a handler may happen again. `ack()` has no
-    effect.
+        nothing, and messages that were not committed are delivered again.
+    EXACTLY_ONCE: only `tx.send_offsets` commits positions, in one transaction with the results of
+        the messages. A consumer that dies leaves both or none of them. Messages that were not
+        committed are delivered again, also after an abort. This covers messages that are written in
+        the transaction, for readers with `read_committed`; other effects of a handler may happen
+        again. `ack()` has no effect.
     """
 
     AT_MOST_ONCE = "at_most_once"
@@ -59,10 +59,9 @@ class AckMode(StrEnum):
 
     MANUAL: when `ack()` is called.
     AUTO: when the application asks for the next message, calls `commit()`, or leaves the
-    subscriber's block (or closes it) without an exception. After an exception, the messages that
-    the application was
-    handling are delivered again: one for `async for`, all of them for `poll`. So are messages that
-    another task still handles when the subscriber is closed.
+        subscriber's block (or closes it) without an exception. After an exception, the messages
+        that the application was handling are delivered again: one for `async for`, all of them for
+        `poll`. So are messages that another task still handles when the subscriber is closed.
     NONE: never. No positions are stored.
 
     Whole batches (`batches`, `poll_batch`) have no `ack()`, so MANUAL treats them as AUTO does.
