@@ -22,6 +22,7 @@ from chaos import (
     quotas,
     scenarios,
     schedules,
+    tasks,
     workers,
 )
 from chaos.age import run as old_age
@@ -90,6 +91,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "later": Row(35, later.run_seed),
     "retries": Row(20, partial(later.run_seed, workload="retries")),
     "workers": Row(30, workers.run_seed),
+    "tasks": Row(30, tasks.run_seed),
     "single_tries": Row(10, partial(workers.run_seed, workload="single tries")),
     "schedules": Row(3, reporting(schedules.problems_of)),
     "event_order": Row(15, event_order.run_seed),

@@ -132,7 +132,9 @@ class Readers:
         mark = state.token, [(it.position, it.ahead, it.parked) for it in state.progress]
         youngest_s = state.running[-1].for_ms / 1000 if state.running else 0.0
         still_s = self._stillness.of(subject, mark).at_least(youngest_s)
-        is_limited = not {"unsettled", "parked"}.isdisjoint(state.limits)
+        if not {"rate_limit", "rate_limit_per_key"}.isdisjoint(state.limits):
+            still_s = youngest_s  # it waits as it should
+        is_limited = not {"unsettled", "parked", "results"}.isdisjoint(state.limits)
         progress, behind = {it.partition: it for it in state.progress}, []
         for at in self._partitions(subject.topic):
             done = progress.get(at.partition)

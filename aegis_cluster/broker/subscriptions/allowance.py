@@ -7,6 +7,7 @@ period after the coordinator has heard of the start.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
@@ -77,10 +78,15 @@ class Allowance:
         step_ms = 1 if self.rate is None else max(1, self.rate.period_ms // STEPS)
         return -(-time_ms // step_ms) * step_ms
 
+    @property
+    def next_ms(self) -> float:
+        """When the oldest start stops counting."""
+        return self.recent[0].at_ms + self.rate.period_ms if self.rate and self.recent else math.inf
+
     def expire(self, now_ms: int) -> list[int]:
         """Forget the starts that are a period old, and return their keys."""
         keys = []
-        while self.rate and self.recent and self.recent[0].at_ms + self.rate.period_ms <= now_ms:
+        while self.next_ms <= now_ms:
             _, key, messages = self.recent.popleft()
             _add(self._used, key, -messages)
             keys.append(key)

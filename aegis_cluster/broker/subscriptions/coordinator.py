@@ -325,10 +325,15 @@ class SubscriptionCoordinator(LiveSubscriptions):
         live.state.end_transaction(producer, epoch, committed=committed)
 
     def shorten_delays(self, ms: int) -> None:
-        """Let all retries be due so much earlier, for a test of an application."""
+        """Let retries be due, and rate limits end, so much earlier, for an application's test."""
         for live in self.live.values():
             live.dispatcher.shorten_delays(ms)
         self._rewrite_delays()
+        states = (*self.fold.table.subscriptions.values(), *(it.state for it in self.live.values()))
+        for recent in (recent for state in states for recent in state.starts):
+            for _ in range(len(recent)):
+                starts = recent.popleft()
+                recent.append(starts._replace(at_ms=starts.at_ms - ms))
 
     def _rewrite_delays(self) -> None:
         """Write all delays again after the log's clock has drifted from ours.

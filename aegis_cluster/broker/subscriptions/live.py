@@ -113,16 +113,13 @@ class LiveSubscription:
         limits = []
         if self.dispatcher.ready and not self.dispatcher.room:
             limits.append("unsettled")
-        elif is_starved and self.dispatcher.is_full and not self._is_at_limit:
+        elif self.tasks is not None:
+            limits += self.tasks.troubles(is_starved=is_starved)
+        elif is_starved and self.dispatcher.is_full:
             limits.append("look_ahead")
         if self.state.parked >= SUBSCRIPTION_PARKED_MAX:
             limits.append("parked")
         return limits
-
-    @property
-    def _is_at_limit(self) -> bool:
-        """Whether an option of the whole queue holds its messages back."""
-        return self.tasks is not None and bool({"limit", "rate_limit"} & {*self.tasks.limits()})
 
     def is_unfinished(self, log: LogId, offset: int) -> bool:
         """Whether it is certain that a message waits or runs."""

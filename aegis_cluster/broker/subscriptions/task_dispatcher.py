@@ -138,10 +138,32 @@ class TaskDispatcher(Dispatcher):
         """A shelved task would count as finished."""
         return self.ledger is None and super().has_many_delayed
 
+    def troubles(self, *, is_starved: bool) -> list[str]:
+        """Return the limits of its memory that hold messages back."""
+        if self._has_many_results:
+            return ["results"]
+        if is_starved and self.is_full and self.whole.room(WHOLE) > 0:
+            return ["backlog" if self._turns.is_full else "look_ahead"]
+        return []
+
+    @property
+    def _has_many_results(self) -> bool:
+        return self.ledger is not None and self.ledger.size >= TASK_UNFILED_BYTES_MAX
+
+    @property
+    def can_deliver(self) -> bool:
+        """Whether a waiting consumer may get a message, now or once the backlog has been read."""
+        return self._turns.has_turns and self.whole.room(WHOLE) > 0
+
+    def idle_in_ms(self, now_ms: int) -> float:
+        """Also until a rate limit allows more."""
+        ends = [it.next_ms - now_ms for it in (self.whole, self.by_key) if self.ready]
+        return min([super().idle_in_ms(now_ms), *ends])
+
     def limits(self) -> list[str]:
         """Return the names of the options that hold messages back now."""
         rules = self.state.rules
-        if not self.ready:
+        if not self.ready or not self._is_limited:
             return []
         if self.whole.room(WHOLE) <= 0:
             return ["rate_limit" if self.whole.is_rate_used(WHOLE) else "limit"]
@@ -153,7 +175,7 @@ class TaskDispatcher(Dispatcher):
     # ---- delivery
 
     def take(self, consumer: str, count: int) -> list[Handed]:
-        if self.ledger is not None and self.ledger.size >= TASK_UNFILED_BYTES_MAX:
+        if self._has_many_results:
             return []
         starts = SUBSCRIPTION_STARTS_MAX - len(self.by_key.recent)
         return super().take(consumer, max(0, min(count, self.whole.room(WHOLE), starts)))

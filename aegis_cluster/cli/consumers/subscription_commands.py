@@ -20,7 +20,7 @@ from aegis_cluster.cli.output.tables import amount, show
 from aegis_cluster.cli.output.terminal import note, say, write, write_exactly
 from aegis_cluster.cli.positions import both_readings, positions_output, start_option
 from aegis_cluster.client.message_json import message_to_json
-from aegis_cluster.client.subscriptions.notices import limit_in_words
+from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_words
 from aegis_cluster.client.subscriptions.parked import each_parked
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import are, counted
@@ -103,6 +103,13 @@ async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
 @click.option("--no-dead-letter", is_flag=True, help="Park such messages instead.")
 @click.option("--strategy", type=click.Choice(["round_robin", "pinned"]), help="Load balancing.")
 @click.option("--ordered/--no-ordered", default=None, help="One message of a key at a time.")
+@click.option("--limit", metavar="N|unlimited", help="Messages in work at one time.")
+@click.option("--limit-per-key", metavar="N|unlimited", help="The same for each key.")
+@click.option("--rate-limit", metavar="RATE|unlimited", help="Starts in a period, such as 100/m.")
+@click.option("--rate-limit-per-key", metavar="RATE|unlimited", help="The same for each key.")
+@click.option(
+    "--result-ttl", callback=as_seconds, metavar="DURATION", help="How long results are kept."
+)
 @on_cluster()
 async def update(
     engine: StreamingEngine, topic: str, name: str, no_dead_letter: bool, **options: Any
@@ -120,8 +127,11 @@ async def update(
         raise click.UsageError("Give --dead-letter or --no-dead-letter, not both.")
     if not changes:
         raise click.UsageError("Name an option to change, such as --max-deliveries 10.")
-    if most := changes.get("max_deliveries"):
-        changes["max_deliveries"] = None if most == UNLIMITED else click.INT(most)
+    for option in changes.keys() & {"max_deliveries", *LIMIT_OPTIONS}:
+        if changes[option] == UNLIMITED:
+            changes[option] = None
+        elif "rate" not in option:
+            changes[option] = click.INT(changes[option])
     handle = engine.persistent_subscription(topic, name)
     await handle.update(**changes)
     state = await handle.describe()
@@ -236,6 +246,12 @@ def _show(state: SubscriptionDescription) -> None:
         again,
         f"{counted(lag, 'message')} {are(lag)} not done{some}.",
     )
+    if limits := [f"{it} {getattr(config, it)}" for it in LIMIT_OPTIONS if getattr(config, it)]:
+        say(f"Limits: {', '.join(limits)}.")
+    if state.has_tasks:
+        say(
+            f"It keeps the states of tasks, and their results for {config.result_ttl or '0s'}."
+        )
     if state.lost:
         say(f"Lost to retention: {counted(state.lost, 'message')}, {state.skipped:,} skipped.")
     say(*(limit_in_words(name)[0] for name in state.limits), "")
@@ -256,6 +272,8 @@ def _as_json(state: SubscriptionDescription) -> dict[str, Any]:
         "dead_letter": config.dead_letter,
         "strategy": str(config.strategy),
         "ordered": config.ordered,
+        **{name: getattr(config, name) for name in (*LIMIT_OPTIONS, "result_ttl")},
+        "has_tasks": state.has_tasks,
         "coordinator": state.coordinator,
         "partitions": [
             {"partition": partition.partition, "position": at, "lag": state.lag.get(partition)}

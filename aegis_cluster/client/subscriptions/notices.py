@@ -16,6 +16,7 @@ from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.errors import AegisError, OffsetOutOfRange, Throttled
 from aegis_cluster.limits import (
     SUBSCRIPTION_CONSUMERS_MAX,
+    SUBSCRIPTION_LANES_MAX,
     SUBSCRIPTION_PARKED_MAX,
     SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_UNSETTLED_MAX,
@@ -25,7 +26,22 @@ from aegis_cluster.wire.messages.subscriptions import NO_RESULT
 LOST_AGAIN_MS: Final = 500
 """With `lost="raise"`, the error comes again after this time. Other messages pass meanwhile."""
 
+LIMIT_OPTIONS: Final = ("limit", "limit_per_key", "rate_limit", "rate_limit_per_key")
+"""The limits that a user has asked for, which are no trouble."""
 LIMITS: Final = {
+    **{
+        name: (f"Messages wait for its {name}.", "`aegis subscription update` changes that option.")
+        for name in LIMIT_OPTIONS
+    },
+    "backlog": (
+        f"The waiting messages have {SUBSCRIPTION_LANES_MAX:,} keys, or are several million, which"
+        " is the limit, so later messages wait whatever their key or priority.",
+        "Raise the limits of its keys, or give the largest tenants a topic of their own.",
+    ),
+    "results": (
+        "The results of its tasks cannot be moved to disk, so no others begin.",
+        "`aegis explain topic __later+` says why.",
+    ),
     "unsettled": (
         f"{SUBSCRIPTION_UNSETTLED_MAX:,} messages are locked or put off by nack, which is the"
         " limit, so no others are delivered until some are settled or due.",

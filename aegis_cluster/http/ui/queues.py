@@ -15,6 +15,7 @@ from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms
 from aegis_cluster.client.read.search import Conditions
+from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS
 from aegis_cluster.client.subscriptions.parked import parked_at, parked_content
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
@@ -128,6 +129,8 @@ async def describe(watch: Watch, call: Call) -> shapes.Queue:
             "max_deliveries": config.max_deliveries,
             "strategy": config.strategy,
             "ordered": config.ordered,
+            **{name: getattr(config, name) for name in LIMIT_OPTIONS if getattr(config, name)},
+            **({"result_ttl": config.result_ttl} if queue.has_tasks else {}),
         },
     )
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import Response
 
+from aegis_cluster.client.tasks.listing import STATES
 from aegis_cluster.http.access import Open, Right
 from aegis_cluster.http.data.calls import REPEATS, answer
 from aegis_cluster.http.data.openapi import PARAMETERS, Described
@@ -25,6 +26,7 @@ from aegis_cluster.http.ui import (
     searching,
     sending,
     shapes,
+    tasks,
     topics,
 )
 from aegis_cluster.security.acl.model import Kind, Operation
@@ -64,6 +66,9 @@ _PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = PARAMETERS | {
     "since": (_NUMBER, "Only points from this time on, in milliseconds since 1970."),
     "to": (_TEXT, "earliest, latest, an offset, a time, or how long ago, such as 1h."),
     "until": (_TEXT, "Only before this time, or so long ago."),
+    "id": (_TEXT, "Only the task with this ID."),
+    "state": (_TEXT | {"enum": list(STATES)}, "Only tasks in this state."),
+    "before": (_TEXT, "The ID of the last task of the previous page."),
     "first": (_COUNT, "Only so many of the oldest."),
     "last": (_COUNT, "Only this many of the newest."),
 }
@@ -195,6 +200,15 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             "running", f"GET {_QUEUE}/running", _SEE_QUEUE, queues.running,
             "The jobs that run now. It also needs `describe` on the topic.",
             shapes.RunningJobs, _PAGE,
+        ),
+        row(
+            "tasks", "GET /tasks/{topic}", _READ, tasks.listed,
+            "A page of a topic's tasks, or one of them.", shapes.TaskList,
+            ("id", "state", "before", "limit"),
+        ),
+        row(
+            "cancel_task", "POST /tasks/{topic}/cancel", _WRITE, tasks.cancel,
+            "Cancel a task. It also needs `read`.", shapes.Cancelled, (), shapes.Cancel,
         ),
         row(
             "schedules", "GET /schedules", _ANY, schedules.listed,

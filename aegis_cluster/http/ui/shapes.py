@@ -527,8 +527,45 @@ class WaitingMessages(Struct):
     messages: list[Waiting]
 
 
+class TaskAttempt(Struct):
+    """One attempt at a task."""
+
+    number: int
+    worker: str
+    started_at: datetime | None
+    ended_at: datetime | None
+    error: str
+
+
+class TaskRow(Struct, kw_only=True):
+    """A task. `key`, `payload`, `progress` and `result` are JSON text, which is cut if long."""
+
+    id: str
+    state: str
+    attempts: int
+    priority: str
+    key: str | None
+    payload: str | None
+    progress: str | None
+    result: str | None
+    error: str | None
+    traceback: str | None
+    enqueued_at: datetime | None
+    due_at: datetime | None
+    expires_at: datetime | None
+    started_at: datetime | None
+    finished_at: datetime | None
+    history: list[TaskAttempt]
+
+
+class TaskList(Struct):
+    """The delayed ones first, and then the newest."""
+
+    tasks: list[TaskRow]
+
+
 class Cancel(Struct, forbid_unknown_fields=True):
-    """The id of a delayed message."""
+    """The id of a delayed message, or of a task."""
 
     id: str
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from aegis_cluster.client.subscriptions.notices import limit_in_words
+from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_words
 from aegis_cluster.monitoring.explain.findings import (
     Finding,
     are,
@@ -76,7 +76,8 @@ def _well(facts: SubscriptionFacts) -> Finding:
 def _limits(facts: SubscriptionFacts) -> Iterator[Finding]:
     for name in facts.state.limits:
         what, do = limit_in_words(name)
-        yield blocking(f"limit_{name}", f"The {facts.label} is held back: {what}", do)
+        text = f"The {facts.label} is held back: {what}"
+        yield Finding(f"limit_{name}", text, do, blocks=name not in LIMIT_OPTIONS)
 
 
 def _lost(facts: SubscriptionFacts) -> Iterator[Finding]:

@@ -54,12 +54,18 @@ def state_of(shard: Shard) -> NodeState:
     for coordinator in shard.subscriptions:
         if coordinator.fold.table.outbox:
             waits += [0]
+        # Results expire where they are filed.
+        for desk in coordinator.desks.values():
+            desk.file_ms = 0
+            if desk.ledger.facts:
+                waits += [0]
         for key, live in coordinator.live.items():
             waits.append(live.dispatcher.idle_in_ms(live.now_ms))
             if live.consumers:
                 state.queues[key.topic, key.name] = _is_idle(
                     live, state
                 ) and not coordinator.is_orphan(live.state)
+    shard.tasks.tick()
     state.due_ms = min(waits, default=math.inf)
     return state
 
@@ -80,6 +86,8 @@ def _is_idle(live: LiveSubscription, state: NodeState) -> bool:
     topic = live.state.key.topic
     # Messages may wait behind a retry with their key.
     is_ready = queue.has_ready if isinstance(queue, KeyQueues) else len(queue)
+    if live.tasks is not None:
+        is_ready = live.tasks.can_deliver
     if is_ready or dispatcher.held or dispatcher.dead_letters:
         return False
     return all(

@@ -14,6 +14,7 @@ from chaos.application.features import (
     monitoring,
     processors,
     schemas,
+    tasks,
 )
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ FEATURES: Final[dict[str, type[Feature]]] = {
     "views": processors.Views,
     "schemas": schemas.Schemas,
     "background": background.Block,
+    "tasks": tasks.Invoices,
     "monitoring": monitoring.Monitoring,
 }
 if not all(map(find_spec, HTTP_LIBRARIES)):  # the extra `http`

@@ -18,6 +18,7 @@ import { schedules } from "./views/schedules.js";
 import { subject, subjects } from "./views/schemas.js";
 import { sql } from "./views/sql.js";
 import { store, stores, stream } from "./views/streams.js";
+import { tasks, tasksOf } from "./views/tasks.js";
 import { partition, topic } from "./views/topic.js";
 import { topics } from "./views/topics.js";
 import { work } from "./views/work.js";
@@ -29,6 +30,7 @@ const SECTIONS = [
   ["consumers", "Consumers", [consumers]],
   ["groups", "Groups", [groups, group]],
   ["queues", "Queues", [queues, null, queue]],
+  ["tasks", "Tasks", [tasks, tasksOf]],
   ["schedules", "Schedules", [schedules]],
   ["later", "Delayed messages", [later, waiting]],
   ["streams", "Event streams", [stores, store, stream]],

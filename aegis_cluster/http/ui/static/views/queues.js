@@ -13,6 +13,7 @@ import { plots } from "../lib/plot.js";
 import { send } from "../lib/send.js";
 import { explainLink } from "./explain.js";
 import { waitingMessages } from "./later.js";
+import { taskList } from "./tasks.js";
 
 const PAGE_SIZE = 50;
 
@@ -150,7 +151,7 @@ export function queue(page, topic, name) {
     summary,
     why,
     plots(page, { topic, queue: name }),
-    tabs(page, [["dead", "Dead letters"], ["running", "Running jobs"], ["waiting", "Delayed messages"], ["workers", "Workers"]]),
-    tab === "workers" ? people : tab === "waiting" ? waitingMessages(page, topic) : (tab === "running" ? runningJobs : deadLetters)(page, topic, name),
+    tabs(page, [["dead", "Dead letters"], ["running", "Running jobs"], ["tasks", "Tasks"], ["waiting", "Delayed messages"], ["workers", "Workers"]]),
+    tab === "workers" ? people : tab === "waiting" ? waitingMessages(page, topic) : tab === "tasks" ? taskList(page, topic) : (tab === "running" ? runningJobs : deadLetters)(page, topic, name),
   ];
 }

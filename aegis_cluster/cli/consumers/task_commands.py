@@ -1,0 +1,179 @@
+"""`aegis task enqueue | list | show | result | cancel`."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster
+from aegis_cluster.cli.output.tables import show
+from aegis_cluster.cli.output.terminal import say, write_exactly
+from aegis_cluster.client.message_json import jsonable, readable
+from aegis_cluster.client.tasks.listing import STATES
+from aegis_cluster.client.tasks.status_json import status_to_json
+from aegis_cluster.wire import exact_json
+from aegis_cluster.wire.task_header import PRIORITIES
+
+if TYPE_CHECKING:
+    from aegis_cluster import StreamingEngine, TaskStatus
+    from aegis_cluster.basics.quantities import Seconds
+
+ERROR_CHARS: Final = 60
+
+_duration: Final = partial(click.option, callback=as_seconds, metavar="DURATION")
+
+
+@click.group()
+def task() -> None:
+    """Enqueue, list, inspect and cancel tasks."""
+
+
+@task.command()
+@click.argument("topic")
+@click.argument("payload", default="null")
+@click.option("--key", help="The key, by which limits and turns apply.")
+@click.option("--priority", type=click.Choice(PRIORITIES), help="Default: normal.")
+@click.option("--unique", metavar="NAME", help="Store nothing while a task with this name waits.")
+@click.option("--id", "id_", metavar="ID", help="Store nothing if TOPIC:ID is known.")
+@_duration("--delay", help="Wait so long first, such as 10m.")
+@_duration("--expires", help="Begin no attempt after this time.")
+@on_cluster()
+async def enqueue(
+    engine: StreamingEngine, topic: str, payload: str, id_: str | None, **options: Any
+) -> Output:
+    """Enqueue a task with the JSON value PAYLOAD, and print its ID.
+
+    \b
+    Example:
+      aegis task enqueue reports '{"month": 5}' --priority high --unique may
+    """
+    try:
+        value = exact_json.read(payload.encode())
+    except ValueError as error:
+        raise click.UsageError(f"PAYLOAD is not JSON: {error}. Write text as '\"text\"'.") from None
+    handle = await engine.enqueue(topic, value, id=id_, **options)
+    return {"id": handle.id, "is_new": handle.is_new}, handle.id
+
+
+@task.command("list")
+@click.argument("topic")
+@click.option("--state", type=click.Choice(STATES), help="Only tasks in this state.")
+@click.option("--count", type=click.IntRange(min=1), default=20, help="At most this many tasks.")
+@click.option("--before", metavar="ID", help="Go on after this task of the last list.")
+@on_cluster(with_json=False)
+@json_option
+async def list_command(
+    engine: StreamingEngine, topic: str, state: Any, count: int, before: str | None, as_json: bool
+) -> None:
+    """List the tasks of TOPIC: the delayed ones, and then the newest.
+
+    \b
+    Examples:
+      aegis task list reports
+      aegis task list reports --state failed --json
+    """
+    listed = await engine.list_tasks(topic, state, count, before=before)
+    if as_json:
+        write_exactly(list(map(status_to_json, listed)))
+        return
+    rows = [
+        (
+            it.id,
+            it.state,
+            it.priority,
+            it.attempts,
+            _time(it.enqueued_at),
+            (it.error or "")[:ERROR_CHARS],
+        )
+        for it in listed
+    ]
+    columns = ("id", "state", "priority", "attempts", "enqueued", "error")
+    show(columns, rows, empty=f"{topic} has no such tasks.")
+
+
+@task.command("show")
+@click.argument("task_id", metavar="ID")
+@on_cluster(with_json=False)
+@json_option
+async def show_command(engine: StreamingEngine, task_id: str, as_json: bool) -> None:
+    """Show the state, attempts, progress, result and error of a task. It fails for an unknown ID.
+
+    \b
+    Example:
+      aegis task show reports:4.17.d6b2a3f0
+    """
+    status = await engine.task(task_id).status()
+    if as_json:
+        write_exactly(status_to_json(status))
+    if status.state == "unknown":
+        raise CommandFailed(f"The task {task_id} is unknown. `aegis task list TOPIC` shows IDs.")
+    if not as_json:
+        _show(status)
+
+
+@task.command()
+@click.argument("task_id", metavar="ID")
+@_duration("--wait", help="Give up after this time. Default: never.")
+@on_cluster(with_json=False)
+async def result(engine: StreamingEngine, task_id: str, wait: Seconds | None) -> None:
+    """Wait for a task, and print its result as JSON. It fails if the task has none.
+
+    \b
+    Example:
+      aegis task result reports:4.17.d6b2a3f0 --wait 30s
+    """
+    write_exactly(jsonable(await engine.task(task_id).result(wait)))
+
+
+@task.command()
+@click.argument("task_id", metavar="ID")
+@on_cluster()
+async def cancel(engine: StreamingEngine, task_id: str) -> Output:
+    """Cancel a task that is delayed, waiting or running. It fails if the task has finished.
+
+    \b
+    Example:
+      aegis task cancel reports:4.17.d6b2a3f0
+    """
+    handle = engine.task(task_id)
+    if not await handle.cancel():
+        raise CommandFailed(f"{task_id} has {(await handle.status()).state}; it was not cancelled.")
+    return {"id": task_id, "cancelled": True}, f"cancelled {task_id}"
+
+
+def _show(status: TaskStatus) -> None:
+    values = {name: getattr(status, name) for name in ("key", "payload", "progress", "result")}
+    times = {
+        "enqueued": status.enqueued_at,
+        "due": status.due_at,
+        "expires": status.expires_at,
+        "started": status.started_at,
+        "finished": status.finished_at,
+    }
+    lines = {"id": status.id, "state": status.state, "priority": status.priority}
+    lines["attempts"] = str(status.attempts)
+    lines |= {name: _time(time) for name, time in times.items() if time}
+    lines |= {name: _text(value) for name, value in values.items() if value is not None}
+    lines |= {"error": status.error} if status.error else {}
+    say(*(f"{name:<9} {text}" for name, text in lines.items()))
+    if status.history:
+        say("")
+        rows = [
+            (it.number, it.worker, _time(it.started_at), it.error[:ERROR_CHARS])
+            for it in status.history
+        ]
+        show(("attempt", "worker", "started", "error"), rows)
+    if status.traceback:
+        say("", *status.traceback.splitlines())
+
+
+def _text(value: object) -> str:
+    return exact_json.text_of(jsonable(readable(value)))
+
+
+def _time(time: datetime | None) -> str:
+    return "" if time is None else time.astimezone(UTC).isoformat(timespec="seconds")

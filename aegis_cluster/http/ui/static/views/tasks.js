@@ -1,0 +1,110 @@
+// Tasks, with their states, attempts and results.
+
+import { api, json, post, withQuery } from "../lib/api.js";
+import { h } from "../lib/dom.js";
+import { count, number } from "../lib/format.js";
+import { openable } from "../lib/messages.js";
+import {
+  badge, block, button, choice, command, dialog, empty, facts, filter, heading, link, listing, live, muted, noneYet, table, to, topicLink, when,
+} from "../lib/parts.js";
+
+const PAGE_SIZE = 50;
+const TONES = { delayed: "", waiting: "", running: "good", retrying: "warn", succeeded: "good", failed: "bad", cancelled: "", expired: "warn" };
+const UNFINISHED = ["delayed", "waiting", "running", "retrying"];
+
+const title = (state) => state[0].toUpperCase() + state.slice(1);
+const line = (text) => text && h("span.mono", text.replace(/\s+/g, " ").slice(0, 200));
+const part = (label, text) => text && h("div", h("p.label", label), block(text));
+
+export function tasks(page) {
+  const open = (event) => {
+    event.preventDefault();
+    const id = input.value.trim();
+    const found = form.appendChild(link(withQuery(to`/tasks/${id.split(":")[0]}`, { q: id }), ""));
+    found.click();
+    found.remove();
+  };
+  const input = h("input", { type: "search", required: true, pattern: "[^:]+:.+", placeholder: "TOPIC:…", "aria-label": "The ID of a task" });
+  const form = h("form.actions", { onsubmit: open }, input, h("button", "Find the task"));
+  return [
+    heading("Tasks"),
+    h("section.card", h("header", form)),
+    listing(page, {
+      source: api`/queues`,
+      noun: "queues",
+      columns: [
+        ["Tasks of", (row) => link(to`/tasks/${row.topic}`, row.topic)],
+        ["Queue", (row) => link(to`/queues/${row.topic}/${row.name}`, row.name)],
+        ["Unfinished", (row) => number(row.lag), "number"],
+        ["In work", (row) => number(row.held), "number.wide"],
+      ],
+      none: () => noneYet(page, "queues", "A ", command("Worker"), " runs what ", command("engine.enqueue(…)"), " stores."),
+    }),
+  ];
+}
+
+export function taskList(page, topic) {
+  const cancel = ({ id }) =>
+    dialog("Cancel this task", h("p", `${id} never starts. If it runs, its handler is interrupted.`), "Cancel the task", async () => {
+      const { cancelled } = await post(api`/tasks/${topic}/cancel`, { id });
+      list.reload();
+      return cancelled ? "The task is cancelled." : "The task had finished already.";
+    });
+
+  const details = (task) => [
+    facts([
+      ["ID", task.id], ["Key", task.key], ["Priority", task.priority],
+      ...["enqueued", "due", "expires", "started", "finished"].filter((name) => task[`${name}_at`]).map((name) => [title(name), h("span", when(task[`${name}_at`]))]),
+    ]),
+    part("Payload", task.payload),
+    part("Progress", task.progress),
+    part("Result", task.result),
+    part("Error", task.traceback || task.error),
+    task.history.length > 0 && table("Attempts", [
+      ["Attempt", (row) => number(row.number), "number.tight"],
+      ["Worker", (row) => row.worker || muted("unknown"), "wrap"],
+      ["Started", (row) => row.started_at && when(row.started_at), "wide"],
+      ["Error", (row) => row.error, "wrap"],
+    ], task.history),
+    UNFINISHED.includes(task.state) && h("div.actions", button("Cancel this task", () => cancel(task))),
+  ];
+
+  const change = (parameters) => {
+    page.remember(parameters);
+    list.reload();
+  };
+
+  const draw = ({ tasks }) => {
+    if (tasks[0]?.state === "unknown") return empty("Unknown task", "No task has this ID.");
+    if (!tasks.length) return empty("No such tasks", "A task is a message that ", command("engine.enqueue(…)"), " has stored.");
+    return [
+      openable("Tasks", [
+        ["ID", (row) => row.id.slice(topic.length + 1), "mono.tight"],
+        ["State", (row) => badge(title(row.state), TONES[row.state]), "tight"],
+        ["Enqueued", (row) => row.enqueued_at && when(row.enqueued_at), "tight.wide"],
+        ["Attempts", (row) => number(row.attempts), "number.tight.wide"],
+        ["Payload", (row) => line(row.payload), "rest.half.wide"],
+        ["Result, error or progress", (row) => line(row.result ?? row.error ?? row.progress), "rest.half"],
+      ], tasks, details),
+      h("footer", muted(count(tasks.length, "task")), h("div.actions",
+        page.query.get("before") && button("Newest", () => change({ before: null })),
+        tasks.length === PAGE_SIZE && button("Older", () => change({ before: tasks.at(-1).id })))),
+    ];
+  };
+
+  const load = (signal) => {
+    const wanted = page.query.get("q")?.trim();
+    const id = wanted && (wanted.startsWith(`${topic}:`) ? wanted : `${topic}:${wanted}`);
+    return json(withQuery(api`/tasks/${topic}`, { id, state: page.query.get("state"), before: page.query.get("before"), limit: PAGE_SIZE }), { signal });
+  };
+  const list = live(page, load, draw);
+  const states = [["", "All states"], ...Object.keys(TONES).map((state) => [state, title(state)])];
+  return h("section.card",
+    h("header", filter(page, "Find a task by its ID", list.reload),
+      h("div.actions", choice("State", states, page.query.get("state") ?? "", (state) => change({ state, before: null })), button("Refresh", list.reload))),
+    list);
+}
+
+export function tasksOf(page, topic) {
+  return [heading(topic, { under: [link(to`/tasks`, "Tasks"), " / ", topicLink(topic)] }), taskList(page, topic)];
+}

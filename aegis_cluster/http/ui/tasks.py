@@ -1,0 +1,70 @@
+"""The routes of tasks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.client.message_json import jsonable, readable
+from aegis_cluster.client.tasks.listing import STATES
+from aegis_cluster.errors import AegisError, Misuse
+from aegis_cluster.http.data.calls import answer, problem_of
+from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui.parameters import count
+from aegis_cluster.wire import exact_json
+
+if TYPE_CHECKING:
+    from starlette.responses import Response
+
+    from aegis_cluster.client.tasks.status import TaskStatus
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.ui.watch import Watch
+
+TEXT_CHARS_MAX: Final = 20_000
+
+
+async def listed(watch: Watch, call: Call) -> shapes.TaskList:
+    topic, asked = call.topic_name, call.request.query_params
+    if task_id := asked.get("id"):
+        _check_id(call, task_id)
+        return shapes.TaskList([_row(await call.engine.task(task_id).status())])
+    state: Any = call.choice("state", *STATES) if asked.get("state") else None
+    found = await call.engine.list_tasks(
+        topic, state, count(call), before=asked.get("before") or None
+    )
+    return shapes.TaskList(list(map(_row, found)))
+
+
+async def cancel(watch: Watch, call: Call) -> shapes.Cancelled | Response:
+    (asked,) = await call.written(shapes.Cancel)
+    _check_id(call, asked.id)
+    try:
+        return shapes.Cancelled(await call.engine.task(asked.id).cancel())
+    except AegisError as error:
+        problem = problem_of(error, is_write=True)
+        return answer(problem, problem.error_code)
+
+
+def _check_id(call: Call, task_id: str) -> None:
+    """The user's permissions were checked for the topic in the path."""
+    if not task_id.startswith(f"{call.topic_name}:"):
+        raise Misuse(f"{task_id[:300]!r} is not the ID of a task of {call.topic_name}.")
+
+
+def _row(status: TaskStatus) -> shapes.TaskRow:
+    attempts = [
+        shapes.TaskAttempt(it.number, it.worker, it.started_at, it.ended_at, it.error)
+        for it in status.history
+    ]
+    texts = {
+        name: _text(getattr(status, name)) for name in ("key", "payload", "progress", "result")
+    }
+    copied = set(shapes.TaskRow.__struct_fields__) - {"history", *texts}
+    same = {name: getattr(status, name) for name in copied}
+    return shapes.TaskRow(**same, **texts, history=attempts)
+
+
+def _text(value: object) -> str | None:
+    if value is None:
+        return None
+    text = exact_json.text_of(jsonable(readable(value)), indent=2)
+    return text if len(text) <= TEXT_CHARS_MAX else f"{text[:TEXT_CHARS_MAX]}…"

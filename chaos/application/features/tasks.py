@@ -1,0 +1,46 @@
+"""Tasks whose results a client waits for."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster import Background, Worker
+from chaos.application.feature import Fact, Feature
+from chaos.application.features.messaging import facts_in
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from aegis_cluster import LeasedMessage, StreamingEngine
+
+
+class Invoices(Feature):
+    """A function has each order's invoice written by a task, and publishes its result."""
+
+    needs, source, group = ("producer",), "orders", "billing"
+    topics = ("invoice-tasks", "invoices")
+    acls = (
+        "--consumer --topic orders --group billing",
+        "--producer --consumer --topic invoice-tasks --queue clerks",
+        "--producer --topic invoices",
+    )
+
+    async def run(self, engine: StreamingEngine) -> None:
+        async def ask() -> None:
+            async with engine.subscribe("orders", group=self.group, start="earliest") as orders:
+                async for order in orders:
+                    unique = f"invoice {order.payload}" if order.payload % 3 == 0 else None
+                    task = await engine.enqueue(
+                        "invoice-tasks", order.payload, key=order.key, unique=unique
+                    )
+                    await engine.publish("invoices", await task.result(), key=order.key)
+
+        async def write(job: LeasedMessage) -> int:
+            return int(job.payload)
+
+        clerks = Worker("invoice-tasks", "clerks", write, ack_timeout="3s", limit_per_key=2)
+        async with Background(engine, ask, clerks) as background:
+            await background.wait()
+
+    def result(self) -> Iterable[Fact]:
+        return set(facts_in(self.cluster, "invoices"))
