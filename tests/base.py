@@ -27,6 +27,7 @@ FEATURES = {
     "retention and compaction": "broker/test_retention engine/test_compacted_topics",
     "consumer groups": "broker/groups/test_coordinator engine/test_commits_of_members",
     "queues": "broker/subscriptions/test_coordinator engine/test_acknowledging_blocking",
+    "tasks": "background/test_tasks_in_a_sandbox broker/subscriptions/test_turns",
     "workers": "background/worker/test_run",
     "background work, and tests of applications": (
         "background/test_block background/test_crashes background/test_sandbox"

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 
-from aegis_cluster import Schedule, Scheduler, StreamingEngine, Worker
+from aegis_cluster import Background, Schedule, Scheduler, StreamingEngine, Worker
 from aegis_cluster.client.subscriptions import replay
 from tests.http.test_dashboard import FAILING, ask, look, until
 
@@ -99,5 +100,30 @@ def test_each_user_gets_the_consumers_and_errors_that_it_may_see():
         assert (await ask(bob, "/consumers"))["total"] == 0
         assert 'error="KeyError"' in (await eye("GET /metrics")).text
         assert "packers" not in (await bob("GET /metrics")).text
+
+    look(test)
+
+
+def test_tasks_are_shown_to_readers_and_cancelled_by_writers():
+    async def echo(job):
+        return job.payload
+
+    async def test(site, _):
+        engine = site.engine
+        await engine.create_topic("jobs")
+        reader = await site.user("reader", "read topic jobs")
+        writer = await site.user("writer", "read topic jobs", "write topic jobs")
+        async with Background(engine, Worker("jobs", "q", echo)):
+            done = await engine.enqueue("jobs", {"n": 1})
+            await done.result()
+        waiting = await engine.enqueue("jobs", b"\xff", id="second")
+        (row,) = (await ask(reader, "/tasks/jobs?state=succeeded"))["tasks"]
+        assert (row["id"], json.loads(row["result"]), len(row["history"])) == (done.id, {"n": 1}, 1)
+        cancel = {"id": waiting.id}
+        assert (await reader("POST /ui/api/tasks/jobs/cancel", cancel)).status == 403
+        assert (await reader("GET /ui/api/tasks/jobs?id=secret:1")).status == 400
+        assert await ask(writer, "POST /tasks/jobs/cancel", cancel) == {"cancelled": True}
+        for task_id, state in ((waiting.id, "cancelled"), ("jobs:other", "unknown")):
+            assert (await ask(reader, f"/tasks/jobs?id={task_id}"))["tasks"][0]["state"] == state
 
     look(test)

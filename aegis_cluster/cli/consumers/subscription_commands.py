@@ -249,9 +249,7 @@ def _show(state: SubscriptionDescription) -> None:
     if limits := [f"{it} {getattr(config, it)}" for it in LIMIT_OPTIONS if getattr(config, it)]:
         say(f"Limits: {', '.join(limits)}.")
     if state.has_tasks:
-        say(
-            f"It keeps the states of tasks, and their results for {config.result_ttl or '0s'}."
-        )
+        say(f"It keeps the states of tasks, and their results for {config.result_ttl or '0s'}.")
     if state.lost:
         say(f"Lost to retention: {counted(state.lost, 'message')}, {state.skipped:,} skipped.")
     say(*(limit_in_words(name)[0] for name in state.limits), "")

@@ -1,0 +1,110 @@
+"""Tasks under the fixture `aegis`, with blocking handles, and in the commands."""
+
+import json
+import threading
+
+import pytest
+
+from aegis_cluster import Schedule, TaskCancelled, TaskExpired, Worker, sync
+from aegis_cluster.cli.app import run
+from aegis_cluster.client.subscriptions.handlers import Interrupted
+from tests.waiting import PATIENCE_S
+
+
+def double(job):
+    job.progress("half")
+    return 2 * job.payload
+
+
+@pytest.fixture
+def engine(aegis):
+    aegis.engine.create_topic("jobs", partitions=2)
+    return aegis.engine
+
+
+def states(tasks):
+    return [task.status().state for task in tasks]
+
+
+def test_time_passes_for_delays_expiries_and_results(aegis, engine):
+    worker = Worker("jobs", "workers", double, result_ttl="2h")
+    tasks = [
+        engine.enqueue("jobs", 1, unique="first"),
+        engine.enqueue("jobs", 2, delay="1h"),
+        engine.enqueue("jobs", 3, delay="1h", expires="30m"),
+    ]
+    aegis.run_until_idle(worker)
+    assert states(tasks) == ["succeeded", "delayed", "delayed"]
+    aegis.advance("90m", worker)
+    assert states(tasks) == ["succeeded", "succeeded", "expired"]
+    aegis.advance("1h")
+    assert (engine.task(tasks[1].id).result(), tasks[1].status().progress) == (4, "half")
+    with pytest.raises(TaskExpired):
+        tasks[0].result()
+
+
+def test_time_passes_for_rate_limits(aegis, engine):
+    worker = Worker("jobs", "workers", double, rate_limit_per_key="2/m")
+    tasks = engine.enqueue_many("jobs", range(7), ["k"] * 7)
+    for time, done in ((0, 2), ("30s", 2), ("100s", 6)):
+        aegis.advance(time, worker)
+        assert states(tasks).count("succeeded") == done
+
+
+def test_a_schedule_skips_ticks_while_its_task_waits_for_a_retry(aegis, engine):
+    def fail(job):
+        raise ValueError
+
+    options = {"overlap": "skip", "max_deliveries": 2, "retry_delay": "5h"}
+    parts = Worker("jobs", "workers", fail), Schedule("jobs", "often", every="1h", **options)
+    aegis.advance("3h", *parts, allow_failures=True)
+    assert [status.state for status in engine.list_tasks("jobs")] == ["retrying"]
+
+
+def test_a_cancellation_interrupts_a_handler_in_a_thread(engine):
+    begun, ended = threading.Event(), []
+
+    def spin(job):
+        try:
+            begun.set()
+            while True:
+                threading.Event().wait(0.01)
+        except Interrupted:
+            ended.append(job.is_cancelled)
+            raise
+
+    with sync.Background(engine, sync.Worker("jobs", "workers", spin)):
+        task = engine.channel("jobs").enqueue(1)
+        assert begun.wait(PATIENCE_S)
+        assert task.cancel()
+    assert ended == [True]
+    with pytest.raises(TaskCancelled):
+        task.result()
+
+
+def test_the_commands_enqueue_show_list_and_cancel_tasks(aegis, engine, capsys):
+    def says(command, code=0):
+        assert run(command.split()) == code
+        return "".join(capsys.readouterr())
+
+    good = says("task enqueue jobs 21 --priority high --key k").strip()
+    bad = says("task enqueue jobs null --id bad").strip()
+    late = json.loads(says("task enqueue jobs 1 --delay 1h --unique u --json"))["id"]
+    assert "has not finished" in says(f"task result {good} --wait 0.01", code=1)
+    aegis.run_until_idle(Worker("jobs", "workers", double, max_deliveries=1), allow_failures=True)
+    assert says(f"task result {good}") == "42\n"
+    assert (
+        json.loads(says(f"task show {good} --json")).items() >= {"result": 42, "key": "k"}.items()
+    )
+    assert "in double" in says(f"task show {bad}")
+    assert "TypeError" in says(f"task result {bad}", code=1)
+    assert "has failed; it was not cancelled" in says(f"task cancel {bad}", code=1)
+    assert late in says("task list jobs --state delayed")
+    assert says(f"task cancel {late}") == f"cancelled {late}\n"
+    assert {row["id"] for row in json.loads(says("task list jobs --json"))} == {good, bad}
+    assert "is unknown" in says("task show jobs:other", code=1)
+    assert "not JSON" in says("task enqueue jobs text", code=2)
+    limited = says("subscription update jobs workers --rate-limit 100/60s --limit-per-key 2")
+    assert "limit_per_key 2, rate_limit 100/m" in limited
+    freed = json.loads(says("subscription update jobs workers --rate-limit unlimited --json"))
+    assert (freed["rate_limit"], freed["limit_per_key"], freed["has_tasks"]) == (None, 2, True)

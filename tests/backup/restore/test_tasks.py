@@ -1,0 +1,35 @@
+"""A backup has the states, results and unique names of tasks."""
+
+from aegis_cluster import Worker, sync
+from tests.waiting import PATIENCE_S
+
+
+def test_tasks_go_on_after_a_restore(orders, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.broker.subscriptions.tasks.filing.EVERY_MS", 0)
+    worker = Worker("jobs", "workers", lambda job: job.payload)
+    with orders.open(orders.old) as engine:
+        engine.create_topic("jobs", partitions=1)
+        with sync.Background(engine, worker):
+            filed = engine.enqueue("jobs", "filed")
+            filed.result(PATIENCE_S)
+
+        waiting, cancelled = engine.enqueue_many("jobs", ["waiting", "cancelled"])
+        delayed = engine.enqueue("jobs", "delayed", delay="1h", unique="u")
+        assert cancelled.cancel()
+        engine.backup(orders.backups)
+        missed = engine.enqueue("jobs", "after the backup")
+    orders.restore_embedded()
+    with orders.open(orders.new) as engine:
+        assert engine.enqueue("jobs", "again", unique="u") == delayed
+        successor = engine.enqueue("jobs", "at the same offset")
+        with sync.Background(engine, worker):
+            successor.result(PATIENCE_S)
+        tasks = [engine.task(it.id).status() for it in (filed, waiting, cancelled, delayed, missed)]
+    assert [it.state for it in tasks] == [
+        "succeeded",
+        "succeeded",
+        "cancelled",
+        "delayed",
+        "unknown",
+    ]
+    assert [it.result for it in tasks[:2]] == ["filed", "waiting"]

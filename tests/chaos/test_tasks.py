@@ -1,0 +1,93 @@
+"""Under faults tasks keep their promises, and the simulator would notice otherwise."""
+
+import pytest
+from msgspec.structs import replace
+
+from aegis_cluster.broker.subscriptions.allowance import Allowance
+from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
+from aegis_cluster.broker.subscriptions.tasks import outcomes
+from aegis_cluster.broker.subscriptions.tasks.filing import Filing
+from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
+from aegis_cluster.broker.subscriptions.turns import TurnQueue
+from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.wire.messages.tasks import FileFacts
+from chaos.tasks import run_seed
+from tests.planted import find
+
+pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(900)]
+
+
+def the_end_of_a_cancelled_task_replaces_its_state(patch):
+    right = outcomes.outcomes_of
+    patch.setattr(
+        "aegis_cluster.broker.subscriptions.live.outcomes_of",
+        lambda ledger, *rest: right(Ledger(ledger.stand.key, ledger.stand.log), *rest),
+    )
+
+
+def results_leave_their_ledger_although_filing_has_failed(patch):
+    right = Filing.call
+
+    def call(self, log, request, done, parts=()):
+        is_filing = isinstance(request, FileFacts)
+        right(self, log, request, (lambda _: done(None)) if is_filing else done, parts)
+
+    patch.setattr(Filing, "call", call)
+
+
+def a_new_coordinator_does_not_count_running_tasks(patch):
+    patch.setattr(TaskDispatcher, "_take_up", Dispatcher._take_up)
+
+
+def a_new_coordinator_forgets_recent_starts(patch):
+    patch.setattr(Allowance, "load", lambda *_: None)
+
+
+def a_ledger_moves_without_its_cancellations(patch):
+    right = Ledger.pages
+    patch.setattr(Ledger, "pages", lambda self: (replace(it, cancelled=()) for it in right(self)))
+
+
+def a_freed_slot_does_not_wake_its_key(patch):
+    patch.setattr(TurnQueue, "wake", lambda *_: None)
+
+
+def a_key_at_its_limit_holds_up_the_others(patch):
+    right = TurnQueue.take
+
+    def take(self, consumer, count):
+        is_blocked = any(not self._may_deliver(lane.key) for lane in self._lanes.values())
+        return [] if is_blocked else right(self, consumer, count)
+
+    patch.setattr(TurnQueue, "take", take)
+
+
+MISTAKES = [
+    (the_end_of_a_cancelled_task_replaces_its_state, "one result", "several final states"),
+    (results_leave_their_ledger_although_filing_has_failed, "one result", "lost its result"),
+    (a_new_coordinator_forgets_recent_starts, "limits", "rate_limit"),
+    (a_new_coordinator_does_not_count_running_tasks, "limits", "at one time"),
+    (a_ledger_moves_without_its_cancellations, "cancelling", "after its cancellation"),
+    (a_key_at_its_limit_holds_up_the_others, "starving", "starve"),
+    (a_freed_slot_does_not_wake_its_key, "starving", "starve"),
+]
+
+
+@pytest.mark.mistakes
+@pytest.mark.sampled("promise")
+@pytest.mark.parametrize(
+    ("mistake", "promise", "says"), MISTAKES, ids=[row[0].__name__ for row in MISTAKES]
+)
+def test_some_seed_finds_the_planted_mistake(mistake, promise, says, monkeypatch):
+    mistake(monkeypatch)
+    find(mistake, lambda seed: any(says in text for text in run_seed(seed).problems))
+
+
+@pytest.mark.simulation
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", [4, *range(10, 20)])
+def test_without_a_mistake_all_promises_are_kept(seed):
+    report = run_seed(seed)
+    assert report.verdict is Verdict.OK, report.problems
+    assert report.counts["succeeded"] > 0
