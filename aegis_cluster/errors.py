@@ -329,6 +329,7 @@ class TaskFailed(AegisError):
 
     @property
     def traceback(self) -> str:
+        """The traceback in the worker; "" if there was no exception."""
         return str(self.details.get("traceback", ""))
 
     @property

@@ -43,6 +43,19 @@ def test_time_passes_for_delays_expiries_and_results(aegis, engine):
         tasks[0].result()
 
 
+def test_a_name_is_known_for_as_long_as_its_result(aegis, engine):
+    worker = Worker("jobs", "workers", double, result_ttl="30d")
+    older_than_the_queue = engine.enqueue("jobs", 1, id="first")
+    aegis.run_until_idle(worker)
+    tasks = [older_than_the_queue, engine.enqueue("jobs", 2, id="second")]
+    aegis.run_until_idle(worker)
+    aegis.advance("29d", jump=True)
+    assert [engine.task(task.id).result() for task in tasks] == [2, 4]
+    assert not engine.enqueue("jobs", 3, id="first").is_new
+    aegis.advance("2d", jump=True)
+    assert states(tasks) == ["expired", "expired"]
+
+
 def test_time_passes_for_rate_limits(aegis, engine):
     worker = Worker("jobs", "workers", double, rate_limit_per_key="2/m")
     tasks = engine.enqueue_many("jobs", range(7), ["k"] * 7)

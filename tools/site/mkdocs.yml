@@ -32,7 +32,7 @@ plugins:
           options:
             extensions: [tools.site.docstrings]
             docstring_style: null
-            filters: ["!^_", "!^(as_service|check_together|is_idle|end_idle_timeout|due_in_ms)$"]
+            filters: ["!^_", "!^(as_service|check_together|is_idle|end_idle_timeout|due_in_ms|send_row)$"]
             inherited_members: true
             merge_init_into_class: true
             separate_signature: true
@@ -56,6 +56,7 @@ nav:
       - docs/guides/messaging.md
       - docs/guides/serialization.md
       - docs/guides/queues.md
+      - docs/guides/tasks.md
       - docs/guides/background.md
       - docs/guides/web.md
       - docs/guides/django.md
@@ -120,6 +121,7 @@ nav:
           - docs/internals/design/kafka.md
           - docs/internals/design/later.md
           - docs/internals/design/schedules.md
+          - docs/internals/design/tasks.md
           - docs/internals/design/integrations.md
           - docs/internals/design/links.md
           - docs/internals/design/metadata.md

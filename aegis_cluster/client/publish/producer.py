@@ -261,7 +261,7 @@ class Producer(LoopPosting, LegacyMethods):
         return await accumulator.send(topic, row, deadline, is_bare and timeout is None)
 
     async def send_row(self, topic: str, row: Row, deadline: float) -> Pending:
-        """Send an encoded message. It is for this package."""
+        """Send an encoded message. It is for this package. Raises `TopicNotFound`."""
         note_output(topic)
         return await self._accumulator_now().send(topic, row, deadline, False)
 

@@ -25,6 +25,7 @@ from aegis_cluster.errors import AegisError, Throttled
 from aegis_cluster.ids import NO_INDEX
 from aegis_cluster.limits import (
     TASK_CANCELLED_RUNS_MAX,
+    TASK_KEPT_MS_MAX,
     TASK_RESULT_MS_DEFAULT,
     TASK_UNFILED_BYTES_MAX,
     TASK_UNIQUE_NAMES_MAX,
@@ -207,7 +208,9 @@ class Desk:
                 answers.append((earlier[-1].key[1:], False))
             else:
                 answers.append((task.name, True))
-                new[key] = Fact(key, ENQUEUED, 0, self.log_ms, task.keep_ms, schedule)
+                new[key] = Fact(
+                    key, ENQUEUED, 0, self.log_ms, self._known_ms(task.keep_ms), schedule
+                )
                 if task.unique:
                     claims[task.unique] = (*earlier, Claim(key, self.log_ms + task.lapses_ms))
         if new:
@@ -216,6 +219,15 @@ class Desk:
             record = Record(self.key, self.numbered(new.values()), tuple(claims.items()))
             self.append([record, Post(batch, (topic, self.ledger.stand.log))])
         return answers
+
+    def _known_ms(self, usual_ms: int) -> int:
+        """Return for how long a name is kept, so that it outlasts its task's result.
+
+        usual_ms: that time with the default `result_ttl`.
+        """
+        queue = self.queue()
+        longer_ms = 0 if queue is None else queue.state.rules.result_ttl_ms - TASK_RESULT_MS_DEFAULT
+        return min(usual_ms + max(0, longer_ms), TASK_KEPT_MS_MAX)
 
     def _state_of(self, claim: Claim) -> str:
         """A task that a worker has read ahead may have begun, so it counts as running."""
@@ -240,7 +252,8 @@ class Desk:
                     cancelled.append(Run(log, offset, offset + 1))
             elif PLACE not in known:
                 keep_ms = known[ENQUEUED].keep_ms if ENQUEUED in known else TASK_RESULT_MS_DEFAULT
-                facts.append(Fact(key, PLACE, 0, self.log_ms, keep_ms, place))
+                # The task may be older than its queue.
+                facts.append(Fact(key, PLACE, 0, self.log_ms, self._known_ms(keep_ms), place))
                 if (unique := self.ledger.unique_of.get(key)) is not None:
                     claims[unique] = tuple(
                         claim._replace(position=(log, offset)) if claim.key == key else claim
