@@ -59,7 +59,10 @@ class Attempt(NamedTuple):
 
 @dataclass
 class Story:
-    """What has happened to one task. finals: each final state and result that anybody has seen."""
+    """What has happened to one task.
+
+    finals: each final state and result that anybody has seen.
+    """
 
     may_expire: bool = False
     starts_us: list[int] = field(default_factory=list)
@@ -101,7 +104,8 @@ class Tasks(Workload):
 
     async def _handle(self, job: LeasedMessage) -> int:
         kind, unique = job.payload
-        story, begun_us = self._stories[job.task_id or ""], self.now_us
+        story = self._stories[job.task_id or ""]
+        begun_us = self.now_us
         story.starts_us.append(begun_us)
         await asyncio.sleep(SECONDS[kind])
         ended_us = self.now_us
@@ -175,7 +179,8 @@ class Tasks(Workload):
 
     async def finish(self, engine: StreamingEngine) -> None:
         await self.until(lambda: not any(name.startswith("client") for name in self.under_way))
-        left, until_us = dict.fromkeys(self._ids), self.now_us + 4 * LATE_US
+        left = dict.fromkeys(self._ids)
+        until_us = self.now_us + 4 * LATE_US
         while left and self.now_us < until_us:
             await asyncio.sleep(1)
             for status in await self._statuses(engine, left):
@@ -233,7 +238,8 @@ class Tasks(Workload):
             if attempt.unique:
                 groups["_per_name", attempt.unique].append(attempt)
         limits = {"limit_per_name": 1} | self._limits
-        limits |= {"limit_per_key": 1} if limits.get("ordered") else {}
+        if limits.get("ordered"):
+            limits |= {"limit_per_key": 1}
         for (scope, name), attempts in groups.items():
             changes = sorted(
                 [(it.begun_us, 1) for it in attempts] + [(it.ended_us, -1) for it in attempts]

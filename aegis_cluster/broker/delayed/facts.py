@@ -82,12 +82,16 @@ def find(
     size: int,
     lived_ms: int,
 ) -> list[Fact]:
-    """Return the facts of tasks. size: see `FindFacts`."""
+    """Return the facts of tasks.
+
+    size: see `FindFacts`.
+    """
     query = (
         "SELECT message, place FROM facts JOIN filed USING (message, target)"
         " WHERE target = ? AND key = ? AND due > ?"
     )
-    query += "" if size else f" AND slot != {PROGRESS} AND slot < {ATTEMPT}"
+    if not size:
+        query += f" AND slot != {PROGRESS} AND slot < {ATTEMPT}"
     rows = sorted(row for key in keys for row in db.execute(query, (target, key, lived_ms)))
     found = []
     for message, its_rows in groupby(rows, key=lambda row: row[0]):

@@ -70,9 +70,10 @@ class Allowance:
 
     def load(self, earlier: Iterable[Starts]) -> None:
         """Count the starts under an earlier coordinator."""
-        for starts in earlier if self.rate is not None else ():
-            _add(self._used, starts.key, starts.messages)
-            self.recent.append(starts)
+        if self.rate is not None:
+            for starts in earlier:
+                _add(self._used, starts.key, starts.messages)
+                self.recent.append(starts)
 
     def rounded(self, time_ms: int) -> int:
         step_ms = 1 if self.rate is None else max(1, self.rate.period_ms // STEPS)

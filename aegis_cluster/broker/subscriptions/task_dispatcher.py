@@ -41,7 +41,10 @@ WHOLE: Final = 0
 
 
 class Released(NamedTuple):
-    """A delivery that has ended. lock: None if an earlier coordinator has seen that."""
+    """A delivery that has ended.
+
+    lock: None if an earlier coordinator has seen that.
+    """
 
     log: LogId
     offset: int
@@ -66,7 +69,8 @@ class TaskDispatcher(Dispatcher):
         log_ms: int,
         locked_until_ms: int,
     ) -> None:
-        rules, now_ms = state.rules, clock()
+        rules = state.rules
+        now_ms = clock()
         self.ledger = ledger
         self._clock = clock
         self.whole = Allowance(rules.limit, rules.rate_limit)
@@ -230,12 +234,14 @@ class TaskDispatcher(Dispatcher):
     def extend(self, consumer: str, log: LogId, offsets: Iterable[int], now_ms: int) -> None:
         offsets = list(offsets)
         super().extend(consumer, log, offsets, now_ms)
-        for offset in offsets if self._unstarted else ():
-            self._note_start((log, offset), has_started=True)
+        if self._unstarted:
+            for offset in offsets:
+                self._note_start((log, offset), has_started=True)
 
     def never_started(self, log: LogId, offsets: Iterable[int]) -> None:
-        for offset in offsets if self._unstarted else ():
-            self._note_start((log, offset), has_started=False)
+        if self._unstarted:
+            for offset in offsets:
+                self._note_start((log, offset), has_started=False)
 
     def _note_start(self, position: Position, *, has_started: bool) -> None:
         if position in self._unstarted:
@@ -328,7 +334,8 @@ class TaskDispatcher(Dispatcher):
 
     def take_dropped(self) -> list[Run]:
         """Return the cancelled tasks that no consumer holds, which have to be settled."""
-        dropped, self._dropped = self._dropped, []
+        dropped = self._dropped
+        self._dropped = []
         return dropped
 
     def _doubt(self, position: Position, now_ms: int) -> None:

@@ -10,11 +10,11 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster
+from aegis_cluster.cli.consumers.task_json import status_to_json
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say, write_exactly
 from aegis_cluster.client.message_json import jsonable, readable
 from aegis_cluster.client.tasks.listing import STATES
-from aegis_cluster.client.tasks.status_json import status_to_json
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.task_header import PRIORITIES
 
@@ -158,7 +158,8 @@ def _show(status: TaskStatus) -> None:
     lines["attempts"] = str(status.attempts)
     lines |= {name: _time(time) for name, time in times.items() if time}
     lines |= {name: _text(value) for name, value in values.items() if value is not None}
-    lines |= {"error": status.error} if status.error else {}
+    if status.error:
+        lines |= {"error": status.error}
     say(*(f"{name:<9} {text}" for name, text in lines.items()))
     if status.history:
         say("")

@@ -64,7 +64,9 @@ class Binding:
 
     async def bind(self, deadline: float, *, has_seen_tasks: bool) -> None:
         """has_seen_tasks: otherwise they may hide behind a long backlog, if the topic has any."""
-        cluster, topic, name = self._calls.cluster, self._calls.topic, self._calls.name
+        cluster = self._calls.cluster
+        topic = self._calls.topic
+        name = self._calls.name
         if cluster.now() < self._again_at[has_seen_tasks]:
             return
         if has_seen_tasks and not versions.may_write(versions.TASKS, cluster.metadata.release):

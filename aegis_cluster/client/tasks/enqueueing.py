@@ -55,7 +55,10 @@ KNOWN_MS: Final = 366 * 86_400_000
 
 
 class Naming(NamedTuple):
-    """Why a task has a name. is_sole: see `NamedTask`."""
+    """Why a task has a name.
+
+    is_sole: see `NamedTask`.
+    """
 
     when: When
     name: str | None = None
@@ -102,7 +105,10 @@ async def enqueue(
     options: Mapping[str, Any],
     deadline: float,
 ) -> list[Task]:
-    """See `engine.enqueue`. tasks: their messages and keys; only one with a `naming`."""
+    """See `engine.enqueue`.
+
+    tasks: their messages and keys; only one with a `naming`.
+    """
     time_ms = now_ms()
     header = given(TaskConfig, None, options).header(session.time_at(time_ms)) if options else USUAL
     if naming is not None:
@@ -116,7 +122,8 @@ async def enqueue(
         receipts = [await (await producer.send_row(topic, rows[0], deadline)).receipt()]
     else:
         receipts = await _publish(producer, topic, rows, deadline)
-    info, expires_ms = session.cluster.metadata.topic(topic), header.terms.expires_ms
+    info = session.cluster.metadata.topic(topic)
+    expires_ms = header.terms.expires_ms
     await ledger_of(session, topic, deadline)  # the topic may have been created again
     return [
         Task(session, _id_of(info, row[0], receipt), is_new=True, expires_ms=expires_ms)
@@ -156,7 +163,10 @@ def _id_of(info: TopicInfo, time_ms: int, receipt: Receipt) -> str:
 async def send_named(
     session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
 ) -> Task:
-    """Store a task at its coordinator. row: made at the time `UNDATED`."""
+    """Store a task at its coordinator.
+
+    row: made at the time `UNDATED`.
+    """
     note_output(topic)
     name = naming.name or uuid.uuid4().hex[:24]
     header = header._replace(terms=replace(header.terms, name=name))
@@ -175,7 +185,8 @@ async def _store(
     session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
 ) -> tuple[str, bool]:
     calls = await used_ledger(session, topic, deadline)
-    metadata, when = session.cluster.metadata, naming.when
+    metadata = session.cluster.metadata
+    when = naming.when
     info = metadata.topic(topic)
     timestamp_ms, key, value, headers = row
     dated_ms = None if timestamp_ms == UNDATED else timestamp_ms

@@ -19,7 +19,10 @@ _STAMPS: Final = 16**8
 
 
 class TaskId(NamedTuple):
-    """A parsed ID. stamp: None for a name."""
+    """A parsed ID.
+
+    stamp: None for a name.
+    """
 
     topic: str
     key: str

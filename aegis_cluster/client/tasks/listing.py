@@ -114,7 +114,9 @@ async def _spans(
     reach = {it.log: it for it in (await calls.ask(AskTasks, (), deadline=deadline)).reach}
     spans: dict[LogId, Sequence[int]] = {}
     for number, offsets in ends.items():
-        log, first, end = partitions[number].log_id, offsets.log_start, offsets.last_stable_offset
+        log = partitions[number].log_id
+        first = offsets.log_start
+        end = offsets.last_stable_offset
         queue = reach.get(log)
         if state in (RUNNING, RETRYING):
             spans[log] = [at for at in (queue.open if queue else ()) if first <= at < end]
@@ -136,7 +138,8 @@ async def _newest_first(
     while any(spans.values()) or any(read.values()):
         for log, span in spans.items():
             if span and len(read[log]) < PAGE:
-                spans[log], last = span[:-PAGE], span[-PAGE:]
+                last = span[-PAGE:]
+                spans[log] = span[:-PAGE]
                 runs = [last] if isinstance(last, range) else [(offset,) for offset in last]
                 records = [
                     r for run in runs for r in await reader.read(log, run[0], run[-1] + 1, deadline)

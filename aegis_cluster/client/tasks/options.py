@@ -51,7 +51,8 @@ class TaskConfig(Options):
         if expires is not None:
             expires = max(0, to_ms(expires)) if isinstance(expires, datetime) else from_ms + expires
             expires = min(expires, 2**47)
-        limit_ms, delay_ms = plain_value(self, "time_limit"), plain_value(self, "retry_delay")
+        limit_ms = plain_value(self, "time_limit")
+        delay_ms = plain_value(self, "retry_delay")
         terms = Terms("", expires, limit_ms, delay_ms)
         return TaskHeader(
             PRIORITIES.index(self.priority or "normal"), self.max_deliveries or 0, terms

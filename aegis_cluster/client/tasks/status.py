@@ -84,7 +84,7 @@ class TaskStatus:
     """A task at one moment.
 
     state: `"expired"` means that it was not begun in time, or that its result is no longer kept.
-    `"unknown"` means that there is no such task.
+        `"unknown"` means that there is no such task.
     progress: the last value that a handler has reported.
     error, traceback: of the last attempt that has failed, unless the task has succeeded.
     payload, key, headers: those of its message, for as long as the topic keeps that.
@@ -152,7 +152,10 @@ def place_of(view: TaskView) -> str:
 async def sight(
     calls: LedgerCalls, task: TaskId, deadline: float, record: Record | None = None
 ) -> Sighting:
-    """Find out all about a task. record: its message, if the caller has read that."""
+    """Find out all about a task.
+
+    record: its message, if the caller has read that.
+    """
     view = await calls.view(task.key, deadline)
     enqueued = view.fact(ENQUEUED)
     if enqueued is not None and record is None:
@@ -178,7 +181,8 @@ async def _read(
     calls: LedgerCalls, position: Position, deadline: float, *, is_sure: bool
 ) -> tuple[bool, Record | None]:
     """Return whether a position ever had a message, and the message if it is still there."""
-    cluster, (log, offset) = calls.cluster, position
+    cluster = calls.cluster
+    (log, offset) = position
     if number_of(cluster.metadata.topic(calls.topic), log) is None:
         await cluster.refresh([calls.topic], deadline)
     partition = number_of(cluster.metadata.topic(calls.topic), log)
@@ -198,7 +202,8 @@ async def with_expiry(
     session: Session, calls: LedgerCalls, sighting: Sighting, deadline: float
 ) -> Sighting:
     """Let a task expire that waits beyond its time. Otherwise only its worker would notice."""
-    expires_ms, view = sighting.header.terms.expires_ms, sighting.view
+    expires_ms = sighting.header.terms.expires_ms
+    view = sighting.view
     is_late = expires_ms is not None and expires_ms <= session.time_at(now_ms())
     if is_late and view.state in (WAITING, RETRYING):
         with suppress(Forbidden):  # a reader sees what the worker will find
@@ -215,7 +220,8 @@ def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
     view, record, enqueued = sighting
     if view.state == UNKNOWN:
         return TaskStatus(task_id, "unknown")
-    header, due_ms = sighting.header, sighting.due_ms
+    header = sighting.header
+    due_ms = sighting.due_ms
     outcome = view.fact(OUTCOME) if view.state in FINAL_STATES else None
     progress = view.fact(PROGRESS) if outcome or view.state != EXPIRED else None
     history = _history(view, outcome)

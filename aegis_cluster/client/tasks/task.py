@@ -157,7 +157,8 @@ class Task:
         return True
 
     async def _sight(self, deadline: float) -> tuple[LedgerCalls | None, Sighting]:
-        unknown, task = Sighting(TaskView("", UNKNOWN)), parse_id(self.id)
+        unknown = Sighting(TaskView("", UNKNOWN))
+        task = parse_id(self.id)
         for _ in range(2):  # the topic may have been created again
             calls = task and await read_ledger(self._session, task.topic, deadline)
             if task is None or calls is None:
@@ -182,9 +183,11 @@ class Task:
         raise ResultTimeout(f"The task {self.id} has not finished within {timeout}; it goes on.")
 
     async def _watch(self) -> TaskView:
-        session, task = self._session, parse_id(self.id)
+        session = self._session
+        task = parse_id(self.id)
         calls = session.ledgers.get(self.topic) if self.is_new else None
-        key, expires_ms = task and task.key, self._expires_ms
+        key = task and task.key
+        expires_ms = self._expires_ms
         while True:
             if calls is None or key is None:
                 try:
@@ -193,7 +196,8 @@ class Task:
                     continue
                 if calls is None or sighting.view.state in FINAL_STATES:
                     return sighting.view
-                key, expires_ms = sighting.view.key, sighting.header.terms.expires_ms
+                key = sighting.view.key
+                expires_ms = sighting.header.terms.expires_ms
             left_s = (
                 math.inf if expires_ms is None else (expires_ms - session.time_at(now_ms())) / 1000
             )
@@ -232,7 +236,8 @@ class Task:
 
 async def _withdraw(calls: LedgerCalls, name: str, due_ms: int) -> None:
     """Remove the delayed message of a cancelled task, if a short search finds it."""
-    cluster, topic = calls.cluster, calls.topic
+    cluster = calls.cluster
+    topic = calls.topic
     deadline = cluster.now() + SEARCH_S
     page = await ask_coordinator(cluster, ListLater(topic, 1), deadline)
     near_ms = due_ms - page.wall_ms + page.now_ms

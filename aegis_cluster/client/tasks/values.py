@@ -62,7 +62,8 @@ class Values:
         timeout: None: wait without limit.
         unlike: wait for any value that is not this one instead. Quick changes may be skipped.
         """
-        key, seen = _key(id), 0
+        key = _key(id)
+        seen = 0
         try:
             async with asyncio.timeout(None if timeout is None else arguments.seconds(timeout)):
                 while True:
@@ -109,7 +110,8 @@ class Values:
     ) -> int:
         keep_ms = TASK_KEPT_MS_MAX if ttl is None else round(arguments.seconds(ttl, "ttl") * 1000)
         change = ValueChange(kind, _key(id), max(0, keep_ms), member)
-        session, deadline = self._session, self._session.deadline(None)
+        session = self._session
+        deadline = self._session.deadline(None)
         try:
             return await (await used_ledger(session, self._topic, deadline)).change(
                 change, data, deadline

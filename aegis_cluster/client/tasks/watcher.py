@@ -68,7 +68,8 @@ class Watcher:
 
     def end(self, error: AegisError) -> None:
         """Let all that wait raise this error."""
-        waiters, self._waiters = self._waiters, {}
+        waiters = self._waiters
+        self._waiters = {}
         self._name = ""
         for future in (future for its in waiters.values() for future in its):
             if not future.done():

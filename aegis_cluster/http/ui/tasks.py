@@ -23,7 +23,8 @@ TEXT_CHARS_MAX: Final = 20_000
 
 
 async def listed(watch: Watch, call: Call) -> shapes.TaskList:
-    topic, asked = call.topic_name, call.request.query_params
+    topic = call.topic_name
+    asked = call.request.query_params
     if task_id := asked.get("id"):
         _check_id(call, task_id)
         return shapes.TaskList([_row(await call.engine.task(task_id).status())])
@@ -55,7 +56,7 @@ def _row(status: TaskStatus) -> shapes.TaskRow:
         shapes.TaskAttempt(it.number, it.worker, it.started_at, it.ended_at, it.error)
         for it in status.history
     ]
-    texts = {
+    texts: dict[str, Any] = {
         name: _text(getattr(status, name)) for name in ("key", "payload", "progress", "result")
     }
     copied = set(shapes.TaskRow.__struct_fields__) - {"history", *texts}

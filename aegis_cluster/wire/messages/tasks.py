@@ -84,7 +84,7 @@ class Fact(Message, gc=False):
     version: rises with each fact of a topic.
     keep_ms: it is forgotten so long after `time_ms`.
     data: by its slot, a result or a `Failure`, the progress, the task's `Schedule`, or the key of
-    its position. None if a reply had no room for it.
+        its position. None if a reply had no room for it.
     """
 
     key: str
@@ -108,7 +108,10 @@ FACTS: Final = msgspec.msgpack.Decoder(list[Fact])
 
 
 class Failure(NamedTuple):
-    """The data of a failed attempt. error_class: the path of the exception's class."""
+    """The data of a failed attempt.
+
+    error_class: the path of the exception's class.
+    """
 
     error: str
     trace: str = ""
@@ -129,7 +132,10 @@ def read_part(decoder: "msgspec.msgpack.Decoder[T]", part: Part) -> T:
 
 
 class TaskView(Message, gc=False):
-    """A task at one moment. worker, started_ms: of the attempt that runs."""
+    """A task at one moment.
+
+    worker, started_ms: of the attempt that runs.
+    """
 
     key: str
     state: str
@@ -164,7 +170,10 @@ class Holder(Message):
 
 
 class BindTasks(LedgerRequest[Holder]):
-    """Move the ledger to this queue, unless another one has it. creates: also if there is none."""
+    """Move the ledger to this queue, unless another one has it.
+
+    creates: also if there is none.
+    """
 
     api = Api.TASK_BIND
     queue: Annotated[Name, Meta(min_length=1)]
@@ -174,7 +183,8 @@ class BindTasks(LedgerRequest[Holder]):
 class NamedTask(Message):
     """A task that the coordinator sends to its topic.
 
-    unique: while a task with this name waits, that one stands for it. is_sole: a running one, too.
+    unique: while a task with this name waits, that one stands for it.
+    is_sole: a running one, too.
     lapses_ms: the time after which it cannot begin any more.
     """
 
@@ -244,7 +254,10 @@ class EndTask(LedgerRequest[Ended]):
 
 
 class Watched(Message):
-    """The tasks that have a final state, or a place. is_lost: begin again as another watcher."""
+    """The tasks that have a final state, or a place.
+
+    is_lost: begin again as another watcher.
+    """
 
     views: tuple[TaskView, ...]
     is_lost: bool = False
@@ -252,8 +265,9 @@ class Watched(Message):
 
 class WatchTasks(LedgerRequest[Watched]):
     """Change the tasks that a watcher waits for. The reply comes when one ends, or with the next
-    request. number: counts from 0 without a gap.
+    request.
 
+    number: counts from 0 without a gap.
     added: each with the version that a value has to exceed.
     """
 
@@ -266,7 +280,10 @@ class WatchTasks(LedgerRequest[Watched]):
 
 
 class ValueChange(Message):
-    """A change of a value. member: for a count, a digest of the ID and the member."""
+    """A change of a value.
+
+    member: for a count, a digest of the ID and the member.
+    """
 
     kind: Annotated[str, Meta(pattern=r"\A(open|final|sealed|delete|count)\Z")]
     key: Annotated[str, Meta(pattern=r"(?s)\A\$.{1,255}\Z")]
@@ -294,7 +311,10 @@ class Noted(Message):
 
 
 class NoteProgress(ConsumerRequest[Noted]):
-    """Store the raw part as the progress of a running task. count: see `Run`."""
+    """Store the raw part as the progress of a running task.
+
+    count: see `Run`.
+    """
 
     api = Api.TASK_PROGRESS
     log: Log
@@ -306,7 +326,10 @@ class NoteProgress(ConsumerRequest[Noted]):
 
 
 class PassLedger(LedgerRequest[Nothing]):
-    """Take the next part of a ledger, a command in the raw part. generation: counts its moves."""
+    """Take the next part of a ledger, a command in the raw part.
+
+    generation: counts its moves.
+    """
 
     api = Api.TASK_PASS
     generation: Number
@@ -314,7 +337,10 @@ class PassLedger(LedgerRequest[Nothing]):
 
 
 class FileFacts(Request[Nothing]):
-    """Keep the batch in the raw part in a log of `__later+`. target: the topic's first log."""
+    """Keep the batch in the raw part in a log of `__later+`.
+
+    target: the topic's first log.
+    """
 
     api = Api.TASK_FILE
     log: Log
@@ -332,7 +358,7 @@ class FindFacts(Request[FiledFacts]):
     """Read the filed facts of tasks.
 
     size: the bytes of data that the reply may have beside small ones. With 0, it also lacks the
-    progress and the attempts.
+        progress and the attempts.
     """
 
     api = Api.TASK_FIND

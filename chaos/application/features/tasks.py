@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 class Invoices(Feature):
     """A function has each order's invoice written by a task, and publishes its result."""
 
-    needs, source, group = ("producer",), "orders", "billing"
+    needs = ("producer",)
+    source = "orders"
+    group = "billing"
     topics = ("invoice-tasks", "invoices")
     acls = (
         "--consumer --topic orders --group billing",

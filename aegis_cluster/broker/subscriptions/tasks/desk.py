@@ -90,7 +90,10 @@ class Found:
 
 
 class Desk:
-    """A ledger in use. is_written: false for an empty one that the log does not have yet."""
+    """A ledger in use.
+
+    is_written: false for an empty one that the log does not have yet.
+    """
 
     def __init__(self, coordinator: Host, ledger: Ledger, *, is_written: bool) -> None:
         self.coordinator = coordinator
@@ -242,10 +245,12 @@ class Desk:
 
     def place(self, log: LogId, names: Iterable[tuple[int, str]], found: Found) -> None:
         """Note where tasks with names have arrived. Raises `Refused`."""
-        facts, cancelled = [], []
+        facts = []
+        cancelled = []
         claims: dict[str, tuple[Claim, ...]] = {}
         for offset, name in names:
-            key, place = key_named(name), key_at(log, offset).encode()
+            key = key_named(name)
+            place = key_at(log, offset).encode()
             known = {fact.slot: fact for fact in found.of(key)}
             if OUTCOME in known:
                 if not self.ledger.is_cancelled(log, offset):
@@ -266,10 +271,11 @@ class Desk:
     def without(self, finished: Iterable[str | Position]) -> Claims:
         """Return the claims that are left when these tasks finish, and let the next ones begin."""
         left: dict[str, tuple[Claim, ...]] = {}
-        for task in finished if self.ledger.claims else ():
-            if (unique := self.ledger.unique_of.get(task)) is not None:
-                claims = left.get(unique, self.ledger.claims[unique])
-                left[unique] = tuple(it for it in claims if task not in (it.key, it.position))
+        if self.ledger.claims:
+            for task in finished:
+                if (unique := self.ledger.unique_of.get(task)) is not None:
+                    claims = left.get(unique, self.ledger.claims[unique])
+                    left[unique] = tuple(it for it in claims if task not in (it.key, it.position))
         for claims in left.values():
             if claims and claims[0].position is not None and (tasks := self._dispatcher()):
                 tasks.let_follow(claims[0].position)
@@ -301,7 +307,8 @@ class Desk:
     def end(self, exchange: Exchange, key: str, state: str, found: Found) -> None:
         """Cancel a task, or let it expire. Replies `Ended`. Raises `Refused`."""
         (view,) = self.views([key], found)
-        queue, position = self.queue(), position_in(key)
+        queue = self.queue()
+        position = position_in(key)
         is_held = bool(queue and position and queue.dispatcher.lock_of(*position))
         if view.state not in (*FINAL_STATES, PLACED) and not (is_held and state == EXPIRED):
             self.check_room()
@@ -310,10 +317,12 @@ class Desk:
         self.answer_ends()
 
     def _finish(self, view: TaskView, state: str) -> TaskView:
-        queue, position = self.queue(), position_in(view.key)
+        queue = self.queue()
+        position = position_in(view.key)
         keep_ms = TASK_RESULT_MS_DEFAULT if queue is None else queue.state.rules.result_ttl_ms
         fact = Fact(view.key, OUTCOME, 0, self.log_ms, keep_ms, b"", state, view.attempts)
-        fact.worker, fact.started_ms = view.worker, view.started_ms
+        fact.worker = view.worker
+        fact.started_ms = view.started_ms
         if position is None:
             # It has to be known when the task arrives.
             enqueued = view.fact(ENQUEUED)
@@ -336,8 +345,10 @@ class Desk:
         """Answer the cancellations that have reached their workers, or have waited long enough."""
         if not self._ending:
             return
-        tasks, now_ms = self._dispatcher(), self.coordinator.now_ms
-        ending, self._ending = self._ending, []
+        tasks = self._dispatcher()
+        now_ms = self.coordinator.now_ms
+        ending = self._ending
+        self._ending = []
         for exchange, view, until_ms in ending:
             position = position_in(view.key)
             reply = Ended(view)
@@ -350,7 +361,8 @@ class Desk:
                 self._ending.append((exchange, view, until_ms))
 
     def refuse_ends(self, error: AegisError) -> None:
-        ending, self._ending = self._ending, []
+        ending = self._ending
+        self._ending = []
         for exchange, _, _ in ending:
             exchange.refuse(error)
 

@@ -79,7 +79,8 @@ class Filing:
 
     def file(self, desk: Desk) -> None:
         """File the oldest committed facts of a ledger, if it is time."""
-        now_ms, committed = self._env.now_ms, desk.coordinator.fold.table.ledgers.get(desk.key)
+        now_ms = self._env.now_ms
+        committed = desk.coordinator.fold.table.ledgers.get(desk.key)
         if desk.is_sending or committed is None or not desk.ledger.facts:
             desk.file_ms = desk.file_ms if desk.ledger.facts else now_ms + EVERY_MS
             return
@@ -116,8 +117,12 @@ class Filing:
         otherwise: Callable[[AegisError], None],
     ) -> None:
         """Call `then` with all facts of these tasks, once the coordinator has confirmed that it
-        leads. `otherwise` also gets what `then` raises. size: see `FindFacts`."""
-        found, log = Found(desk, keys), self.log_for(desk.key.topic)
+        leads. `otherwise` also gets what `then` raises.
+
+        size: see `FindFacts`.
+        """
+        found = Found(desk, keys)
+        log = self.log_for(desk.key.topic)
 
         def answered(reply: Reply | AegisError | None) -> None:
             try:

@@ -54,7 +54,10 @@ def in_pages(facts: list[Fact], size: int) -> Iterator[list[Fact]]:
 
 
 class Ledger:
-    """The ledger of a topic with one queue. stand: whether it is here; see `Stand`."""
+    """The ledger of a topic with one queue.
+
+    stand: whether it is here; see `Stand`.
+    """
 
     def __init__(self, key: Key, log: LogId) -> None:
         self.stand = Stand(key, log, 0, HERE)

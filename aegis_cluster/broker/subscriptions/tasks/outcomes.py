@@ -59,8 +59,10 @@ def outcomes_of(
 ) -> Outcomes:
     """Decide before the command is applied."""
     outcomes = Outcomes([], [], [])
-    state, dispatcher = queue.state, queue.dispatcher
-    keep_ms, now_ms = state.rules.result_ttl_ms, queue.log_ms
+    state = queue.state
+    dispatcher = queue.dispatcher
+    keep_ms = state.rules.result_ttl_ms
+    now_ms = queue.log_ms
     parked = {(park.log, park.offset): park.reason for park in command.parked}
     marks = {
         (mark.log, offset, mark.count): mark
@@ -70,7 +72,8 @@ def outcomes_of(
     }
     attempts = {lock: queue.attempt_under(lock) for lock in {end.lock for end in ends} if lock}
     for log, offset, lock in ends:
-        progress, position = state.of(log), (log, offset)
+        progress = state.of(log)
+        position = (log, offset)
         delivery = progress.open.get(offset)
         # The replay of a dead letter has lost its label.
         if delivery is None or not (is_task(delivery.key) or progress.is_replayed(offset)):
@@ -96,7 +99,8 @@ def outcomes_of(
                 outcomes.failures.append(Fail(state.key, log, (offset,), why))
         elif mark.kind == "nack" if mark else lock and not lock.unseen and not delivery.at_ms:
             fact.slot = ATTEMPT + fact.attempt % ATTEMPTS_KEPT
-            fact.keep_ms += mark.delay_ms if mark else 0
+            if mark:
+                fact.keep_ms += mark.delay_ms
             fact.data = msgspec.msgpack.encode(_failure(mark, NO_RESULT))
         else:  # it was given back unseen
             continue

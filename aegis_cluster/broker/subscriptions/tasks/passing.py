@@ -47,7 +47,8 @@ def leave(desk: Desk, queue: str) -> None:
 
 def send(env: Environment, filing: Filing, desk: Desk) -> None:
     """Try to send a leaving ledger, part by part, once it is committed that it leaves."""
-    stand, coordinator = desk.ledger.stand, desk.coordinator
+    stand = desk.ledger.stand
+    coordinator = desk.coordinator
     if stand.state != LEAVING or desk.is_sending or desk.index > coordinator.partition.applied:
         return
     request = PassLedger(desk.key.topic, stand.holder, stand.log, stand.generation + 1, False)
@@ -77,7 +78,8 @@ def send(env: Environment, filing: Filing, desk: Desk) -> None:
 
 def receive(desk: Desk, request: PassLedger, part: bytes) -> None:
     """Take a part, unless its move is over. Raises `Refused`."""
-    page, stand = CODEC.decode(part), desk.ledger.stand
+    page = CODEC.decode(part)
+    stand = desk.ledger.stand
     if not isinstance(page, Record):
         raise PeerViolation("A ledger is passed in records.")
     is_same = request.generation == stand.generation

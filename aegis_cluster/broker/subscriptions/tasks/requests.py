@@ -79,7 +79,8 @@ class TaskRequests:
     # ---- ledgers
 
     def _any_desk(self, request: messages.LedgerRequest[Any]) -> Desk:
-        coordinator, table = self._subscriptions.of(request), self._env.table
+        coordinator = self._subscriptions.of(request)
+        table = self._env.table
         topic = table.topics.get(request.topic)
         if not versions.may_write(versions.TASKS, table.release):
             raise NotReady("This node has not heard yet that the cluster is finalized.")
@@ -137,7 +138,8 @@ class TaskRequests:
         self._filing.find(desk, list(dict.fromkeys(keys)), size, then, exchange.refuse)
 
     def _enqueue(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
-        desk, coordinator = self._desk(request), self._subscriptions.of(request)
+        desk = self._desk(request)
+        coordinator = self._subscriptions.of(request)
         schedules = self._blobs(exchange, len(request.tasks))
         self._check_schedules(request.topic, schedules)
         outbox = coordinator.fold.table.outbox
@@ -178,7 +180,8 @@ class TaskRequests:
         desk = self._desk(request)
 
         def describe(found: Found) -> None:
-            views, left = desk.views(request.keys, found), REPLY_BYTES
+            views = desk.views(request.keys, found)
+            left = REPLY_BYTES
             for view in views:
                 view.facts = tuple([fact.within(left) for fact in view.facts])
                 left -= sum([len(fact.data or b"") for fact in view.facts])
@@ -198,7 +201,8 @@ class TaskRequests:
         self._with_facts(exchange, desk, request.keys, describe, REPLY_BYTES)
 
     def _end(self, exchange: Exchange, request: messages.EndTask) -> None:
-        desk, position = self._desk(request), position_in(request.task)
+        desk = self._desk(request)
+        position = position_in(request.task)
         if position is not None and position[0] not in self._subscriptions.of(request).logs_of(
             request.topic
         ):
@@ -216,7 +220,10 @@ class TaskRequests:
     def _look_at(
         self, desk: Desk, seen: Mapping[str, int], otherwise: Callable[[AegisError], None]
     ) -> None:
-        """Tell the watchers of those tasks that have ended already. seen: see `WatchTasks`."""
+        """Tell the watchers of those tasks that have ended already.
+
+        seen: see `WatchTasks`.
+        """
 
         def tell(keys: Sequence[str], found: Found) -> None:
             for view in desk.views(keys, found):
@@ -225,7 +232,9 @@ class TaskRequests:
             desk.watchers.flush(desk.coordinator.now_ms)
 
         try:
-            queue, in_memory, on_disk = desk.queue(), [], []
+            queue = desk.queue()
+            in_memory = []
+            on_disk = []
             for key in seen:
                 position = position_in(key)
                 if any(fact.slot == OUTCOME for fact in desk.ledger.facts.get(key, ())):
@@ -239,7 +248,8 @@ class TaskRequests:
             otherwise(error)
 
     def _change_values(self, exchange: Exchange, request: messages.ChangeValues) -> None:
-        desk, data = self._desk(request), self._blobs(exchange, len(request.changes))
+        desk = self._desk(request)
+        data = self._blobs(exchange, len(request.changes))
 
         def change(found: Found) -> None:
             desk.answer(exchange, [values.change(desk, request.changes, data, found)])
@@ -248,10 +258,8 @@ class TaskRequests:
 
     def _note_progress(self, exchange: Exchange, request: messages.NoteProgress) -> None:
         live = self._subscriptions.of(request).known(key_of(request), request.token)
-        progress, position = (
-            bytes(take_part(exchange.parts, 0, "value")),
-            (request.log, request.offset),
-        )
+        progress = bytes(take_part(exchange.parts, 0, "value"))
+        position = (request.log, request.offset)
         if len(progress) > TASK_PROGRESS_BYTES_MAX:
             raise MessageTooLarge(f"A progress of {len(progress)} bytes is too large.")
         is_held = live.dispatcher.holds(*position, request.count)
@@ -279,7 +287,8 @@ class TaskRequests:
     def _sweep(self) -> None:
         """Do what no request or command asks for, since tasks can also be lost or skipped."""
         for coordinator, desk in self._desks():
-            stand, is_deleted = desk.ledger.stand, coordinator.is_deleted(desk.ledger.stand.log)
+            stand = desk.ledger.stand
+            is_deleted = coordinator.is_deleted(desk.ledger.stand.log)
             with suppress(Refused):  # the next sweep tries again
                 if is_deleted and desk.is_written:
                     desk.append([replace(stand, state=DELETED)])

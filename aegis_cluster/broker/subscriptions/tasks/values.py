@@ -28,7 +28,8 @@ def change(
     desk.check_room()
     known = {(fact.key, fact.slot): fact for key in keys_of(changes) for fact in found.of(key)}
     new: dict[tuple[str, int], Fact] = {}
-    now_ms, numbers = desk.log_ms, []
+    now_ms = desk.log_ms
+    numbers = []
 
     def put(fact: Fact) -> None:
         known[fact.key, fact.slot] = new[fact.key, fact.slot] = fact

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 def view_of(key: str, facts: tuple[Fact, ...], ledger: Ledger, queue: Queue | None) -> TaskView:
     """facts: all that are not forgotten. Whether a position has a task at all is not known here."""
     view = TaskView(key, WAITING, facts)
-    outcome, position = view.fact(OUTCOME), position_in(key)
+    outcome = view.fact(OUTCOME)
+    position = position_in(key)
     if position is None:
         view.state = PLACED if view.fact(PLACE) else WAITING if facts else UNKNOWN
     elif ledger.is_cancelled(*position):
@@ -45,7 +46,8 @@ def view_of(key: str, facts: tuple[Fact, ...], ledger: Ledger, queue: Queue | No
 
 def _look_into(queue: Queue, log: LogId, offset: int, view: TaskView) -> None:
     """Set the state that a task has if no outcome is known."""
-    progress, dispatcher = queue.state.of(log), queue.dispatcher
+    progress = queue.state.of(log)
+    dispatcher = queue.dispatcher
     if offset not in progress.open:
         if offset in progress.parked:
             view.state = FAILED

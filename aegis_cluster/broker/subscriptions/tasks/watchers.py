@@ -88,7 +88,8 @@ class Watchers:
             self._told[watcher] = None
 
     def flush(self, now_ms: int) -> None:
-        told, self._told = self._told, {}
+        told = self._told
+        self._told = {}
         for watcher in told:
             if watcher.ready:
                 self._reply(watcher, now_ms)
@@ -120,7 +121,8 @@ class Watchers:
             del self._watchers[watcher.name]
         for key in list(watcher.keys):
             self._forget(watcher, key)
-        exchange, watcher.exchange = watcher.exchange, None
+        exchange = watcher.exchange
+        watcher.exchange = None
         if exchange is not None and error is not None:
             exchange.refuse(error)
         elif exchange is not None:
@@ -134,7 +136,8 @@ class Watchers:
                 del self.by_key[key]
 
     def _reply(self, watcher: Watcher, now_ms: int) -> None:
-        exchange, watcher.exchange = watcher.exchange, None
+        exchange = watcher.exchange
+        watcher.exchange = None
         if exchange is not None:
             views = tuple(watcher.ready[:TASKS_AT_ONCE_MAX])
             del watcher.ready[:TASKS_AT_ONCE_MAX]

@@ -1,4 +1,4 @@
-"""The status of a task as JSON, for the command line and the dashboard."""
+"""The status of a task as JSON."""
 
 from __future__ import annotations
 
