@@ -9,7 +9,7 @@ from contextlib import closing
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
-from aegis_cluster import Schedule, Scheduler
+from aegis_cluster import Background, Schedule, Scheduler, Worker
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.event import Event, EventStore
 
@@ -51,6 +51,9 @@ VIEWS = {
     f"explain?kind=group&name={IN_PATH}": "Explain group",
     f"topics/{IN_PATH}": MARKUP,
     "consumers": "mails/mailers",
+    "tasks": "mailers",
+    "tasks/reports": MARKUP,
+    "queues/reports/builders?tab=tasks": MARKUP,
 }
 """Each address, and a text that it has once it is loaded."""
 
@@ -70,6 +73,7 @@ async def fill(cluster) -> None:
         await engine.publish("orders", {"note": "plain", "id": 7}, key="order-7")
         await EventStore(engine, partitions=1).append(NAME, [Event(NAME, payload, payload)])
         await _let_mails_fail(engine)
+        await _build_reports(engine)
         with closing(sqlite3.connect(cluster.path / "shop.db", isolation_level=None)) as shop:
             shop.execute("CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT)")
             shop.execute("INSERT INTO users (name) VALUES (?)", [HOSTILE])
@@ -99,6 +103,17 @@ async def _let_mails_fail(engine) -> None:
     await working
     async with Scheduler(engine, Schedule("mails", MARKUP, cron="0 0 29 2 *")):
         pass
+
+
+async def _build_reports(engine) -> None:
+    async def build(report):
+        await report.progress(HOSTILE)
+        return report.payload["note"]
+
+    await engine.create_topic("reports", partitions=1)
+    async with Background(engine, Worker("reports", "builders", build, max_deliveries=1)):
+        for payload in ({"note": HOSTILE}, {}):
+            await (await engine.enqueue("reports", payload, key=HOSTILE)).wait(60)
 
 
 def post(url: str, body: object) -> None:

@@ -87,6 +87,23 @@ def test_the_form_of_a_message_is_accessible_too(page):
     assert faults_of(page) == []
 
 
+def test_a_task_is_found_by_its_id_and_cancelled(page, engine):
+    task = engine.enqueue("reports", "next month", id="a/b?c", delay="1h")
+    page.goto("tasks")
+    page.get_by_role("searchbox", name="The ID of a task").fill(task.id)
+    press(page, "Find the task")
+    see(page, "1 task")
+    press(page, "Details")
+    press(page, "Cancel this task")
+    press(page, "Cancel the task")
+    see(page, "The task is cancelled.", ".toasts")
+    assert task.status().state == "cancelled"
+    page.goto("tasks/reports?state=failed")
+    see(page, "KeyError")
+    press(page, "Details")
+    see(page, "in build")  # the traceback
+
+
 def test_a_dead_letter_is_found_changed_and_sent_again(page, engine):
     page.goto("queues/mails/mailers")
     see(page, "2 letters")
