@@ -44,6 +44,8 @@ LAST_LOOK_S: Final = 2.0
 """A result that is there is found, however short the timeout of `get` is."""
 INTERVAL_S: Final = 1.0
 """Between the calls of `on_interval`, by which Celery notices a failed parent."""
+INTERVAL_SHARE: Final = 0.1
+"""Those calls get at most this share of the time, since each reads all members of a chord."""
 
 log = logging.getLogger(__name__)
 
@@ -278,10 +280,10 @@ def _arrivals(
     until = math.inf if timeout is None else now() + timeout
     interval_at = now() + INTERVAL_S
     while now() < until:
-        if now() >= interval_at:
+        if (began := now()) >= interval_at:
             if on_interval:
                 on_interval()
-            interval_at = now() + INTERVAL_S
+            interval_at = now() + max(INTERVAL_S, (now() - began) / INTERVAL_SHARE)
         try:
             told = inbox.get(timeout=max(0, min(until, interval_at) - now()))
         except queue.Empty:

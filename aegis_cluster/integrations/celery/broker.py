@@ -45,8 +45,8 @@ class Broker:
         return Queue(self._engine, self._prefix, name)
 
     async def reach(self, timeout: float | None) -> None:
-        """Raise `Unavailable` unless a node answers."""
-        await self._engine.cluster.catch_up([], self._engine.deadline(timeout))
+        """Raise `Unavailable` unless a node answers. Deleted topics are then created again."""
+        await self._engine.cluster.catch_up(None, self._engine.deadline(timeout))
 
     # ---- declaring
 

@@ -77,7 +77,7 @@ class Queue:
         try:
             described = await self.subscription().describe()
             return max(0, sum(described.lag.values()) - described.held)
-        except SubscriptionNotFound:
+        except (SubscriptionNotFound, TopicNotFound):
             pass
         with suppress(TopicNotFound):
             ends = (await self._engine.offsets(self.topic)).values()

@@ -22,9 +22,17 @@ PASSING_ERRORS = (
 """After these, Celery connects and declares its queues again."""
 
 
+class Management(base.Management):
+    """For `celery list bindings`."""
+
+    def get_bindings(self) -> Any:
+        return self.transport.client.default_channel.get_bindings()
+
+
 class Transport(base.Transport):
     """The value of Celery's setting `broker_transport`."""
 
+    Management = Management
     can_parse_url = True
     driver_type = "aegis"
     driver_name = "aegis-cluster"
