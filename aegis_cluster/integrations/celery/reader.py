@@ -29,6 +29,10 @@ if TYPE_CHECKING:
 
 SPARE_S: Final = 0.5
 """Messages for which a channel has had no room for this time go to other consumers."""
+BUSY: Final = 16
+GATHER_S: Final = 0.01
+"""A consumer that holds `BUSY` messages has work for this time, so it asks for more and
+acknowledges no more often."""
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +61,7 @@ class Reader:
         """All that are fetched and not settled, by their `id`."""
         self._decided: deque[tuple[LeasedMessage, bool]] = deque()
         self._is_nudged = False
+        self._caught_up_at = 0.0
         self._nudged = asyncio.Event()
         self._fetching = Tasks()
         self._keeping = Tasks()
@@ -84,7 +89,7 @@ class Reader:
         if not self._is_nudged:
             self._is_nudged = True
             with suppress(RuntimeError):  # the engine is closed, and has given everything back
-                self._loop.call_soon_threadsafe(self._catch_up)
+                self._loop.call_soon_threadsafe(self._catch_up_soon)
 
     # ---- for the event loop
 
@@ -150,7 +155,14 @@ class Reader:
             await asyncio.sleep(min(lock_s / TIMES_IN_A_LOCK, EVERY_S_MAX))
             await self._reporting(self._subscription.extend(list(self._held.values())))
 
+    def _catch_up_soon(self) -> None:
+        if len(self._held) >= BUSY:
+            self._loop.call_at(self._caught_up_at + GATHER_S, self._catch_up)
+        else:
+            self._catch_up()
+
     def _catch_up(self) -> None:
+        self._caught_up_at = self._loop.time()
         self._is_nudged = False
         self._nudged.set()
         done: list[LeasedMessage] = []
