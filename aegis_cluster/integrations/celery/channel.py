@@ -255,7 +255,7 @@ class Channel(base.StdChannel):
             if isinstance(source, Reader) and not len(source) and self._room() > 0:
                 source.nudge()
         envelope = Envelope.of(received)
-        route = dict(envelope.properties.get("delivery_info") or {})
+        route = dict(envelope.properties["delivery_info"])
         route["redelivered"] = getattr(received, "delivery_count", 1) > 1
         return Message(channel=self, delivery_tag=tag, delivery_info=route, **envelope._asdict())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -31,12 +32,13 @@ class Envelope(NamedTuple):
     def of(cls, message: ReceivedMessage) -> Envelope:
         """A message that kombu has not sent becomes plain data, which Celery logs and rejects."""
         body = message.payload
-        try:
+        with suppress(KeyError, TypeError, ValueError, RecursionError):
             fields = json.loads(message.headers[HEADER])
-            made = cls(bytes(body), *(fields[name] for name in cls._fields[1:]))
-            return made._replace(headers=dict(made.headers), properties=dict(made.properties))
-        except (KeyError, TypeError, ValueError):
-            return cls(repr(body).encode(), "application/data", "binary", {}, {})
+            made = cls(body, *(fields[name] for name in cls._fields[1:]))
+            dicts = made.headers, made.properties, dict(made.properties)["delivery_info"]
+            if isinstance(body, bytes) and all(isinstance(one, dict) for one in dicts):
+                return made
+        return cls(repr(body).encode(), "application/data", "binary", {}, {"delivery_info": {}})
 
     def stored(self) -> tuple[bytes, dict[str, str]]:
         """Return the payload and the headers."""

@@ -135,7 +135,10 @@ class Executor:
             self._report(replace(record, status="SUCCESSFUL", return_value=value))
 
     def _give_up(self, job: Any, record: TaskRecord, error: BaseException) -> None:
-        job.nack(retry=False, reason=error)
+        try:
+            job.nack(retry=False, reason=error)
+        except LockLost:  # another attempt decides
+            return
         entry = error_entry(*texts_of(error), class_of(error))
         self._report(replace(record, status="FAILED", errors=[*record.errors, entry]))
 
@@ -147,7 +150,7 @@ class Executor:
         stored = self._backend.load(known.id)
         if stored is None:
             self._backend.send_finished(replace(known, finished_at=datetime.now(UTC)))
-        elif stored.status == known.status and stored.errors[-1:] == known.errors[-1:]:
+        elif stored.status == known.status and _cause_of(stored) == _cause_of(known):
             self._backend.send_finished(stored)
 
     def report_dead_letter(self, letter: LeasedMessage) -> None:
@@ -169,6 +172,11 @@ class Executor:
                 return  # it was no task of Django's, which is why it is a dead letter
             sent = self._sent(sent, task_id, letter.timestamp)
             self._report(replace(sent, status="FAILED", errors=[error_entry(line)]))
+
+
+def _cause_of(record: TaskRecord) -> str:
+    """The class of the error with which a task has failed."""
+    return record.errors[-1][0] if record.status == "FAILED" and record.errors else ""
 
 
 def _trace_if_lost(message: Any, topic: str, task: str, attempts: Sequence[TaskAttempt]) -> None:

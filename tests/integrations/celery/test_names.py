@@ -7,11 +7,13 @@ from itertools import product
 
 import pytest
 
-from aegis_cluster import AegisError
+from aegis_cluster import AegisError, Message
 from aegis_cluster.integrations.celery.address import Address, topic_part
 from aegis_cluster.integrations.celery.bindings import Binding
 from aegis_cluster.integrations.celery.envelope import Envelope
 from aegis_cluster.wire.topic_rules import is_topic_name
+
+WRONG_ROUTE = Envelope(b"", None, None, {"task": "t"}, {"delivery_info": 1}).stored()[1]["kombu"]
 
 
 @pytest.mark.parametrize(
@@ -62,6 +64,12 @@ def test_patterns_match_as_in_amqp():
         plain = "".join({"*": "[ab]", "#": "[ab]*", ".": ""}.get(one, one) for one in pattern)
         is_meant = re.fullmatch(plain, key.replace(".", "")) is not None
         assert Binding("x", "topic", pattern, "q").takes("x", key) == is_meant, (pattern, key)
+
+
+@pytest.mark.parametrize("header", [None, "", "[]", '{"headers": 1}', WRONG_ROUTE])
+def test_a_foreign_message_becomes_plain_data(header):
+    message = Message(payload=b"x", headers={} if header is None else {"kombu": header})
+    assert Envelope.of(message)[1:4] == ("application/data", "binary", {})
 
 
 def test_priorities_keep_the_order_of_redis_or_of_rabbitmq():
