@@ -36,8 +36,11 @@ OLDEST: Final = FIRST
 
 
 class Format(NamedTuple):
-    """A protocol or stored format. since: by version, the release that first wrote it. oldest: the
-    lowest version that is still read."""
+    """A protocol or stored format.
+
+    since: by version, the release that first wrote it.
+    oldest: the lowest version that is still read.
+    """
 
     name: str
     since: Mapping[int, int]
@@ -54,8 +57,10 @@ class Format(NamedTuple):
 
 
 class Addition(NamedTuple):
-    """An addition to a format that keeps its version. is_passed_over: older releases ignore it, so
-    it may be written before the cluster is finalized."""
+    """An addition to a format that keeps its version.
+
+    is_passed_over: older releases ignore it, so it may be written before the cluster is finalized.
+    """
 
     where: str
     what: str

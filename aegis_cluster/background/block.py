@@ -25,8 +25,9 @@ class Background:
     """Runs an application's background work: `async with Background(engine, *parts):`.
 
     parts: `Worker`, `Schedule`, `StreamProcessor`, `ProjectionRunner`, `CDCEngine` with its
-    `outbox()`, `apply_to()` and `debezium()`, async functions that take the engine or nothing, and
-    lists of these. They start in this order, and stop in reverse. A function may return more.
+        `outbox()`, `apply_to()` and `debezium()`, async functions that take the engine or nothing,
+        and lists of these. They start in this order, and stop in reverse. A function may return
+        more.
     restart: start a failed part again, with exponential backoff.
     grace: how long running jobs may take at the end of the block. Functions are cancelled.
 
@@ -69,7 +70,10 @@ class Background:
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether the engine and all parts can work now; `reason` names each one that cannot. A
-        part that stands by for another process is healthy. timeout: default: 2 seconds."""
+        part that stands by for another process is healthy.
+
+        timeout: default: 2 seconds.
+        """
         if not self._group.is_open:
             return Health.of("The background work is not running.")
         return await self._group.healthy(timeout=timeout)

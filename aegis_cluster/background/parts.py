@@ -61,7 +61,10 @@ def takes(function: Any, *arguments: object) -> bool:
 
 
 class Function(Service):
-    """Runs an async function, or a coroutine. adopt: runs the parts that it returns."""
+    """Runs an async function, or a coroutine.
+
+    adopt: runs the parts that it returns.
+    """
 
     def __init__(self, work: Any, adopt: Callable[[list[OnePart]], Awaitable[None]]) -> None:
         name = getattr(work.func if isinstance(work, partial) else work, "__name__", None)

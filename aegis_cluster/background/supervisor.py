@@ -55,7 +55,10 @@ class Supervisor(Work):
         return self.service.name
 
     async def start(self, *, must_start: bool) -> None:
-        """Return once the service is ready, or has failed. must_start: raise its error then."""
+        """Return once the service is ready, or has failed.
+
+        must_start: raise its error then.
+        """
         self._must_start = must_start
         task = self.tasks.start(self._supervise(), name=self.label)
         task.add_done_callback(lambda _: self._was_tried.set())

@@ -149,7 +149,11 @@ def state_of(name: TopicPartition) -> PartitionState:
 
 
 class Shard:
-    """Wires the parts of one shard together and passes every input to the part that handles it."""
+    """Wires the parts of one shard together and passes every input to the part that handles it.
+
+    note_release: see `Finalizing`.
+    store_book: see `AddressKeeper`.
+    """
 
     def __init__(
         self,
@@ -164,7 +168,6 @@ class Shard:
         note_release: Callable[[int], None] = lambda _: None,
         store_book: Callable[[AddressBook], None] = lambda _: None,
     ) -> None:
-        """note_release: see `Finalizing`. store_book: see `AddressKeeper`."""
         self.context = context
         self.store = store
         self.supervisor = supervisor
@@ -391,7 +394,8 @@ class Shard:
     @property
     def next_turn_ms(self) -> int:
         """The latest time for the next turn if no input arrives."""
-        tick_ms, hurry_ms = self._next_tick_ms(), self.manager.hurry.due_ms
+        tick_ms = self._next_tick_ms()
+        hurry_ms = self.manager.hurry.due_ms
         return tick_ms if hurry_ms is None or tick_ms < hurry_ms else hurry_ms
 
     # ---- callbacks from the parts

@@ -34,9 +34,10 @@ log = logging.getLogger(__name__)
 class BadChange(NamedTuple):
     """A change that cannot be read or written.
 
-    key: the key of its record; None: it has none, or it is unknown. reason: a sentence without
-    values of the row, which may be masked. content: identifies a row without a key; empty: its
-    position does. error: the class of the error that it causes.
+    key: the key of its record; None: it has none, or it is unknown.
+    reason: a sentence without values of the row, which may be masked.
+    content: identifies a row without a key; empty: its position does.
+    error: the class of the error that it causes.
     """
 
     source: ChangeSource
@@ -72,7 +73,10 @@ def skip_ids(skip: str | Sequence[str]) -> list[str]:
 
 async def skipped_changes(engine: StreamingEngine, feed: str = "") -> list[dict[str, Any]]:
     """Return the records of the changes that were skipped, the oldest first. A row that was skipped
-    several times has its last record. feed: empty: all feeds."""
+    several times has its last record.
+
+    feed: empty: all feeds.
+    """
     messages = await (newest(engine, SKIPPED, feed) if feed else newest_of_all(engine, SKIPPED))
     records = [{**message.payload, "feed": feed_in(name)} for name, message in messages.items()]
     return sorted(records, key=lambda record: record["time_ms"])
@@ -81,13 +85,17 @@ async def skipped_changes(engine: StreamingEngine, feed: str = "") -> list[dict[
 class Skips:
     """Decides about the bad changes of one feed.
 
-    ids: ids and patterns of the changes to skip. by: `"connector"`, `"mirror"` or `"publisher"`.
+    ids: ids and patterns of the changes to skip.
+    by: `"connector"`, `"mirror"` or `"publisher"`.
     """
 
     def __init__(
         self, engine: StreamingEngine, feed: str, ids: Sequence[str] = (), by: str = "connector"
     ) -> None:
-        self._engine, self._feed, self._ids, self._by = engine, feed, ids, by
+        self._engine = engine
+        self._feed = feed
+        self._ids = ids
+        self._by = by
         self.count = 0
         """The number of changes that this object has skipped."""
 

@@ -34,7 +34,9 @@ class CatalogKeeper:
     def __init__(
         self, engine: StreamingEngine, feed: FeedLog, warn: Callable[[str, str | None], None]
     ) -> None:
-        self._engine, self._feed, self._warn = engine, feed, warn
+        self._engine = engine
+        self._feed = feed
+        self._warn = warn
         self._noted: Catalog | None = None
 
     @property

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 class Tracker:
     """Applies the settings of tables to their changes.
 
-    tables: settings by name or pattern, with or without the schema; the first match counts."""
+    tables: settings by name or pattern, with or without the schema; the first match counts.
+    """
 
     def __init__(self, feed: str, tables: Mapping[str, CDCConfig]) -> None:
         self.settings = TableSettings(tables)

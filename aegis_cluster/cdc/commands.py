@@ -158,9 +158,11 @@ class Control:
         self._connector.warn(STATUS, None)
         if topic != self._topic:
             self._begun = (await self._engine.offsets(topic))[0].high_watermark
-            self._topic, self._left_at = topic, self._looked_at
+            self._topic = topic
+            self._left_at = self._looked_at
         reading = SubscribeConfig(start=Offset.EARLIEST)
-        told_at, sent_role = 0.0, ""
+        told_at = 0.0
+        sent_role = ""
         tables: Any = None
         async with self._engine.subscribe(topic, reading) as subscriber:
             while await self._is_in_use(topic):
@@ -170,7 +172,8 @@ class Control:
                 pause_s = STATUS_S if role == "running" else WAITING_S
                 if role != sent_role or system.monotonic() >= told_at + pause_s:
                     await self._publish_status()
-                    told_at, sent_role = system.monotonic(), role
+                    told_at = system.monotonic()
+                    sent_role = role
                 if role == "running" and self._connector.tables is not tables:
                     tables = self._connector.tables
                     await self._publish_tables(tables)

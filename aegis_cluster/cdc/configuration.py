@@ -173,7 +173,10 @@ _DEBEZIUM_KEYS: Final[_Keys] = {
 
 
 class MirrorConfig(NamedTuple):
-    """The arguments of `CDCEngine.apply_to`. name: the target's, without a password."""
+    """The arguments of `CDCEngine.apply_to`.
+
+    name: the target's, without a password.
+    """
 
     name: str
     target: Target
@@ -197,7 +200,9 @@ class ConnectorConfig(NamedTuple):
 
     def unmatched(self, tables: Collection[ChangeSource]) -> str | None:
         """Return a warning if mirrors or outboxes name tables of which they will get nothing.
-        tables: those of the database."""
+
+        tables: those of the database.
+        """
         named = [("mirror", name) for mirror in self.mirrors for name in mirror.tables]
         named += [("outbox", outbox.table) for outbox in self.outboxes]
         warnings = []
@@ -267,7 +272,8 @@ def _sections(values: Mapping[str, Any], name: str, keys: _Keys) -> list[dict[st
 
 
 def _mirror(directory: Path, settings: dict[str, Any], source: str) -> MirrorConfig:
-    address, allowed = settings.get("target", ""), _MIRROR_KEYS["target"][1]
+    address = settings.get("target", "")
+    allowed = _MIRROR_KEYS["target"][1]
     options = {name: settings[name] for name in ("schema", "triggers") if name in settings}
     target: Target
     if address.startswith(POSTGRES):

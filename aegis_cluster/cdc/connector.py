@@ -88,11 +88,14 @@ class ConnectorState:
     """The status of a connector.
 
     role: `"starting"`, `"running"`, `"waiting"` (another process holds the lease) or `"stopped"`.
-    is_current: whether it has read all changes so far. changes: the number of changes sent since it
-    started. last_ms: the source's time of the newest one. error: the last failure, after which it
-    retries. warning: all problems that last, such as a table that is not captured, or too much log
-    that the database keeps for it. verified: the result of the last regular verification, with
-    `verdict`, `wrong` (a number of rows), `tables`, `reason` and `time_ms`.
+    is_current: whether it has read all changes so far.
+    changes: the number of changes sent since it started.
+    last_ms: the source's time of the newest one.
+    error: the last failure, after which it retries.
+    warning: all problems that last, such as a table that is not captured, or too much log that the
+        database keeps for it.
+    verified: the result of the last regular verification, with `verdict`, `wrong` (a number of
+        rows), `tables`, `reason` and `time_ms`.
     """
 
     role: str = "starting"
@@ -105,7 +108,10 @@ class ConnectorState:
 
 
 class Connector:
-    """Runs until it is cancelled, or fails with an error that a retry would not solve."""
+    """Runs until it is cancelled, or fails with an error that a retry would not solve.
+
+    skip: ids and patterns of bad changes to skip.
+    """
 
     def __init__(
         self,
@@ -117,7 +123,6 @@ class Connector:
         tracker: Tracker | None = None,
         skip: Sequence[str] = (),
     ) -> None:
-        """skip: ids and patterns of bad changes to skip."""
         self.state = ConnectorState()
         self.subject = Subject("connector", info.name, "")
         self._batch_at = 0.0
@@ -166,12 +171,11 @@ class Connector:
         if state.role == "waiting":
             report.state = "standby"
         elif state.role != "running":
-            report.state, report.trouble = (
-                "waiting" if state.error else "starting",
-                state.error or "",
-            )
+            report.state = "waiting" if state.error else "starting"
+            report.trouble = state.error or ""
         elif (idle_s := self._engine.cluster.now() - self._batch_at) > HANGING_S:
-            report.state, report.lag_ms = "waiting", round(1000 * idle_s)
+            report.lag_ms = round(1000 * idle_s)
+            report.state = "waiting"
             report.trouble = "It waits for an answer of its database, or of its feed."
         elif state.is_current:
             report.lag_ms = 0
@@ -240,7 +244,8 @@ class Connector:
 
     def _set_role(self, role: str, error: str | None = None) -> None:
         if (role, error) != (self.state.role, self.state.error):
-            self.state.role, self.state.error = role, error
+            self.state.role = role
+            self.state.error = error
             if error is not None:
                 log.info("The connector of feed %s: %s", self._info.name, error)
             self.on_change()
@@ -329,7 +334,8 @@ class Connector:
                 f" {original.full_name}, which hides columns. To capture it, give it settings of"
                 " its own, and request a snapshot.",
             )
-        self._originals, self._stored_copies = originals, stored
+        self._originals = originals
+        self._stored_copies = stored
 
     def _note(self, batch: SourceBatch, *, is_settled: bool) -> None:
         if count := self._skips.count:
@@ -352,7 +358,8 @@ class _Ahead:
     gets larger and fewer frames."""
 
     def __init__(self, source: Checkpoints, rows_max: int) -> None:
-        self.source, self._rows_max = source, rows_max
+        self.source = source
+        self._rows_max = rows_max
         self._batches: deque[SourceBatch] = deque()
         self._rows = 0
         self._news = asyncio.Event()
@@ -394,7 +401,8 @@ class _Ahead:
             more.append(self._batches.popleft())
         if not more:
             return first
-        changes, point = list(first.changes), first.consistency
+        changes = list(first.changes)
+        point = first.consistency
         for batch in more:
             point = batch.consistency or (point and point.followed_by(batch.changes))
             changes += batch.changes
@@ -431,7 +439,8 @@ class _Sender:
     async def send(self, batch: SourceBatch) -> None:
         """Send a batch. Returns once all of it is committed. Raises the error of a bad change that
         is not to be skipped."""
-        info, now_ms = self._feed.info, time.time_ns() // 1_000_000
+        info = self._feed.info
+        now_ms = time.time_ns() // 1_000_000
         changes: list[EncodedChange] = []
         results = fitted(batch.changes, info.name, info.settings.max_message_bytes, now_ms)
         for change in results:
@@ -499,7 +508,10 @@ class _Sender:
         self, changes: list[EncodedChange], only: frozenset[int] | None
     ) -> list[list[EncodedChange]]:
         """Return the changes for each partition: those with its keys and those that concern whole
-        tables, without the ones that it already has. only: see `SourceBatch`."""
+        tables, without the ones that it already has.
+
+        only: see `SourceBatch`.
+        """
         count = len(self._positions)
         if count == 1 and only is None:
             have = self._positions[0]
@@ -527,7 +539,10 @@ class _Sender:
         self, share: list[EncodedChange], ends: bytes
     ) -> Iterator[tuple[bytes, tuple[int, int], bool]]:
         """Yield frames, each with the position of its last change and whether it is the last frame.
-        A change of more than `FRAME_BYTES` has its own frame. ends: see `batch_ends`."""
+        A change of more than `FRAME_BYTES` has its own frame.
+
+        ends: see `batch_ends`.
+        """
         first = size = 0
         marked: tuple[int, bytes] | None = None
         for index, change in enumerate(share):
@@ -537,14 +552,20 @@ class _Sender:
                 taken += 2 * len(key) + ROW_BYTES if change.op == "d" else len(key)
             if size and size + taken > FRAME_BYTES:
                 yield self._batch(share[first:index], marked), share[index - 1].position, False
-                first, size, marked = index, 0, None
+                first = index
+                size = 0
+                marked = None
             if ends and taken + len(ends) <= self._feed.info.settings.max_message_bytes:
-                marked, ends = (index - first, ends), b""
+                marked = (index - first, ends)
+                ends = b""
             size += taken
         yield self._batch(share[first:], marked), share[-1].position, True
 
     def _batch(self, changes: list[EncodedChange], marked: tuple[int, bytes] | None) -> bytes:
-        """marked: the index of the change that carries the batch's ends, and these."""
+        """Encode changes as one batch.
+
+        marked: the index of the change that carries the batch's ends, and these.
+        """
         rows = rows_of(changes)
         if marked is not None:
             at = len(rows_of(changes[: marked[0]]))

@@ -26,7 +26,8 @@ class Consistency(NamedTuple):
     """A consistent point of a source.
 
     incomplete: the full names of the tables for which it does not hold, or `ALL_TABLES`.
-    is_open: whether a part of a transaction follows it. before: the position of that part.
+    is_open: whether a part of a transaction follows it.
+    before: the position of that part.
     """
 
     incomplete: frozenset[str]
@@ -55,13 +56,17 @@ def mark_consistent(
     share: list[EncodedChange], point: Consistency, bytes_max: int, *, is_alone: bool
 ) -> bool:
     """Mark a point in the changes for one partition. Returns whether they end with a mark for all
-    tables. is_alone: whether the feed has no other partition."""
+    tables.
+
+    is_alone: whether the feed has no other partition.
+    """
     index = len(share) - 1
     while index >= 0 and point.before is not None and share[index].position >= point.before:
         index -= 1
     if index < 0:
         return False
-    change, tables = share[index], point.incomplete
+    change = share[index]
+    tables = point.incomplete
     if change.op == SNAPSHOT_OP and not is_alone:  # the others may not have their rows yet
         tables |= {change.source.full_name}
     end = LAST + b"}" if change.is_last else b"}"

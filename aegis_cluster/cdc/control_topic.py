@@ -130,7 +130,8 @@ async def separate(engine: StreamingEngine, feed: str) -> None:
     """
     own = control_topic_of(feed)
     await engine.create_topic(own, _CONFIG, exist_ok=True)
-    shared, there = await _read(engine, CDC_TOPIC), await _read(engine, own)
+    shared = await _read(engine, CDC_TOPIC)
+    there = await _read(engine, own)
     for (kind, name), message in shared.items():
         if feed_in(name) != feed or kind == STATUS:
             continue

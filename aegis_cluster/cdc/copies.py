@@ -56,8 +56,10 @@ class Copies:
     ) -> None:
         """Find the copies.
 
-        tables: all tables, with their columns. hidden: the columns that are masked or left out, for
-        the tables that have some, also dropped ones. others: the tables without settings.
+        tables: all tables, with their columns.
+        hidden: the columns that are masked or left out, for the tables that have some, also dropped
+            ones.
+        others: the tables without settings.
         """
         first = self._first = (
             frozenset(map(_digest, tables)) if self._first is None else self._first
@@ -65,7 +67,8 @@ class Copies:
         self._shapes |= {_digest(source, tables[source]) for source in hidden if source in tables}
         originals = {}
         for source in others:
-            is_new, columns = _digest(source) not in first, tables[source]
+            is_new = _digest(source) not in first
+            columns = tables[source]
             for original, names in hidden.items():
                 if is_named_as_copy(source, original):
                     is_copy = is_new or not columns.isdisjoint(names)

@@ -73,14 +73,17 @@ class CDCEngine(BlockTask):
     If several processes capture the same feed, one of them runs the connector, under a lease. When
     it dies, another one continues within seconds, without loss or duplicates.
 
-    connector: False: only read the feed. topic: settings for creating the feed's topic; None: one
-    partition, kept without limit. Changes of one key are in one partition, in order; with one
-    partition, all changes are in the order of the source. tables: filters for some tables, by name
-    or pattern: `operations`, `include_old_values`, `columns`, `masks`, `where` and `snapshot` of a
-    `CDCConfig`. Values that are left out or masked here are not written to the feed. skip: the
-    ids of rows and events to continue without, which errors have named, or patterns such as
-    `"files:*"`. Each skipped change is recorded (`skipped`). verify: the connector verifies the
-    feed, and the mirrors that this engine runs, at the interval `every`; see `state.verified`.
+    connector: False: only read the feed.
+    topic: settings for creating the feed's topic; None: one partition, kept without limit. Changes
+        of one key are in one partition, in order; with one partition, all changes are in the order
+        of the source.
+    tables: filters for some tables, by name or pattern: `operations`, `include_old_values`,
+        `columns`, `masks`, `where` and `snapshot` of a `CDCConfig`. Values that are left out or
+        masked here are not written to the feed.
+    skip: the ids of rows and events to continue without, which errors have named, or patterns such
+        as `"files:*"`. Each skipped change is recorded (`skipped`).
+    verify: the connector verifies the feed, and the mirrors that this engine runs, at the interval
+        `every`; see `state.verified`.
     """
 
     def __init__(
@@ -184,7 +187,8 @@ class CDCEngine(BlockTask):
         """Stop the connector; a waiting process takes over. Subscriptions stay open."""
         await super().close()
         if self._control is not None:
-            control, self._control = self._control, None
+            control = self._control
+            self._control = None
             if self._was_running:
                 await control.end()
 
@@ -220,17 +224,22 @@ class CDCEngine(BlockTask):
 
             report = await cdc.verify("users", repair=True)
 
-        The connector may run in any process; without one, nothing is certain. tables: names or
-        patterns; None: all that are captured. config, options: a `VerifyConfig`, or its fields as
-        keywords. mirrors: compare these with the tables, too. Raises `ConfigError` for an unknown
-        table or if the connector has other `tables` than this engine, `SourceError`,
-        `SourceUnavailable`, `TopicNotFound`.
+        The connector may run in any process; without one, nothing is certain.
+
+        tables: names or patterns; None: all that are captured.
+        config, options: a `VerifyConfig`, or its fields as keywords.
+        mirrors: compare these with the tables, too.
+
+        Raises `ConfigError` for an unknown table or if the connector has other `tables` than this
+        engine, `SourceError`, `SourceUnavailable`, `TopicNotFound`.
         """
         config = given(VerifyConfig, config, options)
         names = None if tables is None else table_names(tables)
         listed = mirrors if isinstance(mirrors, (list, tuple)) else [mirrors]
         targets = [target_of(getattr(mirror, "target", mirror), "A mirror") for mirror in listed]
-        engine, source, tracker = self._engine, self._source, Tracker(self.feed, self._tables)
+        engine = self._engine
+        source = self._source
+        tracker = Tracker(self.feed, self._tables)
         link = ConnectorLink(
             engine, self.feed, self._connector, digest_of(self._tables), config.wait_s
         )
@@ -301,7 +310,8 @@ class CDCEngine(BlockTask):
             async with cdc.apply_to("copy.db") as mirror:
                 await mirror.caught_up()
 
-        target: a path, a URL, a `SQLiteTarget` or a `PostgresTarget`. tables: as in `subscribe`.
+        target: a path, a URL, a `SQLiteTarget` or a `PostgresTarget`.
+        tables: as in `subscribe`.
         skip: the ids of changes to continue without if the target rejects them, as in `CDCEngine`.
         """
         target = target_of(target)
@@ -333,12 +343,14 @@ class CDCEngine(BlockTask):
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether this process's connector captures changes, or stands by for another one."""
-        name, connector = self._failure.name, self._connector
+        name = self._failure.name
+        connector = self._connector
         if connector is None:
             return Health.of(f"{name} is not running." if self._captures else "")
         state = connector.state
         trouble = "" if state.role in ("running", "waiting") else f"{name} is {state.role}."
-        trouble += f" {state.error}" if trouble and state.error else ""
+        if trouble and state.error:
+            trouble += f" {state.error}"
         return Health.of(self._failure.reason or trouble, connector.helpers.reason)
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:

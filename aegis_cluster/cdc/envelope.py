@@ -55,12 +55,14 @@ _KEY_JSON: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 class RowChange:
     """One change as a source reports it.
 
-    op: Debezium's letter for the operation. position: higher than that of every earlier change.
-    key: None: the change concerns a whole table; empty: the table has no key. ts_ms: the time of
-    the commit, or of the read. is_last: whether it is the last change of its transaction, or of a
-    snapshot's chunk. failure: see `unreadable`. declared: the types that the columns had at that
-    time, as the database writes them. It may lack those that a value shows by itself, such as
-    texts.
+    op: Debezium's letter for the operation.
+    position: higher than that of every earlier change.
+    key: None: the change concerns a whole table; empty: the table has no key.
+    ts_ms: the time of the commit, or of the read.
+    is_last: whether it is the last change of its transaction, or of a snapshot's chunk.
+    failure: see `unreadable`.
+    declared: the types that the columns had at that time, as the database writes them. It may lack
+        those that a value shows by itself, such as texts.
     """
 
     source: ChangeSource
@@ -86,7 +88,10 @@ class RowChange:
         return self.key is None
 
     def record_value(self, feed: str, now_ms: int) -> bytes:
-        """Return the envelope as JSON. now_ms: the time at which the connector sends it."""
+        """Return the envelope as JSON.
+
+        now_ms: the time at which the connector sends it.
+        """
         return _value_of(self, feed, now_ms)
 
     def as_last(self) -> RowChange:
@@ -94,7 +99,10 @@ class RowChange:
         return replace(self, is_last=True)
 
     def encoded(self, feed: str, now_ms: int) -> EncodedChange:
-        """Return this change with its envelope written. now_ms: as in `record_value`."""
+        """Return this change with its envelope written.
+
+        now_ms: as in `record_value`.
+        """
         value = self.record_value(feed, now_ms)
         return EncodedChange(
             self.source,
@@ -117,9 +125,10 @@ def unreadable(
     """Return what a source reports in the place of a row or an event that it cannot read. The
     connector stops there with the reason, unless it is told to skip it (`bad_changes`).
 
-    source: with an empty table if that is unknown. position: the same each time it is read, unless
-    there is a key. reason: a sentence without values, which may be masked. key: the row's, if
-    known.
+    source: with an empty table if that is unknown.
+    position: the same each time it is read, unless there is a key.
+    reason: a sentence without values, which may be masked.
+    key: the row's, if known.
     """
     return RowChange(source, "x", position, ts_ms, key or {}, failure=reason)
 
@@ -144,7 +153,8 @@ def changes_of_row(
     """Yield one change, or a delete and an insert if the key has changed, since the key identifies
     a row. Keys are compared as JSON, which has two forms for 1 and 1.0."""
     change = partial(RowChange, source, declared=declared)
-    old, new = before and before.values, after and after.values
+    old = before and before.values
+    new = after and after.values
     if before and after and encode_row_key(before.key) != encode_row_key(after.key):
         next_one = position[0], position[1] + 1
         yield change("d", position, ts_ms, before.key, old, None, transaction_id)
@@ -218,7 +228,10 @@ def _value_of(change: RowChange, feed: str, now_ms: int) -> bytes:
 
 
 def _envelope(change: RowChange, feed: str, now_ms: int, *, encoded: bool) -> dict[str, Any]:
-    """Return the envelope. encoded: convert values that JSON cannot hold, and add their types."""
+    """Return the envelope.
+
+    encoded: convert values that JSON cannot hold, and add their types.
+    """
     where = change.source
     types: dict[str, dict[str, str]] = {}
     envelope: dict[str, Any] = {
@@ -274,8 +287,12 @@ def _key_value(value: Any) -> Any:
 
 
 def change_from(message: ReceivedMessage, *, json_as_text: bool = False) -> ChangeEvent | None:
-    """Return the change in a record of a feed, or None for a tombstone. json_as_text: as in
-    `values.decode_value`. Raises `CorruptRecord`."""
+    """Return the change in a record of a feed, or None for a tombstone.
+
+    json_as_text: as in `values.decode_value`.
+
+    Raises `CorruptRecord`.
+    """
     if message.payload is None:
         return None
     key = message.key.encode() if isinstance(message.key, str) else message.key
@@ -303,9 +320,14 @@ def rows_in(envelope: Mapping[str, Any], *, json_as_text: bool = False) -> dict[
 def event_from(
     envelope: Mapping[str, Any], key: bytes | None, *, json_as_text: bool = False
 ) -> ChangeEvent:
-    """Return the change in an envelope. key: the record's key. json_as_text: as in
-    `values.decode_value`. A malformed envelope raises Python's own errors."""
-    source, types, op = envelope["source"], envelope.get("types") or {}, envelope["op"]
+    """Return the change in an envelope.
+
+    key: the record's key.
+    json_as_text: as in `values.decode_value`. A malformed envelope raises Python's own errors.
+    """
+    source = envelope["source"]
+    types = envelope.get("types") or {}
+    op = envelope["op"]
     rows = rows_in(envelope, json_as_text=json_as_text)
     row_key: dict[str, Any] | None = None
     if key is not None and "key" in envelope:

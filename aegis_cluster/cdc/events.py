@@ -33,7 +33,10 @@ class Operation(Enum):
 
 
 class ChangeSource(NamedTuple):
-    """The table that a change comes from. schema: empty if the database has no schemas."""
+    """The table that a change comes from.
+
+    schema: empty if the database has no schemas.
+    """
 
     database: str
     schema: str
@@ -51,7 +54,8 @@ class Position(NamedTuple):
     """The position of a change in its source. Later changes have higher positions.
 
     lsn: PostgreSQL: the commit's LSN; SQLite: the change's number; MySQL: the log file's number,
-    and the transaction's offset in the file. sequence: the place within the transaction.
+        and the transaction's offset in the file.
+    sequence: the place within the transaction.
     """
 
     lsn: int
@@ -67,8 +71,9 @@ class ChangeEvent:
     """A change of a row or of a whole table. Rows are mappings from column names to values.
 
     key: the row's key, by column; None: the change concerns a whole table, or the row has no key.
-    timestamp: the time of the commit or, in a snapshot, of the read. transaction_id: the source's
-    transaction id; None: it has none. is_snapshot: whether the row was read by a snapshot.
+    timestamp: the time of the commit or, in a snapshot, of the read.
+    transaction_id: the source's transaction id; None: it has none.
+    is_snapshot: whether the row was read by a snapshot.
     """
 
     operation: ClassVar[Operation]
@@ -102,8 +107,10 @@ class Insert(ChangeEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class Update(ChangeEvent):
-    """A changed row. old_row: the row before the change; None: the source does not provide it, or
-    it is not selected."""
+    """A changed row.
+
+    old_row: the row before the change; None: the source does not provide it, or it is not selected.
+    """
 
     operation: ClassVar[Operation] = Operation.UPDATE
     new_row: Mapping[str, Any]
@@ -112,7 +119,10 @@ class Update(ChangeEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class Delete(ChangeEvent):
-    """A deleted row. old_row: the columns that the source provides, at least the key."""
+    """A deleted row.
+
+    old_row: the columns that the source provides, at least the key.
+    """
 
     operation: ClassVar[Operation] = Operation.DELETE
     old_row: Mapping[str, Any] | None = None

@@ -40,7 +40,8 @@ class FeedFollower(BlockTask):
         """Called when a poll's changes are done, even if there were none."""
         self.on_trouble: Callable[[AegisError], None] = lambda _: None
         """Called with a temporary error, before the next attempt."""
-        self._engine, self._feed = engine, feed
+        self._engine = engine
+        self._feed = feed
         super().__init__(engine, Failure(f"{type(self).__name__} of feed {feed}", log))
         self._trouble = ""
 

@@ -59,7 +59,8 @@ class FeedLog:
 
     def _writer_in(self, log: LogId) -> str:
         """Our name, with what `read` has seen of a restore and of earlier releases."""
-        name, notes = f"{self._writer}={self._consistent.get(log, 0)}", self._notes.get(log, "")
+        name = f"{self._writer}={self._consistent.get(log, 0)}"
+        notes = self._notes.get(log, "")
         catalog = self._catalogs.get(log)
         if catalog and len(f"{name}{catalog}{notes}") > IDENTITY_CHARS_MAX:
             catalog = catalog._replace(indirect="")
@@ -104,8 +105,9 @@ class FeedLog:
         *,
         mark: bytes | None = None,
     ) -> None:
-        """Append a batch to one partition and advance its position. batch: None only advances the
-        position.
+        """Append a batch to one partition and advance its position.
+
+        batch: None only advances the position.
 
         Raises `FeedFenced` (another connector has taken over), `MessageTooLarge`, `TopicNotFound`,
         `RequestTimeout`, `OutcomeUnknown`.
@@ -119,8 +121,10 @@ class FeedLog:
     async def _ask_all(
         self, request: Callable[[LogId], Request[FeedPosition]], deadline: float
     ) -> list[FeedPosition]:
-        """Send a request to every partition's leader. request: builds the request for a partition's
-        log."""
+        """Send a request to every partition's leader.
+
+        request: builds the request for a partition's log.
+        """
         logs = [placed.log_id for placed in self.info.partitions]
         asked = (self._ask(number, request(log), deadline) for number, log in enumerate(logs))
         return await asyncio.gather(*asked)

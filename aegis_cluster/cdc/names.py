@@ -24,9 +24,11 @@ _SMALL: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 class Tables(NamedTuple):
     """The tables of a source's database, including those that it does not capture.
 
-    now: the columns of every table. before: the column lists that each table had for rows that are
-    in the feed or are still to be captured. renamed: the old name of each renamed table, by its new
-    name. catalog: None: it is as before, or the source has none.
+    now: the columns of every table.
+    before: the column lists that each table had for rows that are in the feed or are still to be
+        captured.
+    renamed: the old name of each renamed table, by its new name.
+    catalog: None: it is as before, or the source has none.
     """
 
     now: Mapping[ChangeSource, Sequence[str]]
@@ -48,7 +50,8 @@ def spelled(source: ChangeSource | None, name: str) -> str:
 
 def is_table(source: ChangeSource, names: Iterable[str]) -> bool:
     """Whether a table matches one of these names or patterns, with or without the schema."""
-    table, full_name = spelled(source, source.table), spelled(source, source.full_name)
+    table = spelled(source, source.table)
+    full_name = spelled(source, source.full_name)
     return any(
         # As a pattern, a name with brackets does not match itself.
         name in (table, full_name) or fnmatchcase(table, name) or fnmatchcase(full_name, name)

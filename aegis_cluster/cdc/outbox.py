@@ -36,12 +36,17 @@ if TYPE_CHECKING:
 class OutboxConfig:
     """Defines how rows of a table become messages. The default columns are Debezium's.
 
-    table: the table's name, with or without the schema. topic: the topic's name, with columns in
-    braces. key, payload: the columns with the message's key and payload. headers: columns that
-    become headers. snapshot: whether to publish rows of snapshots. dead_letter: a topic for reports
-    of rows that cannot be published; None: the router stops at such a row. on_doubt: `"stop"`,
-    `"skip"` or `"publish"` a row if a shortened or recreated feed does not show whether it was
-    published. Raises `ConfigError`.
+    table: the table's name, with or without the schema.
+    topic: the topic's name, with columns in braces.
+    key, payload: the columns with the message's key and payload.
+    headers: columns that become headers.
+    snapshot: whether to publish rows of snapshots.
+    dead_letter: a topic for reports of rows that cannot be published; None: the router stops at
+        such a row.
+    on_doubt: `"stop"`, `"skip"` or `"publish"` a row if a shortened or recreated feed does not show
+        whether it was published.
+
+    Raises `ConfigError`.
     """
 
     table: str = "outbox"
@@ -78,7 +83,8 @@ class OutboxConfig:
         row = change.new_row
         try:
             topic = self.topic.format(**row)
-            key, payload = row[self.key], row[self.payload]
+            key = row[self.key]
+            payload = row[self.payload]
             headers = {name: str(row[name]) for name in self.headers if row[name] is not None}
         except KeyError as error:
             raise CorruptRecord(
@@ -150,7 +156,8 @@ class OutboxRouter(FeedPublisher):
         )
 
     async def _release(self) -> None:
-        earlier, self._earlier = self._earlier, None
+        earlier = self._earlier
+        self._earlier = None
         if earlier is not None:
             await earlier.aclose()
 

@@ -37,7 +37,8 @@ async def first_start(engine: StreamingEngine, feed: str, table: str, group: str
     with suppress(Forbidden):
         if stored := (await newest(engine, KIND, feed)).get(name):
             return dict(stored.payload)
-    is_first, offsets = True, await engine.offsets(feed)
+    is_first = True
+    offsets = await engine.offsets(feed)
     with suppress(GroupNotFound):
         is_first = not await engine.group(group).positions()
     note = {
@@ -52,7 +53,10 @@ async def first_start(engine: StreamingEngine, feed: str, table: str, group: str
 
 class EarlierRows:
     """Reads the feed a second time, up to the newest snapshot, and keeps a digest of each existing
-    row. first: see `first_start`."""
+    row.
+
+    first: see `first_start`.
+    """
 
     def __init__(
         self,
@@ -61,7 +65,10 @@ class EarlierRows:
         is_of: Callable[[ChangeEvent], bool],
         first: Mapping[str, Any],
     ) -> None:
-        self._engine, self._feed, self._is_of, self._first = engine, feed, is_of, first
+        self._engine = engine
+        self._feed = feed
+        self._is_of = is_of
+        self._first = first
         self._subscriber = engine.subscribe(feed, SubscribeConfig(start=Offset.EARLIEST))
         self._next: dict[int, int] = {}
         self._rows: set[bytes] = set()
@@ -93,7 +100,8 @@ class EarlierRows:
     async def may_be_resent(self, message: ReceivedMessage) -> bool:
         """Whether an earlier feed of this name may have had a change. A new feed gets all that a
         SQLite file has not trimmed yet."""
-        source, info = message.payload["source"], self._engine.cluster.metadata.topic(self._feed)
+        source = message.payload["source"]
+        info = self._engine.cluster.metadata.topic(self._feed)
         if self._first["log"] == info.identity or source["connector"] != "sqlite":
             return False
         await self._read_to(message.partition, 0)

@@ -31,7 +31,9 @@ class OldRowsFirst:
     """Sorts the rows of one router."""
 
     def __init__(self, engine: StreamingEngine, feed: str, table: str) -> None:
-        self._engine, self._feed, self._table = engine, feed, table
+        self._engine = engine
+        self._feed = feed
+        self._table = table
         self._sorted: list[Any] = []
         self._new: list[Any] = []
         self._is_complete: bool | None = None
@@ -59,7 +61,10 @@ class OldRowsFirst:
         self._new = []
 
     async def take(self, read: Mapping[int, int]) -> list[Any] | None:
-        """Return all rows in their order; None while some have to wait. read: the next offsets."""
+        """Return all rows in their order; None while some have to wait.
+
+        read: the next offsets.
+        """
         if self._new and not self._is_complete:
             is_unmarked = self._is_complete is None and self._records > UNMARKED_MAX
             if is_unmarked or await self._is_noted(read):
@@ -70,7 +75,9 @@ class OldRowsFirst:
                 text = "A snapshot of feed %s is so long that new rows of %s may overtake old ones."
                 log.warning(text, self._feed, self._table)
         self.release()
-        rows, self._sorted, self._records = self._sorted, [], 0
+        rows = self._sorted
+        self._sorted = []
+        self._records = 0
         return rows
 
     async def _is_noted(self, read: Mapping[int, int]) -> bool:

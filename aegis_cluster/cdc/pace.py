@@ -12,7 +12,8 @@ from typing import Final
 from aegis_cluster.host import system
 
 GATHER_S_MAX: Final = 0.4
-CALM, BUSY = 50, 1_000
+CALM = 50
+BUSY = 1_000
 """Rates in changes per second. Below CALM no change waits; above BUSY changes wait
 `GATHER_S_MAX`."""
 MEMORY_S: Final = 0.5
@@ -32,8 +33,12 @@ class Pace:
         return GATHER_S_MAX * min(1.0, max(0.0, self._rate - CALM) / (BUSY - CALM))
 
     def read(self, count: int) -> None:
-        """Update the rate. count: the number of changes since the last call."""
+        """Update the rate.
+
+        count: the number of changes since the last call.
+        """
         now = system.monotonic()
-        passed_s, self._read_at = max(1e-6, now - self._read_at), now
+        passed_s = max(1e-6, now - self._read_at)
+        self._read_at = now
         weight = min(1.0, passed_s / MEMORY_S)
         self._rate += weight * (count / passed_s - self._rate)

@@ -8,9 +8,10 @@ from typing import NamedTuple
 class SnapshotProgress(NamedTuple):
     """The progress of a snapshot.
 
-    table: the table that is being read, with its schema if it has one. rows: the number of its rows
-    read so far. estimate: the approximate number of its rows; None: unknown. waiting: the number of
-    tables that follow.
+    table: the table that is being read, with its schema if it has one.
+    rows: the number of its rows read so far.
+    estimate: the approximate number of its rows; None: unknown.
+    waiting: the number of tables that follow.
     """
 
     table: str

@@ -72,6 +72,7 @@ class FeedPublisher(FeedFollower):
     and `_send`.
 
     published: the number of messages or changes published since the block was entered.
+    name: the name of the consumer group.
     """
 
     # Another publisher has taken over, or a transaction took too long. Records are read again
@@ -80,7 +81,6 @@ class FeedPublisher(FeedFollower):
     _changes_keys = False
 
     def __init__(self, engine: StreamingEngine, feed: str, name: str) -> None:
-        """name: the name of the consumer group."""
         super().__init__(engine, feed)
         self.published = 0
         self._timeouts = 0
@@ -143,7 +143,10 @@ class FeedPublisher(FeedFollower):
             await self._release()
 
     async def _publish(self, subscriber: Subscriber, producer: Producer, merged: int) -> None:
-        """merged: the number of partitions to read in the source's order, or 0."""
+        """Publish the changes of the feed, until an error ends that.
+
+        merged: the number of partitions to read in the source's order, or 0.
+        """
         poll: Poll = partial(subscriber.poll, POLL_RECORDS, timeout=LOOK_S)
         if merged > 1:
             poll = await self._in_source_order(subscriber, merged)
@@ -180,7 +183,8 @@ class FeedPublisher(FeedFollower):
         return all(at >= ends.get(TopicPartition(self._feed, n), 0) for n, at in merged.items())
 
     async def _has_members(self) -> bool:
-        cluster, deadline = self._engine.cluster, self._engine.deadline(None)
+        cluster = self._engine.cluster
+        deadline = self._engine.deadline(None)
         with suppress(GroupNotFound):
             return bool((await describe_group(cluster, self._name, deadline)).members)
         return False

@@ -48,7 +48,8 @@ def fitted(
 def _smaller(
     change: EncodedChange, feed: str, bytes_max: int
 ) -> Sequence[EncodedChange | BadChange]:
-    envelope, key = json.loads(change.value), change.record_key
+    envelope = json.loads(change.value)
+    key = change.record_key
     parts = [change]
     if key is not None and envelope["before"] is not None:
         names = json.loads(key)

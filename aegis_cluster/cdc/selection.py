@@ -25,17 +25,20 @@ class CDCConfig:
     """Selects the changes that a subscription returns, and their columns.
 
     operations: the operations to return, as `Operation`s or texts such as `"insert"`; None: all
-    four. include_old_values: False: old rows are None, except that a delete has its key. columns:
-    the columns to return; None: all. masks: for each masked column, a text or a function that
-    replaces its values. where: a function that returns whether to return a change. It sees rows
-    before `columns` and `masks` apply. snapshot: whether to return the rows of snapshots, which are
-    `Insert`s with `is_snapshot`.
-
+        four.
+    include_old_values: False: old rows are None, except that a delete has its key.
+    columns: the columns to return; None: all.
+    masks: for each masked column, a text or a function that replaces its values.
+    where: a function that returns whether to return a change. It sees rows before `columns` and
+        `masks` apply.
+    snapshot: whether to return the rows of snapshots, which are `Insert`s with `is_snapshot`.
     name: the subscription's name. A named subscription continues where it stopped, and shares the
-    feed's partitions with others of the same name. None: it begins at `start` each time. group_id:
-    another name for `name`. ack_mode: with AUTO a change is acknowledged when the next one is
-    requested, with MANUAL when `ack()` is called; None: AUTO, unless the settings have
-    `auto_commit = false`. Raises `ConfigError`.
+        feed's partitions with others of the same name. None: it begins at `start` each time.
+    group_id: another name for `name`.
+    ack_mode: with AUTO a change is acknowledged when the next one is requested, with MANUAL when
+        `ack()` is called; None: AUTO, unless the settings have `auto_commit = false`.
+
+    Raises `ConfigError`.
     """
 
     operations: Iterable[Operation | str] | None = None
@@ -129,8 +132,10 @@ class CDCConfig:
         return self.masked(row, source)
 
     def masked(self, row: Row, source: ChangeSource | None = None) -> Row:
-        """Return the row with the masks applied. source: the row's table; SQLite ignores the case
-        of names."""
+        """Return the row with the masks applied.
+
+        source: the row's table; SQLite ignores the case of names.
+        """
         if not self.masks:
             return row
         masks = {spelled(source, name): mask for name, mask in self.masks.items()}

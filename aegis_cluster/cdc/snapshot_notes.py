@@ -46,7 +46,8 @@ def notes_in(messages: Mapping[str, Any], feed: TopicInfo) -> dict[str, Note]:
     for message in messages.values():
         with suppress(msgspec.ValidationError):  # any client may write there
             note = msgspec.convert(message.payload, Note)
-            notes |= {note.table: note} if note.feed == str(feed.identity) else {}
+            if note.feed == str(feed.identity):
+                notes |= {note.table: note}
     return notes
 
 
@@ -57,8 +58,11 @@ class NotedSnapshots:
     def __init__(
         self, engine: StreamingEngine, source: Source, feed: TopicInfo, checkpoints: Checkpoints
     ) -> None:
-        self._engine, self._source, self._feed = engine, source, feed
-        self._checkpoints, self._settings = checkpoints, checkpoints.tracker.settings
+        self._engine = engine
+        self._source = source
+        self._feed = feed
+        self._checkpoints = checkpoints
+        self._settings = checkpoints.tracker.settings
         self._wishes: asyncio.Queue[Wish] = asyncio.Queue()
         self._open: dict[str, Note] = {}
         """The notes without an end, by table."""
@@ -84,14 +88,16 @@ class NotedSnapshots:
                     await self._grant(wish)
 
     async def _grant(self, wish: Wish) -> None:
-        table, stored = wish.table, await newest(self._engine, NOTES, self._feed.name)
+        table = wish.table
+        stored = await newest(self._engine, NOTES, self._feed.name)
         note = notes_in(stored, self._feed).get(self._full_name(table))
         if note is not None and note.begins_at(wish.partition) >= wish.offset:
             if note.end is None:  # an earlier connector may have begun it
                 self._open.setdefault(note.table, note)
                 self._has_open.set()
             return
-        begin, error = await feed_ends(self._engine, self._feed.name), self._why_no_rows(table)
+        begin = await feed_ends(self._engine, self._feed.name)
+        error = self._why_no_rows(table)
         try:
             # The feed will have all rows of a table that is yet to be created.
             if not error and (
@@ -103,7 +109,8 @@ class NotedSnapshots:
         await self._begin(table, begin, error=error)
 
     async def _begin(self, table: str, begin: list[int], *, error: str) -> None:
-        name, feed = self._full_name(table), str(self._feed.identity)
+        name = self._full_name(table)
+        feed = str(self._feed.identity)
         note = Note(uuid.uuid4().hex, feed, name, begin, error=error)
         async with self._writing:
             await self._store(note)
@@ -143,7 +150,8 @@ class NotedSnapshots:
         return found[0] if catalog and found and catalog.parts(found[0]) != found[:1] else None
 
     def _parts(self, table: str) -> list[str]:
-        catalog, parent = self._checkpoints.catalog, self._parent(table)
+        catalog = self._checkpoints.catalog
+        parent = self._parent(table)
         if catalog is None or parent is None:
             return [table]
         return [part.full_name for part in catalog.parts(parent) if not part.obstacle]

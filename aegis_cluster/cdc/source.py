@@ -73,8 +73,9 @@ class PartitionPoint(NamedTuple):
 class Room(NamedTuple):
     """A point between two batches, at which a source has returned all changes up to a `log_end`.
 
-    position: the first of the positions that it has set aside for rows that are sent again. given:
-    describes the transactions that it has returned, for its probe (`verify.probe.Probe.sees`).
+    position: the first of the positions that it has set aside for rows that are sent again.
+    given: describes the transactions that it has returned, for its probe
+        (`verify.probe.Probe.sees`).
     passes: for tables whose rows change without the log, when it last began to read them.
     """
 
@@ -106,11 +107,14 @@ def not_captured(database: str, table: str, hint: str) -> SourceError:
 class SourceBatch:
     """Changes in order of their positions.
 
-    mark: stored by every partition that gets changes of this batch. only: the partitions that still
-    lack these changes; None: any may lack them. token: the argument for `confirm`. more: whether
-    the source had further changes at the time of reading. position: every partition stores this
-    position and the mark, even without changes. checkpoint: see `verify.checkpoints`. tail: like
-    `mark`, but a later one replaces it, and it is stored only if all changes of the batch are.
+    mark: stored by every partition that gets changes of this batch.
+    only: the partitions that still lack these changes; None: any may lack them.
+    token: the argument for `confirm`.
+    more: whether the source had further changes at the time of reading.
+    position: every partition stores this position and the mark, even without changes.
+    checkpoint: see `verify.checkpoints`.
+    tail: like `mark`, but a later one replaces it, and it is stored only if all changes of the
+        batch are.
     consistency: its last consistent point, which the connector adds.
     """
 
@@ -144,9 +148,11 @@ class Source(Protocol):
     async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
         """Connect, prepare the database, and continue after the last change in the feed.
 
-        feed: a name for the feed that is unique among clusters. points: the last position and mark
-        of each partition. rows_max: the most rows of one batch. Raises `SourceError`,
-        `SourceUnavailable`.
+        feed: a name for the feed that is unique among clusters.
+        points: the last position and mark of each partition.
+        rows_max: the most rows of one batch.
+
+        Raises `SourceError`, `SourceUnavailable`.
         """
 
     async def read(self) -> SourceBatch:

@@ -53,7 +53,9 @@ class SourceOrder:
         subscriber: Subscriber,
         on_fetch: Callable[[Sequence[ReceivedMessage]], None] = lambda _: None,
     ) -> None:
-        self._engine, self._subscriber, self._on_fetch = engine, subscriber, on_fetch
+        self._engine = engine
+        self._subscriber = subscriber
+        self._on_fetch = on_fetch
         self._info = engine.cluster.metadata.topic(feed)
         self._queues = [deque[tuple[Position, "ReceivedMessage"]]() for _ in self._info.partitions]
         self._open: dict[Position, dict[int, Position]] = {}
@@ -113,7 +115,8 @@ class SourceOrder:
 
     def _take(self, count: int, limit: int) -> list[ReceivedMessage]:
         """Take up to `count` records, and pause the partitions that still have `limit`."""
-        read, queues = self._subscriber.positions, self._queues
+        read = self._subscriber.positions
+        queues = self._queues
         behind = [queues[number] for number in self._behind()]
         taken: list[ReceivedMessage] = []
         while len(taken) < count and all(behind) and any(queues):
@@ -144,8 +147,10 @@ class SourceOrder:
 
     async def _close_batches(self) -> None:
         points = await FeedLog(self._engine.cluster, self._info).read(self._engine.deadline(None))
-        reached, now = [point.position for point in points], self._engine.cluster.now()
-        before, self._since = self._since, {}
+        reached = [point.position for point in points]
+        now = self._engine.cluster.now()
+        before = self._since
+        self._since = {}
         for start, ends in list(self._open.items()):
             if not (lacking := [n for n, at in enumerate(reached) if at < ends.get(n, at)]):
                 del self._open[start]

@@ -108,12 +108,14 @@ class SourceThread(Generic[D]):
 
     async def close(self) -> None:
         """See `Source.close`."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is None:
             return
 
         def end() -> None:
-            database, self._database = self._database, None
+            database = self._database
+            self._database = None
             if database is not None:
                 with contextlib.suppress(Exception):  # the server may be gone
                     database.close()

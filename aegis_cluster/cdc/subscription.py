@@ -64,6 +64,11 @@ class ChangeSubscription:
 
     It is an async context manager and an async iterator. It starts when it is entered, or with the
     first change that is requested.
+
+    tables: names or patterns, with or without the schema.
+    failure: returns the error that stopped the connector, or None.
+    tables_now: returns the database's tables with their columns, to check names.
+    on_raised: called before that error is raised.
     """
 
     def __init__(
@@ -78,13 +83,12 @@ class ChangeSubscription:
         tables_now: Callable[[], Awaitable[Mapping[ChangeSource, Sequence[str]]]] | None = None,
         on_raised: Callable[[], None] = lambda: None,
     ) -> None:
-        """tables: names or patterns, with or without the schema. failure: returns the error that
-        stopped the connector, or None. tables_now: returns the database's tables with their
-        columns, to check names. on_raised: called before that error is raised."""
-        self._engine, self._feed = engine, feed
+        self._engine = engine
+        self._feed = feed
         self._tables = tables
         self._config = config
-        self._failure, self._on_raised = failure, on_raised
+        self._failure = failure
+        self._on_raised = on_raised
         self._tables_now = tables_now
         if tuple(tables) == ("*",) and not config.masks and not config.columns:
             self._tables_now = None
@@ -164,7 +168,8 @@ class ChangeSubscription:
     async def _next_transaction(self) -> ChangeTransaction | None:
         """Return the next transaction, or None if the subscription is closed."""
         await self._check_transactions()
-        changes, messages = self._changes, self._messages
+        changes = self._changes
+        messages = self._messages
         while await self._fetch():
             change = change_from(self._fetched[0])
             if change is None:
@@ -214,10 +219,12 @@ class ChangeSubscription:
 
 class _Transactions:
     """Iterates over transactions. A step may be cancelled, by a timeout for instance, and the next
-    step continues the same transaction. An async generator would end instead."""
+    step continues the same transaction. An async generator would end instead.
+
+    step: returns the next transaction, or None at the end.
+    """
 
     def __init__(self, step: Callable[[], Awaitable[ChangeTransaction | None]]) -> None:
-        """step: returns the next transaction, or None at the end."""
         self._step = step
 
     def __aiter__(self) -> Self:

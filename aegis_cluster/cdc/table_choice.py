@@ -18,8 +18,11 @@ _EXCLUDED: Final = "\0"
 
 
 class TableChoice(NamedTuple):
-    """The choice of tables. tables: names and patterns of the tables to capture; None: all.
-    exclude: names and patterns of those among them that are left out."""
+    """The choice of tables.
+
+    tables: names and patterns of the tables to capture; None: all.
+    exclude: names and patterns of those among them that are left out.
+    """
 
     tables: Sequence[str] | None = None
     exclude: Sequence[str] = ()
@@ -38,8 +41,10 @@ class TableChoice(NamedTuple):
         return [name for name in self.tables or () if not _is_pattern(name)]
 
     def has(self, source: ChangeSource, usual_schema: str = "") -> bool:
-        """Whether a table is to be captured. usual_schema: that of names without a schema. Patterns
-        without one match in all schemas."""
+        """Whether a table is to be captured.
+
+        usual_schema: that of names without a schema. Patterns without one match in all schemas.
+        """
         if source.table == _FENCES and _FENCES not in self.named:
             return False
         if self.exclude and is_table(source, self.exclude):

@@ -31,7 +31,7 @@ class TableSettings:
     """Finds the settings of a table.
 
     tables: settings by name or pattern, with or without the schema; the first match counts. The
-    source's thread calls `look`; other threads only read.
+        source's thread calls `look`; other threads only read.
     """
 
     def __init__(self, tables: Mapping[str, CDCConfig]) -> None:
@@ -87,7 +87,8 @@ class TableSettings:
             for before in tables.before.get(former, ()):
                 self._check_columns(source, columns, before)
         now = {source: frozenset(_all(source, columns)) for source, columns in tables.now.items()}
-        masked, left_out = set[str](), set[str]()
+        masked = set[str]()
+        left_out = set[str]()
         # A tool may drop a table before its copy gets the name.
         hidden = {source: names for source, names in self._hidden.items() if source not in now}
         for source in tables.before.keys() - now.keys():
@@ -103,7 +104,9 @@ class TableSettings:
                     hidden[source] = covered | unlisted
         self._hidden = hidden
         self.copies.look(now, hidden, (source for source in now if self.of(source) is None))
-        self._masked, self._left_out, self._there = frozenset(masked), frozenset(left_out), now
+        self._masked = frozenset(masked)
+        self._left_out = frozenset(left_out)
+        self._there = now
 
     def _check_names(self, tables: Tables) -> None:
         """Check that every name matches a current table or column, or one of the feed's rows."""
@@ -132,7 +135,8 @@ class TableSettings:
 
     def _check_table(self, source: ChangeSource, former: ChangeSource) -> None:
         """Check that a renamed table which had settings has settings for its new name."""
-        before, now = self._name_for(former), self._name_for(source)
+        before = self._name_for(former)
+        now = self._name_for(source)
         if before is None or is_table(source, [before]):
             return
         if now is None or is_table(former, [now]):
@@ -178,12 +182,15 @@ class TableSettings:
         """Return columns of an old row whose values may be hidden today under another name.
 
         This concerns dropped tables, since they may have been renamed. It also concerns rows that
-        lack a masked column and have columns that the table no longer has. key: the key's columns,
-        which are left out only if they are masked.
+        lack a masked column and have columns that the table no longer has.
+
+        key: the key's columns, which are left out only if they are masked.
         """
         if self._there is None:
             return set()
-        columns, there, settings = _all(source, row), self._there.get(source), self.of(source)
+        columns = _all(source, row)
+        there = self._there.get(source)
+        settings = self.of(source)
         if there is None:
             if settings is not None:
                 return set()

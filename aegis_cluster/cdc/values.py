@@ -56,8 +56,12 @@ def encode_value(value: Any) -> tuple[Any, str | None]:
 
 
 def decode_value(value: Any, tag: str | None, *, json_as_text: bool = False) -> Any:
-    """Return the original value. json_as_text: keep JSON documents in the database's own text.
-    Raises `CorruptRecord`."""
+    """Return the original value.
+
+    json_as_text: keep JSON documents in the database's own text.
+
+    Raises `CorruptRecord`.
+    """
     if tag is None or value is None:
         return value
     if isinstance(value, list):
@@ -84,7 +88,12 @@ def encode_row(row: Mapping[str, Any], types: dict[str, str]) -> dict[str, Any]:
 def decode_row(
     row: Mapping[str, Any], types: Mapping[str, str], *, json_as_text: bool = False
 ) -> dict[str, Any]:
-    """Return the original row. json_as_text: as in `decode_value`. Raises `CorruptRecord`."""
+    """Return the original row.
+
+    json_as_text: as in `decode_value`.
+
+    Raises `CorruptRecord`.
+    """
     decoded = dict(row)
     for name, tag in types.items():
         if name in decoded:
@@ -146,7 +155,8 @@ def exact_document(text: str) -> Any:
 
 
 def _exact(digits: str) -> float | Decimal:
-    number, exact = float(digits), Decimal(digits)
+    number = float(digits)
+    exact = Decimal(digits)
     return number if Decimal(repr(number)) == exact else exact
 
 

@@ -310,8 +310,9 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     async def nack(self, delay: Seconds | None = None) -> None:
         """Have the message delivered again, before any later one of its partition.
 
-        delay: wait at least this long. Other partitions continue meanwhile. The call has no effect
-            once the subscriber is closed.
+        delay: wait at least this long. Other partitions continue meanwhile.
+
+        The call has no effect once the subscriber is closed.
 
         Raises `Misuse` for a message that was not read by a subscriber.
         """

@@ -24,7 +24,11 @@ def chosen(schema: str) -> str | None:
 
 
 class Address(NamedTuple):
-    """A database. place: a path, or what libpq takes. schema: None follows the search path."""
+    """A database.
+
+    place: a path, or what libpq takes.
+    schema: None follows the search path.
+    """
 
     place: str
     is_postgres: bool

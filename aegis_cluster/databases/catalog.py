@@ -42,8 +42,12 @@ class Step(IntEnum):
 
 
 class Part(NamedTuple):
-    """digest: of its definition, whatever the schema. is_implicit: it follows from who has created
-    the object. made_by: the transaction that has last changed it, if the catalog tells."""
+    """One part of a table's definition.
+
+    digest: of its definition, whatever the schema.
+    is_implicit: it follows from who has created the object.
+    made_by: the transaction that has last changed it, if the catalog tells.
+    """
 
     digest: str
     step: int
@@ -295,7 +299,10 @@ FROM part JOIN given USING (place) ORDER BY step, CASE step WHEN 3 THEN rank END
 
 
 class Catalog:
-    """Reads the catalog in an open transaction. schemas: quoted; names leave these out."""
+    """Reads the catalog in an open transaction.
+
+    schemas: quoted; names leave these out.
+    """
 
     def __init__(self, execute: Execute, *schemas: str) -> None:
         self.execute = execute
@@ -332,7 +339,12 @@ class Catalog:
                 self.execute(statement)
 
     def restore(self, wanted: Mapping[Key, Part], *, checks_rows: bool = True) -> None:
-        """Give objects exactly these parts. checks_rows: also check foreign keys. Raises `Lost`."""
+        """Give objects exactly these parts.
+
+        checks_rows: also check foreign keys.
+
+        Raises `Lost`.
+        """
         names = {name for name, _ in wanted}
         if not checks_rows:
             keys = {k: p for k, p in wanted.items() if p.step == Step.FOREIGN_KEY and p.make}

@@ -33,7 +33,8 @@ class Connector:
         self._settings = dict(postgres.IDLE_LIMIT)
         if (address := Address.of(given)) is not None and address.is_postgres:
             database = postgres.Postgres(address, "aegis sink", {})
-            self._connect, self._settings = database.connect, database.settings
+            self._connect = database.connect
+            self._settings = database.settings
         elif address is not None:
             self._connect = partial(_connect_to_file, address.place)
         self._watch = watch.Watch(self._connect)
@@ -53,7 +54,8 @@ class Connector:
             }
             version = getattr(getattr(self.connection, "info", None), "server_version", 0)
             self.is_postgres = bool(self._drivers & {"psycopg", "psycopg2"}) and version >= 100_000
-            self.is_file, self._watch.since = "sqlite3" in self._drivers, monotonic()
+            self.is_file = "sqlite3" in self._drivers
+            self._watch.since = monotonic()
             if "pymysql" in self._drivers and (handle := getattr(self.connection, "_sock", None)):
                 system.probe_connection(handle, postgres.PATIENCE["tcp_user_timeout"])
             with self._watch.over(self.connection) if self.is_postgres else nullcontext():
@@ -91,7 +93,8 @@ class Connector:
         connection = self.connection
         mode = getattr(connection, "get_autocommit", lambda: getattr(connection, "autocommit", 0))
         self._by_sql = not connection.in_transaction if self.is_file else mode() is True
-        self._watch.since, self._watch.pid = monotonic(), 0
+        self._watch.since = monotonic()
+        self._watch.pid = 0
         if self._by_sql:
             self.execute("BEGIN")
         if self.is_postgres:

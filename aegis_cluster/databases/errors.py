@@ -80,7 +80,9 @@ def classify(error: BaseException) -> Trouble:
 
 def is_unavailable(error: BaseException) -> bool:
     """Whether waiting may end an error."""
-    classes, code, text = _classes_of(error), sqlstate_of(error), str(error)
+    classes = _classes_of(error)
+    code = sqlstate_of(error)
+    text = str(error)
     if type(error).__module__ == "sqlite3":
         return "OperationalError" in classes and " is locked" in text
     if number := _mysql_number(error):
@@ -103,7 +105,10 @@ def described(error: BaseException) -> str:
 
 
 def explained(error: BaseException, database: str) -> SourceError | SourceUnavailable:
-    """Return the error to raise for a driver's. database: its name, without a password."""
+    """Return the error to raise for a driver's.
+
+    database: its name, without a password.
+    """
     match classify(error):
         case Trouble.OUTAGE:
             return SourceUnavailable(f"{database} is not available: {described(error)}.")

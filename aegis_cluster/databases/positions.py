@@ -37,7 +37,8 @@ class Recent(Generic[T]):
 
     def covering(self, writer: Hashable, lost: range) -> list[tuple[range, T]] | None:
         """Return the writes with these positions, in order; None unless all are still here."""
-        found, at = [], lost.start
+        found = []
+        at = lost.start
         for of, span, write, _ in self._writes:
             if of == writer and at in span and at in lost:
                 found.append((span, write))

@@ -96,14 +96,17 @@ def watched(base: type) -> type:
 class Postgres:
     """One connection to a target, which is opened when a transaction needs it.
 
-    settings: those of each transaction. name: the database for people, without a password.
+    settings: those of each transaction.
+    name: the database for people, without a password.
     """
 
     def __init__(self, address: Address, application: str, settings: Mapping[str, str]) -> None:
         self.settings = {**IDLE_LIMIT, **settings}
         self.connection: Any = None
-        self._dsn, self._options = address.place, {"fallback_application_name": application}
-        self._watch, self._opened = Watch(self.connect), ExitStack()
+        self._dsn = address.place
+        self._options = {"fallback_application_name": application}
+        self._watch = Watch(self.connect)
+        self._opened = ExitStack()
         parts: dict[str, str] = {}
         with suppress(Exception):  # `connect` says what is wrong
             parts = library().extensions.parse_dsn(self._dsn)
@@ -142,9 +145,12 @@ class Postgres:
 
     def begin(self, first: str = "", *, writes: bool = True) -> None:
         """Begin a transaction. A standby has old positions, so a writer does not even read it.
-        first: a statement to send along, which saves a round trip."""
+
+        first: a statement to send along, which saves a round trip.
+        """
         if self.connection is None:
-            self.connection, self._plain = self.connect(), library().extensions.cursor
+            self.connection = self.connect()
+            self._plain = library().extensions.cursor
             self._opened.callback(self.connection.close)
             self._opened.enter_context(self._watch.over(self.connection))
         if self._start(f"{_BEGIN}; {first}") and writes:

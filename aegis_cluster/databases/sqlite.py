@@ -14,10 +14,14 @@ from aegis_cluster.host import owners
 
 
 class SQLite:
-    """One connection to a target's file. options: those of `sqlite3.connect`."""
+    """One connection to a target's file.
+
+    options: those of `sqlite3.connect`.
+    """
 
     def __init__(self, path: str, **options: Any) -> None:
-        self.name, self._options = path, options
+        self.name = path
+        self._options = options
         self.connection: Any = None
         self._file: int | None = None
 
@@ -30,7 +34,8 @@ class SQLite:
         return self.connection
 
     def close(self) -> None:
-        connection, self.connection = self.connection, None
+        connection = self.connection
+        self.connection = None
         if connection is not None:
             connection.close()
 

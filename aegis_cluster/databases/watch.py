@@ -53,7 +53,9 @@ class Watch:
     def began(self, pid: int, connection: Any) -> None:
         """Note a new transaction. A full pool lets no question through, so a statement that was
         taken for dead may turn out to be running. The next one then gets more time."""
-        cut_pid, self._cut_pid, self.pid = self._cut_pid, 0, pid
+        cut_pid = self._cut_pid
+        self._cut_pid = 0
+        self.pid = pid
         if cut_pid not in (0, pid) and _is_working(connection, cut_pid, within_s=0):
             self._patience *= 2
 

@@ -68,7 +68,7 @@ class EngineStats:
 
     messages: the number of offsets from log start to high watermark, in all partitions.
     buffered_bytes: the size of the messages that this engine has sent and that are not acknowledged
-    yet.
+        yet.
     """
 
     cluster_id: str
@@ -120,9 +120,12 @@ class EngineCalls:
     ) -> None:
         """Create a topic: `await engine.create_topic("orders", partitions=4)`.
 
-        Options are those of `TopicConfig`, as keywords or as an object. exist_ok: accept an
-        existing topic, without changing it. Raises `TopicExists`, `InvalidTopic`,
-        `NotEnoughReplicas`, `ConfigError`, `RequestTimeout`, `OutcomeUnknown`.
+        Options are those of `TopicConfig`, as keywords or as an object.
+
+        exist_ok: accept an existing topic, without changing it.
+
+        Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`, `RequestTimeout`,
+        `OutcomeUnknown`.
         """
         config = given(TopicConfig, config, options)
         name = arguments.name(name)
@@ -205,7 +208,8 @@ class EngineCalls:
         from aegis_cluster.client.message import PartitionOffsets
         from aegis_cluster.client.read.offsets import list_offsets
 
-        topic, deadline = arguments.name(topic), self.deadline(timeout)
+        topic = arguments.name(topic)
+        deadline = self.deadline(timeout)
         await self.cluster.look_again(topic, deadline)
         bounds = await list_offsets(self.cluster, topic, deadline)
         return {
@@ -227,7 +231,8 @@ class EngineCalls:
         from aegis_cluster.client.read.checkpoint import Checkpoint
         from aegis_cluster.client.read.continuity import check
 
-        topic, deadline = arguments.name(topic), self.deadline(timeout)
+        topic = arguments.name(topic)
+        deadline = self.deadline(timeout)
         stored = Checkpoint.of(checkpoint)
         await self.cluster.look_again(topic, deadline)
         return await check(
@@ -263,7 +268,8 @@ class EngineCalls:
         Returns its id. An application calls it at its start; a known schema changes nothing.
 
         registry: the address of a node's HTTP server, `"https://NAME:PASSWORD@HOST:PORT"`. None:
-        use the registry's topic directly, which needs the extra `http`, and works without a server.
+            use the registry's topic directly, which needs the extra `http`, and works without a
+            server.
 
         Raises `IncompatibleSchema`, `Forbidden`, `Unauthorized`, `ConfigError`, `Misuse`,
         `Unavailable`, `RequestTimeout`, `OutcomeUnknown`.
@@ -295,11 +301,11 @@ class EngineCalls:
         Returns when a majority of the replicas have it on disk.
 
         message: the payload (`bytes`, `str`, a JSON-like value, a dataclass, msgspec struct or
-        Pydantic model, or None, which deletes the key in a compacted topic), or a `Message`.
+            Pydantic model, or None, which deletes the key in a compacted topic), or a `Message`.
         key: messages of one key always go to the same partition.
         headers, timestamp: as in `Message`.
         delay, at: the message waits in the cluster for this time, as `"10m"` or in seconds, or
-        until this `datetime`, and is then added to the topic. The receipt can cancel it.
+            until this `datetime`, and is then added to the topic. The receipt can cancel it.
 
         Raises `TopicNotFound`, `MessageTooLarge`, `UnsupportedPayload`, `OutcomeUnknown`, ….
         """
@@ -354,7 +360,9 @@ class EngineCalls:
         *,
         timeout: Timeout = None,
     ) -> list[BatchReceipt]:
-        """Publish many messages, or plain payloads. keys: one key for each of them.
+        """Publish many messages, or plain payloads.
+
+        keys: one key for each of them.
 
         Raises `PartlyPublished` if only some are stored. It lists the messages that were rejected,
         and those that may or may not be stored.
@@ -423,7 +431,7 @@ class EngineCalls:
 
         message, key, headers, delay, at: as in `publish`.
         unique: while a task with this name waits, return that one instead. Tasks with the same name
-        never run at the same time.
+            never run at the same time.
         id: the task's ID is `TOPIC:` and this. If that is known already, nothing is stored.
         priority: `"high"`, `"normal"` or `"low"`.
         expires: a duration from now or a `datetime`, after which no attempt begins.
@@ -433,7 +441,8 @@ class EngineCalls:
         """
         from aegis_cluster.client.tasks.enqueueing import Naming, enqueue
 
-        topic, deadline = arguments.name(topic), self.deadline(timeout)
+        topic = arguments.name(topic)
+        deadline = self.deadline(timeout)
         naming = Naming.of(id, unique, delay, at)
         producer = self._task_producer()
         sending = enqueue(
@@ -461,11 +470,9 @@ class EngineCalls:
         """
         from aegis_cluster.client.tasks.enqueueing import enqueue, paired
 
-        topic, deadline, tasks = (
-            arguments.name(topic),
-            self.deadline(timeout),
-            paired(messages, keys),
-        )
+        topic = arguments.name(topic)
+        deadline = self.deadline(timeout)
+        tasks = paired(messages, keys)
         sending = enqueue(
             self.session, self._task_producer(), topic, tasks, None, None, options, deadline
         )
@@ -498,7 +505,8 @@ class EngineCalls:
         """
         from aegis_cluster.client.tasks.listing import list_tasks
 
-        topic, limit = arguments.name(topic), arguments.whole(limit, "limit", least=1)
+        topic = arguments.name(topic)
+        limit = arguments.whole(limit, "limit", least=1)
         return await list_tasks(self.session, topic, state, limit, before, self.deadline(timeout))
 
     def _task_producer(self) -> Producer:
@@ -536,7 +544,8 @@ class EngineCalls:
         `RequestTimeout`."""
         from aegis_cluster.client.publish import delayed
 
-        topic, limit = arguments.name(topic), arguments.whole(limit, "limit", least=1)
+        topic = arguments.name(topic)
+        limit = arguments.whole(limit, "limit", least=1)
         return await delayed.list_waiting(self.cluster, topic, limit, self.deadline(timeout))
 
     # ---- transactions
@@ -596,7 +605,7 @@ class EngineCalls:
         if it does not exist.
 
         type: as in `subscribe`. A message that does not fit it, or is damaged, is not delivered: it
-        becomes a dead letter, or is parked, with the reason.
+            becomes a dead letter, or is parked, with the reason.
 
         Options are those of `PersistentConfig`, as keywords or as an object. Entering raises
         `TopicNotFound`, and `ConfigError` if the subscription exists with another value of a given
@@ -635,15 +644,17 @@ class EngineCalls:
         context manager and an async iterator. Without `start` it reads only new messages.
 
         topics: names, and patterns with `*`, `?` or `[…]`, which include new topics from their
-        first message on. group: share the messages with all members of this group, and continue at
-        its committed positions. A message counts as handled when the application asks for the next
-        one, so a message is delivered again if the application crashes while it handles it.
-        `ack_mode` changes this, and so does the setting `auto_commit = false`.
+            first message on.
+        group: share the messages with all members of this group, and continue at its committed
+            positions. A message counts as handled when the application asks for the next one, so a
+            message is delivered again if the application crashes while it handles it. `ack_mode`
+            changes this, and so does the setting `auto_commit = false`.
         type: deliver each payload as a checked value of this type, such as a dataclass, a msgspec
-        struct or a Pydantic model. One that does not fit raises `CorruptRecord`.
-        filter: deliver only the messages that match. Other options are those of
-        `SubscribeConfig`, as keywords or as an object. With an object, a message counts as handled
-        only after `ack()`, unless `ack_mode` says otherwise.
+            struct or a Pydantic model. One that does not fit raises `CorruptRecord`.
+        filter: deliver only the messages that match.
+
+        Other options are those of `SubscribeConfig`, as keywords or as an object. With an object, a
+        message counts as handled only after `ack()`, unless `ack_mode` says otherwise.
 
         Starting raises `TopicNotFound` for a name that does not exist.
         """
@@ -674,14 +685,17 @@ class EngineCalls:
         self, topic: str, count: int, *, type: TypeOf[ModelT] = NO_TYPE, timeout: Timeout = None
     ) -> History[ModelT]:
         """The last `count` messages of a topic, oldest first. These are the newest by timestamp
-        among the last `count` messages of each partition. type: as in `subscribe`.
+        among the last `count` messages of each partition.
+
+        type: as in `subscribe`.
 
         `await` it for a list, or use `async for`. Raises `TopicNotFound`, `RequestTimeout`,
         `CorruptRecord`.
         """
         from aegis_cluster.client.read.history import History, last_messages
 
-        topic, count = arguments.name(topic), arguments.whole(count, "count", least=1)
+        topic = arguments.name(topic)
+        count = arguments.whole(count, "count", least=1)
         typed = typed_reader(self.session, type)
         return History(
             lambda: last_messages(self.cluster, topic, count, self.deadline(timeout), typed)
@@ -696,6 +710,7 @@ class EngineCalls:
         timeout: Timeout = None,
     ) -> History[ModelT]:
         """All stored messages with this timestamp or a later one, partition by partition.
+
         type: as in `subscribe`.
 
         `await` it for a list, or use `async for`. Raises `TopicNotFound`, `RequestTimeout`,
@@ -704,7 +719,8 @@ class EngineCalls:
         from aegis_cluster.client.message import to_ms
         from aegis_cluster.client.read.history import History, messages_after
 
-        topic, time_ms = arguments.name(topic), max(0, to_ms(timestamp))
+        topic = arguments.name(topic)
+        time_ms = max(0, to_ms(timestamp))
         typed = typed_reader(self.session, type)
         return History(
             lambda: messages_after(self.cluster, topic, time_ms, self.deadline(timeout), typed)
@@ -730,11 +746,13 @@ class EngineCalls:
     ) -> Messages[FoundMessage]:
         """The stored messages that meet all conditions: `await engine.find("orders", key="o-1")`.
 
-        headers: names with their values; None is any value. text: a part of the key, the payload or
-        a header, in any case. fields: paths in a JSON payload with their values, such as
-        `{"customer.id": 7}`. start, until: a time, or how long ago (`"1h"`). last: only so many of
-        the newest. on_progress: gets the number of offsets that were read, and of all. timeout: the
-        longest wait for a node, not for the whole search.
+        headers: names with their values; None is any value.
+        text: a part of the key, the payload or a header, in any case.
+        fields: paths in a JSON payload with their values, such as `{"customer.id": 7}`.
+        start, until: a time, or how long ago (`"1h"`).
+        last: only so many of the newest.
+        on_progress: gets the number of offsets that were read, and of all.
+        timeout: the longest wait for a node, not for the whole search.
 
         `await` it for a list, or use `async for`. Raises `TopicNotFound`, `RequestTimeout`.
         """
@@ -747,7 +765,8 @@ class EngineCalls:
             topic, conditions, start=start, until=until, partition=partition, offset=offset,
             last=last,
         )  # fmt: skip
-        deadline, tell = partial(self.deadline, timeout), checked_progress(on_progress)
+        deadline = partial(self.deadline, timeout)
+        tell = checked_progress(on_progress)
         payloads = partial(Payloads, self.session, deadline)
         return Messages(lambda: Searcher(self.cluster, search, payloads(), deadline, tell).run())
 
@@ -762,8 +781,9 @@ class EngineCalls:
     ) -> Any:
         """The result of a query in DuckDB's SQL, in which topics are tables, as a `pyarrow.Table`.
 
-        parameters: the values of its `?` or `$name`. types: declares columns, such as
-        `{"orders.price": "DECIMAL(10,2)"}`. on_progress, timeout: as in `find`.
+        parameters: the values of its `?` or `$name`.
+        types: declares columns, such as `{"orders.price": "DECIMAL(10,2)"}`.
+        on_progress, timeout: as in `find`.
 
         Remarks, such as on messages that could not be decoded, are logged as warnings, and are a
         JSON list in `table.schema.metadata[b"remarks"]`. It needs the extra `sql`. Raises

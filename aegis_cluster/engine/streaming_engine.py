@@ -360,8 +360,10 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         Subscriptions are closed, too.
 
         timeout: seconds after which producers give up messages that are still in flight; default:
-            the engine's `request_timeout`. A warning in the log has the number of messages that are
-            not stored and whose sender has not got an error.
+            the engine's `request_timeout`.
+
+        A warning in the log has the number of messages that are not stored and whose sender has not
+        got an error.
 
         After the end of its event loop, the call still releases the directory and the connections.
         Raises `Misuse` on another event loop while the engine's own is open. In a forked process it

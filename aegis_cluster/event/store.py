@@ -170,10 +170,11 @@ class EventStore(EventLog):
         """Append events to several streams, all of them or none.
 
         expected_versions: by stream. A stream that is not in it may have any version. A stream that
-            is in it and not in `events` is only a condition. Streams of one partition
-            (`partition_of`) need one commit. Streams of several partitions, and `publish`, need a
-            transaction: reads of these streams and appends to them wait until it ends, which takes
-            milliseconds.
+            is in it and not in `events` is only a condition.
+
+        Streams of one partition (`partition_of`) need one commit. Streams of several partitions,
+        and `publish`, need a transaction: reads of these streams and appends to them wait until it
+        ends, which takes milliseconds.
 
         Raises the errors of `append`.
         """
@@ -247,8 +248,10 @@ class EventStore(EventLog):
         """Hide the events of a stream. The next append starts the stream again, and continues its
         versions.
 
-        for_ever: delete the stream permanently, so that it accepts no more events. Positions and
-            other streams do not change; subscriptions that read the log still get the events.
+        for_ever: delete the stream permanently, so that it accepts no more events.
+
+        Positions and other streams do not change; subscriptions that read the log still get the
+        events.
 
         Raises `WrongExpectedVersion`, `RequestTimeout`, `OutcomeUnknown`.
         """

@@ -43,7 +43,10 @@ async def api_versions(
     caller: Caller,
     request: ApiVersionsRequest,
 ) -> ApiVersionsResponse:
-    """Answer ApiVersions. kinds: the requests that are answered, besides this one and Produce."""
+    """Answer ApiVersions.
+
+    kinds: the requests that are answered, besides this one and Produce.
+    """
     software = f"{request.client_software_name} {request.client_software_version}"
     caller.connection.is_librdkafka = any(name in software for name in LIBRDKAFKA)
     apis = [ApiVersionsRequest.api, ProduceRequest.api, *(kind.api for kind in kinds)]

@@ -32,7 +32,11 @@ YOUNG_MS: Final = 5_000
 
 
 class Age(NamedTuple):
-    """offset: that of the record. is_bound: it may be much older."""
+    """How old a record is.
+
+    offset: that of the record.
+    is_bound: it may be much older.
+    """
 
     seconds: float
     offset: int
@@ -57,21 +61,27 @@ class Ages:
 
     def begin(self, survey: Survey) -> None:
         """Begin a collection."""
-        now_ms, rows = self._now_ms(), [row for rows in survey.topics.values() for row in rows]
+        now_ms = self._now_ms()
+        rows = [row for rows in survey.topics.values() for row in rows]
         for row in rows:
             if bounds := row.bounds:
                 self._ends[row.log].note(bounds.end, now_ms)
         for log in self._ends.keys() - {row.log for row in rows}:
             del self._ends[log]
-        self._earlier, self._found, self._lookups = self._found, {}, 0
+        self._earlier = self._found
+        self._found = {}
+        self._lookups = 0
 
     async def of(self, survey: Survey, at: TopicPartition, position: int, deadline: float) -> Age:
         """The age at a position in a partition that has a leader."""
         row = survey.topics[at.topic][at.partition]
         assert row.bounds is not None
         position = min(max(position, row.bounds.start), row.bounds.end - 1)
-        key, ends, now_ms = (row.log, position), self._ends[row.log], self._now_ms()
-        found, estimate = self._found.get(key) or self._earlier.get(key), ends.appended(position)
+        key = (row.log, position)
+        ends = self._ends[row.log]
+        now_ms = self._now_ms()
+        found = self._found.get(key) or self._earlier.get(key)
+        estimate = ends.appended(position)
         is_young = estimate is not None and now_ms - estimate < YOUNG_MS
         may_ask = self._lookups < LOOKUPS_MAX and self._session.cluster.now() < deadline
         if found is None and may_ask and not is_young:
@@ -87,7 +97,8 @@ class Ages:
     async def _look_up(
         self, at: TopicPartition, offsets: range, deadline: float
     ) -> tuple[int, int] | None:
-        cluster, offset = self._session.cluster, offsets.start
+        cluster = self._session.cluster
+        offset = offsets.start
         info = cluster.metadata.topic(at.topic)
         for hop in range(HOPS_MAX, -1, -1):
             if (leader := cluster.metadata.address_of(info, at.partition)) is None:

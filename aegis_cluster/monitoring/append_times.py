@@ -45,6 +45,8 @@ class AppendTimes:
         after = bisect_right(self._ends, offset)
         if after in (0, len(self._ends)):
             return None
-        first, last = self._ends[after - 1], self._ends[after]
-        began, ended = self._times[after - 1], self._times[after]
+        first = self._ends[after - 1]
+        last = self._ends[after]
+        began = self._times[after - 1]
+        ended = self._times[after]
         return began + (ended - began) * (offset + 1 - first) // (last - first)

@@ -132,7 +132,8 @@ def _down_before(
     consumer: ConsumerSummary, others: Sequence[ConsumerSummary]
 ) -> Iterator[tuple[str, ConsumerSummary]]:
     """The writers upstream that are not working, the nearest first."""
-    topics, seen = [t for t in consumer.reads if t != HIDDEN_TOPIC], {consumer.label}
+    topics = [t for t in consumer.reads if t != HIDDEN_TOPIC]
+    seen = {consumer.label}
     for topic in topics:
         for writer in others:
             if topic in writer.writes and writer.label not in seen:

@@ -49,7 +49,10 @@ INCOMPLETE: Final = "Some consumers may be missing, because a coordinator does n
 
 
 class Found(NamedTuple):
-    """All consumers. unknown: why there may be others."""
+    """All consumers.
+
+    unknown: why there may be others.
+    """
 
     facts: list[Facts]
     unknown: str | None = None
@@ -118,7 +121,9 @@ class Census:
     async def _reports(self, survey: Survey) -> tuple[Rows, list[Subject]]:
         """Return the reports, and the known consumers whose coordinator has not listed them."""
         cluster = self._session.cluster
-        deadline, rows, silent = cluster.deadline_in(STEP_S), {}, set[int]()
+        deadline = cluster.deadline_in(STEP_S)
+        rows = {}
+        silent = set[int]()
 
         homes = survey.topics.get(GROUPS_TOPIC, ())
 
@@ -237,14 +242,16 @@ class Census:
             return None
 
     async def _connectors(self, survey: Survey, rows: Rows) -> list[Facts]:
-        cluster, now_ms = self._session.cluster, self._groups.ages.time_ms()
+        cluster = self._session.cluster
+        now_ms = self._groups.ages.time_ms()
         feeds = [name for name, info in survey.infos.items() if info.settings.kind == "cdc"]
         found = {feed: rows.get(Subject("connector", feed, "")) for feed in feeds}
         if quiet := [feed for feed, row in found.items() if not (row and row.processes)]:
             topics = await self._controls.caught_up(cluster, cluster.deadline_in(STEP_S))
             statuses = newest_in(topics, STATUS)
             for feed in statuses.keys() & quiet:
-                row, told = found[feed], writers.as_reported(feed, statuses[feed], now_ms)
+                row = found[feed]
+                told = writers.as_reported(feed, statuses[feed], now_ms)
                 if row is None or told.silent_ms + _NEWER_MS < row.silent_ms:
                     found[feed] = told
         found |= {

@@ -34,8 +34,12 @@ SILENT: Final = "The group's coordinator has not answered."
 
 @dataclass(frozen=True, slots=True)
 class GroupFigures:
-    """A group. type: None if it has not answered. lag_s: the age of the first message that it has
-    not read, where that is known. age_s: the time since it gave its offsets."""
+    """A group.
+
+    type: None if it has not answered.
+    lag_s: the age of the first message that it has not read, where that is known.
+    age_s: the time since it gave its offsets.
+    """
 
     members: int
     lag: GroupLag
@@ -46,7 +50,10 @@ class GroupFigures:
 
 
 class Groups(NamedTuple):
-    """The groups of a cluster. unknown: why there may be others."""
+    """The groups of a cluster.
+
+    unknown: why there may be others.
+    """
 
     by_name: Mapping[str, GroupFigures]
     unknown: str | None = None
@@ -72,7 +79,10 @@ class GroupCollector:
         """The last answer of each group, the oldest first."""
 
     async def groups_at(self, survey: Survey) -> Groups:
-        """survey: of all topics."""
+        """Return the consumer groups, with their lags at the ends of a survey.
+
+        survey: of all topics.
+        """
         unknown = None
         self.ages.begin(survey)
         try:
@@ -81,7 +91,8 @@ class GroupCollector:
             unknown = "The groups cannot be listed, because a coordinator does not answer."
             for name in list(self._groups):
                 self._forget_if_old(name)
-        deadline, names = self._session.cluster.deadline_in(GROUPS_S), list(self._members)
+        deadline = self._session.cluster.deadline_in(GROUPS_S)
+        names = list(self._members)
         found = await together(lambda n: self._figures(n, survey, deadline), names, GROUPS_AT_ONCE)
         return Groups(dict(zip(names, found, strict=True)), unknown)
 
@@ -117,7 +128,8 @@ class GroupCollector:
         members = self._members.get(name, 0)
         if (group := self._groups.get(name)) is None:
             return GroupFigures(members, GroupLag({}, SILENT))
-        lag, ages = group_lag(group.described, group.queues, survey.bounds), {}
+        lag = group_lag(group.described, group.queues, survey.bounds)
+        ages = {}
         for source, row in lag.partitions.items():
             if row.lag:
                 ages[source] = (await self.ages.of(survey, source, row.offset, deadline)).seconds

@@ -39,7 +39,8 @@ class LetterCounts:
         self, topic: str, name: str, wait_s: float = WAIT_S
     ) -> tuple[int | None, str | None]:
         """Return the number of letters that were not replayed, or why it is unknown."""
-        key, now = (topic, name), self._session.cluster.now()
+        key = (topic, name)
+        now = self._session.cluster.now()
         if key not in self._known or now >= self._known[key].time + FRESH_S:
             await asyncio.wait([self._tasks.once(key, partial(self._count, key))], timeout=wait_s)
         known = self._known.get(key)
@@ -48,7 +49,8 @@ class LetterCounts:
         return (known.found.total, None) if known.found and not known.error else (None, known.error)
 
     async def _count(self, key: tuple[str, str]) -> None:
-        cluster, why = self._session.cluster, ""
+        cluster = self._session.cluster
+        why = ""
         letters = DeadLetters(
             SubscriptionCalls(cluster, *key), partial(self._session.deadline, None)
         )

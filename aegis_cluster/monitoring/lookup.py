@@ -63,7 +63,10 @@ def _labels(facts: Sequence[Facts]) -> str:
 async def explain(
     engine: StreamingEngine, name: str, kind: str | None, watch_s: float
 ) -> dict[str, Any]:
-    """Explain a consumer of any kind. watch_s: the time between two looks, if it has a lag."""
+    """Explain a consumer of any kind.
+
+    watch_s: the time between two looks, if it has a lag.
+    """
     async with census_of(engine.session) as census:
         found = await census.take()
         first = judged(named(found, name, kind))
@@ -96,7 +99,8 @@ async def completed(
         explained = await explaining
         with suppress(AegisError, TimeoutError):
             facts = (await asyncio.wait_for(census, gather.ANSWER_S)).facts
-    found, name = {it.subject: judged(it) for it in facts}, explained.name
+    found = {it.subject: judged(it) for it in facts}
+    name = explained.name
     if explained.kind == "topic":
         return _with_readers(explained, found).as_json()
     if explained.kind == "group":
@@ -139,7 +143,8 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
     """Remove a retired consumer from the monitoring. Raises `Misuse` if it runs, or if it would
     stay because the cluster has its offsets."""
     facts = named(await take(engine), name, kind)
-    consumer, subject = judged(facts), facts.subject
+    consumer = judged(facts)
+    subject = facts.subject
     if consumer.processes:
         raise Misuse(f"A process still runs the {consumer.label}. Stop it first.")
     if facts.unknown:

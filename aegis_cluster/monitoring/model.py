@@ -26,7 +26,8 @@ HIDDEN: Final = "It reads topics that this user may not describe."
 class Behind(NamedTuple):
     """How far a consumer is behind in one partition; None: unknown.
 
-    seconds: the age of the first record that waits. still_s: the time for which it has not moved.
+    seconds: the age of the first record that waits.
+    still_s: the time for which it has not moved.
     obstacle: a key of `states.OBSTACLES`.
     """
 
@@ -54,8 +55,10 @@ class Tasks(Struct, frozen=True):
 class Facts:
     """All that is known of a consumer.
 
-    members: its processes, as far as the cluster knows them without reports. unknown: why even its
-    state is not known. missing: why its lag lacks a part. commit_s: the age of its last commit.
+    members: its processes, as far as the cluster knows them without reports.
+    unknown: why even its state is not known.
+    missing: why its lag lacks a part.
+    commit_s: the age of its last commit.
     is_stored: the cluster has its position, and so knows it without reports.
     """
 

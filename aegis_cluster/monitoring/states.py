@@ -42,8 +42,12 @@ class _Verdict(NamedTuple):
 
 
 def judged(facts: Facts, stuck_s: float | None = None) -> ConsumerSummary:
-    """stuck_s: in the place of `STUCK_S`."""
-    row, tasks = facts.reported, facts.tasks
+    """Summarize the state of one consumer.
+
+    stuck_s: in the place of `STUCK_S`.
+    """
+    row = facts.reported
+    tasks = facts.tasks
     report = (row and row.report) or _UNREPORTED
     lag, lag_s = _lag(facts.behind, is_partial=bool(facts.missing))
     processes = _processes(facts, report)
@@ -87,8 +91,10 @@ def waiting_in_words(kind: str, lag: int | None, lag_s: float | None) -> str:
 
 def _lag(rows: Sequence[Behind], *, is_partial: bool = False) -> tuple[int | None, float | None]:
     """The lag in records and in seconds. A lower bound of 0 is no answer."""
-    records, ages = [row.records for row in rows], [row.seconds for row in rows]
-    lag, lag_s = sum(filter(None, records)), round(max(filter(None, ages), default=0.0), 3)
+    records = [row.records for row in rows]
+    ages = [row.seconds for row in rows]
+    lag = sum(filter(None, records))
+    lag_s = round(max(filter(None, ages), default=0.0), 3)
     is_whole = bool(rows) and not is_partial
     return (
         lag if lag or (is_whole and None not in records) else None,
@@ -144,7 +150,8 @@ def _has_crashed(facts: Facts, within_s: float) -> bool:
     row = facts.reported
     if row is None or row.fault is None or not row.fault.is_fatal:
         return False
-    ago_s, moved_s = row.fault_ms / 1000, facts.commit_s
+    ago_s = row.fault_ms / 1000
+    moved_s = facts.commit_s
     if row.report and row.report.offsets is not None:
         moved_s = row.still_ms / 1000
     elif facts.tasks and facts.members:

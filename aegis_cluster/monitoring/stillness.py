@@ -7,7 +7,10 @@ from typing import NamedTuple
 
 
 class Still(NamedTuple):
-    """has_moved: the beginning of this time was seen; otherwise it may be longer."""
+    """For how long a consumer has not moved.
+
+    has_moved: the beginning of this time was seen; otherwise it may be longer.
+    """
 
     seconds: float
     has_moved: bool
@@ -26,7 +29,9 @@ class Stillness:
         self._earlier = self._marks
 
     def begin(self, now_s: float) -> None:
-        self._now_s, self._earlier, self._marks = now_s, self._marks, {}
+        self._now_s = now_s
+        self._earlier = self._marks
+        self._marks = {}
 
     def of(self, key: Hashable, mark: object) -> Still:
         before = self._earlier.get(key)

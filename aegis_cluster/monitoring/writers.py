@@ -23,8 +23,12 @@ TICKS_MAX: Final = 1_000
 def of_schedule(
     subject: Subject, row: Reported | None, stored: Stored | None, now_ms: int
 ) -> Facts:
-    """Its lag is the ticks that are due. stored: None for a user who may not read it."""
-    state, report = stored and stored.state, row and row.report
+    """Its lag is the ticks that are due.
+
+    stored: None for a user who may not read it.
+    """
+    state = stored and stored.state
+    report = row and row.report
     now_ms = (stored and stored.leader_ms) or now_ms
     due_ms = state.next_ms if state else report.due_ms if report else None
     late_s = 0.0 if due_ms is None or now_ms < due_ms + LATE_MS else (now_ms - due_ms) / 1000
@@ -39,7 +43,8 @@ def of_schedule(
 
 def of_connector(row: Reported) -> Facts:
     """How many changes wait in its database is known only if there are none."""
-    report, feed = row.report, row.subject.topic
+    report = row.report
+    feed = row.subject.topic
     lag_ms = report.lag_ms if report else None
     if not row.processes:
         lag_ms = max(1, row.silent_ms + (lag_ms or 0))
@@ -55,13 +60,16 @@ def of_connector(row: Reported) -> Facts:
 
 def as_reported(feed: str, message: Any, now_ms: int) -> Reported:
     """Translate the status of a connector that does not report, as those of release 0.4."""
-    status, silent_ms = message.payload, max(0, now_ms - round(1000 * sent_at(message)))
-    role, error = status.get("role"), status.get("error")
+    status = message.payload
+    silent_ms = max(0, now_ms - round(1000 * sent_at(message)))
+    role = status.get("role")
+    error = status.get("error")
     is_alive = role != "stopped" and silent_ms <= 1000 * CONNECTOR_SILENT_S
     fault = Fault("Error", fault_of(str(error)).text, not is_alive) if error else None
     report = Report("failed" if fault else "stopped", client=str(status.get("holder", ""))[:255])
     if is_alive and role == "running":
-        report.state, last_ms = "running", status.get("last_ms")
+        last_ms = status.get("last_ms")
+        report.state = "running"
         if status.get("is_current"):
             report.lag_ms = 0
         elif isinstance(last_ms, int) and last_ms > 0:

@@ -30,7 +30,10 @@ def typed_value(codec: Codec, data: bytes) -> Any:
 
 
 class Payloads(Decoder):
-    """Decodes a client's payloads. deadline: that of one reading of the registry."""
+    """Decodes a client's payloads.
+
+    deadline: that of one reading of the registry.
+    """
 
     def __init__(self, session: Session, deadline: Callable[[], float]) -> None:
         super().__init__(self.source_of, self.latest_id)
@@ -45,7 +48,8 @@ class Payloads(Decoder):
     async def decoded(self, message: ReceivedMessage) -> ReceivedMessage:
         """The message with the JSON value of its payload, and that of its key as text."""
         key, payload, *rest = message._made_of()
-        has_key, has_payload = names_a_schema(key), isinstance(payload, bytes)
+        has_key = names_a_schema(key)
+        has_payload = isinstance(payload, bytes)
         if not (has_key or (has_payload and names_a_schema(payload))):
             return message
         key = key.encode() if has_key and isinstance(key, str) else key
@@ -59,7 +63,8 @@ class Payloads(Decoder):
 
     async def typed(self, message: ReceivedMessage) -> Any:
         """The payload of a stored message, with the types that a schema or a feed declares."""
-        payload, subject = message.payload, f"{message.topic}-value"
+        payload = message.payload
+        subject = f"{message.topic}-value"
         if of_rows := declared.of_envelope(payload):
             return declared.typed(payload, of_rows)
         if self._lacks(payload):
@@ -92,12 +97,14 @@ class Payloads(Decoder):
 
     async def load(self, deadline: float | None = None) -> None:
         """Read the registry to its end."""
-        session, deadline = self._session, deadline or self._deadline()
+        session = self._session
+        deadline = deadline or self._deadline()
         self._tried.add(0)
         try:
             await session.cluster.topic(SCHEMAS_TOPIC, deadline)
             session.schemas = session.schemas or SchemaStore(session)
-            self._registry, self._refusal = await session.schemas.current(deadline), ""
+            self._registry = await session.schemas.current(deadline)
+            self._refusal = ""
         except TopicNotFound:
             return
         except (Forbidden, Unauthorized) as error:

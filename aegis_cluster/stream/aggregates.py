@@ -92,7 +92,8 @@ class _By(Aggregator):
     _by: By = None
 
     def __init__(self, by: By = None) -> None:
-        self._by, self._read = by, _reader(by)
+        self._by = by
+        self._read = _reader(by)
 
     def _fields_read(self, role: str) -> dict[str, str]:
         return {role: self._by} if isinstance(self._by, str) else {}
@@ -272,7 +273,8 @@ def exact_add_all(total: int | list[float] | None, numbers: Sequence[float]) -> 
         if isinstance(whole := sum(numbers), int):
             return total + whole
         total = _with_number([], total) if total else []
-    rest, partials = [*total, *numbers], []
+    rest = [*total, *numbers]
+    partials = []
     while part := math.fsum(rest):  # each round finds what the one before has rounded off
         partials.append(part)
         rest.append(-part)

@@ -27,13 +27,11 @@ class DatabaseSink:
     """Writes records to a database with your own SQL, at least once. See also `TableSink`.
 
     connect: the path of a SQLite file, a PostgreSQL URL, or a function that returns a connection as
-    in PEP 249, for one batch. That is called in a helper thread.
-
+        in PEP 249, for one batch. That is called in a helper thread.
     statement: an SQL statement with the driver's placeholders. It should be one that may run again
-    for the same record, such as an upsert.
-
+        for the same record, such as an upsert.
     row: returns the parameters for a key and a value, or with `sink(…, with_record=True)` for a
-    `Record`.
+        `Record`.
     """
 
     connect: Callable[[], Any] | Place = field(repr=False)
@@ -79,7 +77,8 @@ class DatabaseSink:
                 raise
             batch.connector.rollback()
             if len(some) == 1:
-                batch.refused[batch.done], batch.done = error, end
+                batch.refused[batch.done] = error
+                batch.done = end
         if batch.done < end:
             self._insert(rows, batch.done + len(some) // 2, batch)
             self._insert(rows, end, batch)
@@ -88,7 +87,8 @@ class DatabaseSink:
 class Batch:
     """The transactions that write one batch.
 
-    done: the number of rows that are written or refused. refused: the errors, by index.
+    done: the number of rows that are written or refused.
+    refused: the errors, by index.
     """
 
     def __init__(self, connector: Connector) -> None:

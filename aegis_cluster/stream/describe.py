@@ -35,7 +35,12 @@ _ENTITIES: Final = str.maketrans(
 
 
 def described(topology: Topology, style: str) -> str:
-    """Describe a topology. style: `"text"` or `"mermaid"`. Raises `ConfigError`."""
+    """Describe a topology.
+
+    style: `"text"` or `"mermaid"`.
+
+    Raises `ConfigError`.
+    """
     if style == "text":
         return _text(topology)
     if style == "mermaid":

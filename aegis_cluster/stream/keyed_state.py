@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class Timer(NamedTuple):
-    """A timer that fires. timestamp: the event time for which it was set."""
+    """A timer that fires.
+
+    timestamp: the event time for which it was set.
+    """
 
     key: Any
     name: str
@@ -32,7 +35,9 @@ class State:
     __slots__ = ("_dues", "_now_ms", "value")
 
     def __init__(self, value: Any, dues: dict[str, int], now_ms: int) -> None:
-        self.value, self._dues, self._now_ms = value, dues, now_ms
+        self.value = value
+        self._dues = dues
+        self._now_ms = now_ms
 
     @property
     def timers(self) -> dict[str, datetime]:
@@ -40,8 +45,10 @@ class State:
         return {name: moment_of(due) for name, due in self._dues.items()}
 
     def set_timer(self, when: datetime | Span, name: str = "") -> None:
-        """Set the key's timer of this name, or move it. when: an event time, or a duration such as
-        "10m" after the current record or timer."""
+        """Set the key's timer of this name, or move it.
+
+        when: an event time, or a duration such as "10m" after the current record or timer.
+        """
         arguments.instance(name, str, "A timer's name", "give text")
         if is_number(when):
             raise Misuse(f'set_timer({when!r}) is ambiguous; give a datetime, or "10m".')

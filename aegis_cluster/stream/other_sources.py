@@ -31,8 +31,10 @@ _NO_TYPES: Final[dict[str, dict[str, str]]] = {}
 def changes(feed: str, *tables: str) -> SpecialTopic:
     """Return a source for the changes of a database, as `CDCEngine` writes them to its feed.
 
-    feed: the feed's topic. tables: names or patterns, with or without the schema; none: all tables.
-    A table includes its partitions and heirs, whose changes have their own names.
+    feed: the feed's topic.
+    tables: names or patterns, with or without the schema; none: all tables. A table includes its
+        partitions and heirs, whose changes have their own names.
+
     The key is the row's key, as JSON text. A value is a dict with `schema`, `table`, `op`
     (`"insert"`, `"update"`, `"delete"` or `"truncate"`), `before` and `after` (rows, or None) and
     `is_snapshot`. Event time is the change's time.
@@ -49,8 +51,11 @@ def changes(feed: str, *tables: str) -> SpecialTopic:
 def by_catalog(
     source: SpecialTopic, catalog: Catalog | None, parts: Sequence[str], *, has_types: bool
 ) -> SpecialTopic:
-    """Return a source that also reads the partitions and heirs of its tables. parts: those of a
-    live table. has_types: whether the texts of a stream get their types."""
+    """Return a source that also reads the partitions and heirs of its tables.
+
+    parts: those of a live table.
+    has_types: whether the texts of a stream get their types.
+    """
     from aegis_cluster.cdc import names
     from aegis_cluster.cdc.events import ChangeSource
 
@@ -58,9 +63,10 @@ def by_catalog(
     if catalog is not None and not source.is_table:
         for table in catalog.tables:
             named = ChangeSource("", table.schema, table.name, catalog.connector)
-            for part in catalog.parts(table) if names.is_table(named, source.parts) else ():
-                columns = part.columns if has_types else ()
-                types[part.full_name] = text_types(catalog.connector, columns)
+            if names.is_table(named, source.parts):
+                for part in catalog.parts(table):
+                    columns = part.columns if has_types else ()
+                    types[part.full_name] = text_types(catalog.connector, columns)
     tables = (*source.parts, *parts, *types)
     return feed_source(source.topic, tables, is_table=source.is_table, types=types)
 
@@ -68,8 +74,11 @@ def by_catalog(
 def feed_source(
     feed: str, tables: tuple[str, ...], *, is_table: bool, types: Mapping[str, TextTypes] = {}
 ) -> SpecialTopic:
-    """Return a source of changes. is_table: for a live table, which needs full names. types: by
-    the full names of tables."""
+    """Return a source of changes.
+
+    is_table: for a live table, which needs full names.
+    types: by the full names of tables.
+    """
     from aegis_cluster.cdc import names  # imported only if used
     from aegis_cluster.cdc.envelope import SNAPSHOT_OP
     from aegis_cluster.cdc.events import ChangeSource
@@ -128,10 +137,13 @@ def _no_change(topic: str, offset: int, reason: object) -> CorruptRecord:
 def events(pattern: str = "*", *, store: EventStore | None = None) -> SpecialTopic:
     """Return a source for the events of an event store's streams.
 
-    pattern: a stream's name, or the beginning of names and a `*`. store: the event store; needed if
-    its topic is not `events`, or if its data is encrypted. The key is the stream. A value is a dict
-    with `stream`, `version`, `event_type`, `event_id`, `data` and `metadata`. Event time is the
-    event's time. Raises `Misuse`.
+    pattern: a stream's name, or the beginning of names and a `*`.
+    store: the event store; needed if its topic is not `events`, or if its data is encrypted.
+
+    The key is the stream. A value is a dict with `stream`, `version`, `event_type`, `event_id`,
+    `data` and `metadata`. Event time is the event's time.
+
+    Raises `Misuse`.
     """
     from aegis_cluster.event.codec import events_of
     from aegis_cluster.event.log import TOPIC

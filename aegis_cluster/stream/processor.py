@@ -61,8 +61,8 @@ class StreamProcessor(Part):
     its work.
 
     engine: None for a processor that is only described, or tested with
-    `aegis_cluster.testing.TopologyTestDriver`. settings: the fields of `ProcessorSettings`, as
-    keywords.
+        `aegis_cluster.testing.TopologyTestDriver`.
+    settings: the fields of `ProcessorSettings`, as keywords.
     """
 
     def __init__(
@@ -107,10 +107,13 @@ class StreamProcessor(Part):
         "users")`) or the events of an event store (`events("account-*")`).
 
         timestamp: the event time: the name of a field, or a function of the value, that gives
-        seconds since 1970, an aware `datetime` or its ISO 8601 text; None: the message's timestamp;
-        `PROCESSING_TIME`: the clock. All sources of a topic in one processor use the same event
-        time. type: as in `engine.subscribe`; a record that does not fit is a failure of this step,
-        for `on_error`. Raises `ConfigError`, and `Misuse` for a type that cannot be read.
+            seconds since 1970, an aware `datetime` or its ISO 8601 text; None: the message's
+            timestamp; `PROCESSING_TIME`: the clock. All sources of a topic in one processor use the
+            same event time.
+        type: as in `engine.subscribe`; a record that does not fit is a failure of this step, for
+            `on_error`.
+
+        Raises `ConfigError`, and `Misuse` for a type that cannot be read.
         """
         special = topics if isinstance(topics, SpecialTopic) else None
         given: Any = topics if special is None else special.topic
@@ -140,13 +143,16 @@ class StreamProcessor(Part):
         name: str | None = None,
         missing_ok: bool = False,
     ) -> Table:
-        """Read a topic as a table, with the latest value of each key; None deletes a key. type: see
-        `source`. ttl: see `to_table`.
+        """Read a topic as a table, with the latest value of each key; None deletes a key.
+
+        type: see `source`.
+        ttl: see `to_table`.
 
         `table(changes("shop", "orders"))` has the rows of a captured table, as dicts. The key is
         the value of the primary key, or a tuple. Its default name is `shop.orders`. `start` refuses
-        a table or a column that the database does not have. missing_ok: allow that, since a later
-        migration creates it; the table is empty until then.
+        a table or a column that the database does not have.
+
+        missing_ok: allow that, since a later migration creates it; the table is empty until then.
         """
         if not (isinstance(topic, SpecialTopic) and topic.is_feed):
             if missing_ok:
@@ -158,7 +164,8 @@ class StreamProcessor(Part):
         return self._captured(topic, name, missing_ok=bool(missing_ok))
 
     def _captured(self, source: SpecialTopic, name: str | None, *, missing_ok: bool) -> Table:
-        feed, (table, *others) = source.topic, source.parts
+        feed = source.topic
+        (table, *others) = source.parts
         if others or {*table} & {*"*?"} or not (table and feed and isinstance(feed, str)):
             raise refusal("table", [feed, *source.parts], 'one table: changes("shop", "orders")')
         made = specs.CapturedTable(detail=table, feed=feed, table=table, missing_ok=missing_ok)
@@ -229,8 +236,9 @@ class StreamProcessor(Part):
     ) -> Running:
         """Join the application's consumer group, and process records until `stop`.
 
-        engine: replaces the processor's own. on_restore: is called with the name of a task and the
-        progress of restoring its state, also before this returns.
+        engine: replaces the processor's own.
+        on_restore: is called with the name of a task and the progress of restoring its state, also
+            before this returns.
 
         Raises `TopicNotFound` for a source or sink that does not exist, `TopologyChanged` if the
         steps do not fit the state (see `plan`), `ConfigError`, `RequestTimeout`, `Misuse` without
@@ -263,10 +271,12 @@ class StreamProcessor(Part):
 class Stream:
     """The records of one output of a step, with key, value and event time. Each call adds a step.
 
-    Functions may be plain or async. They get the value, and may change it in place. name:
-    identifies the step's state, so that it is found again when other steps are added. A step
-    without a name is identified by its place in the topology. with_record: the function gets a
-    `Record` instead, which also has the key, event time, headers and window.
+    Functions may be plain or async. They get the value, and may change it in place.
+
+    name: identifies the step's state, so that it is found again when other steps are added. A step
+        without a name is identified by its place in the topology.
+    with_record: the function gets a `Record` instead, which also has the key, event time, headers
+        and window.
     """
 
     processor: StreamProcessor
@@ -293,12 +303,12 @@ class Stream:
         processes: int | None = None,
         name: str | None = None,
     ) -> Stream:
-        """Replace each value by the result of the function. with_key: the function gets key and
-        value.
+        """Replace each value by the result of the function.
 
+        with_key: the function gets key and value.
         processes: runs a slow function in this number of other processes. It has to be a function
-        of a module, and gets the value only. Each process imports the application's file, which
-        therefore has to end with a guard, or `start` raises `Misuse`:
+            of a module, and gets the value only. Each process imports the application's file, which
+            therefore has to end with a guard, or `start` raises `Misuse`:
 
             if __name__ == "__main__":
                 asyncio.run(main())
@@ -349,7 +359,9 @@ class Stream:
         and returns the same number of values.
 
         columns: the form of the values: a `"list"`, a `"dict"` of lists by field, or `"arrow"`, a
-        `pyarrow.Table`. The function returns the same form. Raises `ConfigError`.
+            `pyarrow.Table`. The function returns the same form.
+
+        Raises `ConfigError`.
         """
         check_form(columns)
         made = spec.MapBatches(_callable("map_batches", function), columns)
@@ -426,8 +438,12 @@ class Stream:
         windows in UTC; `Tumbling` has a `zone` for local days.
 
         The result of a window is sent once, when the event-time watermark has passed its end plus
-        `grace`; later records go to the `late` stream. limit: the most values of one window, if
-        they are stored one by one; more raise `WindowTooLarge`. Raises `ConfigError`.
+        `grace`; later records go to the `late` stream.
+
+        limit: the most values of one window, if they are stored one by one; more raise
+            `WindowTooLarge`.
+
+        Raises `ConfigError`.
         """
         kind = window_kind(size)
         grace_ms = span_ms(grace, "grace", least=0)
@@ -480,6 +496,7 @@ class Stream:
         of this stream that has found no partner is joined with None once it can find none; with
         `"outer"`, a record of either stream. With a table: each record of this stream with the row
         that its key had when the record was stored; with `how="left"` also if there was none.
+
         limit: the most records of one key that may wait for partners in each stream.
         """
         _callable("join", function)
@@ -513,8 +530,8 @@ class Stream:
         which gets each value (with_key: key and value). After a crash, the last two may get records
         again. Returns the processor, which can then be started.
 
-        with_record: the function, or the `row` of the `DatabaseSink`, gets a `Record`. headers: the
-        topic's messages get the headers of their records.
+        with_record: the function, or the `row` of the `DatabaseSink`, gets a `Record`.
+        headers: the topic's messages get the headers of their records.
         """
         made: Any
         if headers is not False and (headers is not True or not isinstance(target, str)):
@@ -587,10 +604,14 @@ class WindowedStream:
         `Sum("amount")`, `Avg`, `Min`, `Max`, an `Aggregator` of your own, or a dict of them.
 
         late: gets the stream of records that came after their window's result, for example
-        `late=lambda stream: stream.sink("late")`; without it these records are counted and dropped.
+            `late=lambda stream: stream.sink("late")`; without it these records are counted and
+            dropped.
         early: gets the stream of preliminary results, sent for each changed window whenever event
-        time has advanced by `every`. The event time of a result is the last millisecond of its
-        window. Raises `ConfigError`.
+            time has advanced by `every`.
+
+        The event time of a result is the last millisecond of its window.
+
+        Raises `ConfigError`.
         """
         if (early is None) != (every is None):
             raise ConfigError("early= and every= only work together.", key="early")
@@ -631,14 +652,19 @@ class Table:
     def filter(
         self, function: Callable[..., Any], *, with_key: bool = False, name: str | None = None
     ) -> Table:
-        """Return the rows for which the function returns true. with_key: it gets key and row."""
+        """Return the rows for which the function returns true.
+
+        with_key: it gets key and row.
+        """
         return _live(self).transformed("filter", function, with_key, name)
 
     def map(
         self, function: Callable[..., Any], *, with_key: bool = False, name: str | None = None
     ) -> Table:
         """Replace each row by the result of the function, under the same key; None leaves it out.
-        with_key: it gets key and row."""
+
+        with_key: it gets key and row.
+        """
         return _live(self).transformed("map", function, with_key, name)
 
     def group_by(self, *by: keys.By | Sequence[keys.By], with_key: bool = False) -> GroupedTable:
@@ -665,8 +691,8 @@ class Table:
         None.
 
         on: join by a foreign key instead: a field of this table, a function of its row, or several
-        for a composite key, in the order of its columns. The result has the keys of this table. A
-        null matches nothing.
+            for a composite key, in the order of its columns. The result has the keys of this table.
+            A null matches nothing.
         """
         if not callable(function):
             raise refusal("join", function, "a function")
@@ -713,12 +739,15 @@ class _LiveTable(Table):
         *,
         has_message_keys: bool = False,
     ) -> None:
-        self.processor, self.port, self._key_names = processor, port, key_names
+        self.processor = processor
+        self.port = port
+        self._key_names = key_names
         self.input = given or specs.Input(processor.builder.nodes[port.node].name)
         self.has_message_keys = has_message_keys
 
     # Those of `Table` read `changes`, which adds a step.
-    __eq__, __hash__ = object.__eq__, object.__hash__
+    __eq__ = object.__eq__
+    __hash__ = object.__hash__
 
     def __repr__(self) -> str:
         return f"<Table {self.input.lineage}>"
@@ -734,7 +763,8 @@ class _LiveTable(Table):
     def _changes_for(self, sink: object) -> Stream:
         """Add the step that sends changes. It has the name of its sink, if that has one, so that
         it still knows what it has sent when a deployment replaces the table."""
-        nodes, made = self.processor.builder.nodes, specs.TableOutput((self.input,))
+        nodes = self.processor.builder.nodes
+        made = specs.TableOutput((self.input,))
         name = f"{sink}/output" if isinstance(sink, str) else f"{self.input.lineage}/changes"
         name += "+" * sum(node.name.startswith(name) for node in nodes)
         nodes.append(Node(len(nodes), name, made, (self.port,), is_named=True))
@@ -758,10 +788,12 @@ class _LiveTable(Table):
             raise Misuse("These tables belong to different processors; use one processor.table.")
         is_text = other.has_message_keys or (on is None and self.has_message_keys)
         match = keys.as_message_key if is_text else canonical
-        left, detail = self.input._replace(match=match), how
+        left = self.input._replace(match=match)
+        detail = how
         fields: tuple[keys.By, ...] = ()
         if on is not None:
-            fields, is_text = keys.fields_in("on", on), self.has_message_keys
+            fields = keys.fields_in("on", on)
+            is_text = self.has_message_keys
             left = self.input._replace(route=keys.route_reader(fields, self._key_names, match))
             detail = f"{how} on {keys.described(fields)}"
         inputs = left, other.input._replace(match=match)
@@ -789,7 +821,9 @@ class GroupedTable:
 
         As in SQL, the built-in ones ignore nulls, and all but `Count` give None without a value.
         """
-        aggregator, table, by = aggregator_of(aggregate), _live(self._table), self._by
+        aggregator = aggregator_of(aggregate)
+        table = _live(self._table)
+        by = self._by
         if not isinstance(aggregator, Aggregator):
             raise refusal("aggregate", aggregate, "an aggregate such as Count(), or a dict of them")
         route = keys.route_reader(by, table.key_names, with_key=self._with_key)
@@ -863,7 +897,8 @@ def _joined(kind: str, made: Any, left: Stream, right: Stream, name: str | None)
 
 def _has_windows(nodes: Sequence[Node], port: Port) -> bool:
     """Whether the records at a port are results of windows, with the keys that they had there."""
-    ports, has_windows = {port}, False
+    ports = {port}
+    has_windows = False
     for node in reversed(nodes[: port.node + 1]):
         outputs = {output for number, output in ports if number == node.number}
         is_rekeying = isinstance(node.spec, spec.Call) and node.spec.key_field is not None

@@ -29,7 +29,8 @@ class Record:
     __slots__ = ("_batch", "_headers", "_index")
 
     def __init__(self, batch: Columns, index: int) -> None:
-        self._batch, self._index = batch, index
+        self._batch = batch
+        self._index = index
         # Several records may share their headers, as after `flat_map`.
         self._headers: Headers = copy(batch.metadata(index)[1] or {})
 

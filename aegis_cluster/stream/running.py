@@ -46,8 +46,10 @@ class Running(StreamWorker):
         aggregate, or the current results of open windows by their start in milliseconds.
 
         step: return only the state of this step. All processes of the application are asked. The
-        state may not be committed yet. Raises `RequestTimeout`, which names the tasks that did not
-        answer; once the processor has stopped, the error that stopped it, or `Misuse`.
+            state may not be committed yet.
+
+        Raises `RequestTimeout`, which names the tasks that did not answer; once the processor has
+        stopped, the error that stopped it, or `Misuse`.
         """
         results: dict[str, Any] = {}
         for part in await self._ask(Query("key", [plain_key(key)], step), timeout):
@@ -78,7 +80,10 @@ class Running(StreamWorker):
 
 
 class ProcessorService(Service):
-    """Runs a processor. start: starts it on an engine."""
+    """Runs a processor.
+
+    start: starts it on an engine.
+    """
 
     running: Running
 

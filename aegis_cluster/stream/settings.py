@@ -65,25 +65,26 @@ class ProcessorSettings(Options):
     """The settings of a processor.
 
     on_error: what to do with a record at which a step fails: `"stop"` stops the processor before
-    the record, which a restart processes again; `"skip"` skips it; `"dead_letter"` sends it to the
-    topic `dead_letter` with the reason in its headers (default: `<application_id>.dead`, created if
-    it does not exist). commit_interval: the time between commits of results, state and positions;
-    under load commits are larger and up to ten times as rare. idle_timeout: a partition that was
-    read to its end and got no record for this time no longer holds event time back.
+        the record, which a restart processes again; `"skip"` skips it; `"dead_letter"` sends it to
+        the topic `dead_letter` with the reason in its headers (default: `<application_id>.dead`,
+        created if it does not exist).
+    commit_interval: the time between commits of results, state and positions; under load commits
+        are larger and up to ten times as rare.
+    idle_timeout: a partition that was read to its end and got no record for this time no longer
+        holds event time back.
     standby_replicas: the number of other workers that keep a copy of each task's state up to date,
-    so that the task can move without a long restore. state_dir: the directory for the state of
-    tasks, which can be rebuilt from the changelogs. max_ahead: how far a record's time may be ahead
-    of the moment at which the cluster stored it. A record beyond this limit is processed but does
-    not move event time, so one device with a fast clock does not make the records of all others
-    late. None: event time follows every record, for data that lies in the future by nature, such as
-    appointments.
-
+        so that the task can move without a long restore.
+    state_dir: the directory for the state of tasks, which can be rebuilt from the changelogs.
+    max_ahead: how far a record's time may be ahead of the moment at which the cluster stored it. A
+        record beyond this limit is processed but does not move event time, so one device with a
+        fast clock does not make the records of all others late. None: event time follows every
+        record, for data that lies in the future by nature, such as appointments.
     revision: a number that rises with each version of the application. Once one has started, lower
-    ones are rejected. drop: steps that were removed, and whose state may be deleted. partial: steps
-    that may lack earlier records, if their state cannot be filled with all of them.
-
+        ones are rejected.
+    drop: steps that were removed, and whose state may be deleted.
+    partial: steps that may lack earlier records, if their state cannot be filled with all of them.
     view_memory: the memory that DuckDB may use for all views of a worker, such as `"200MiB"`. The
-    rest of their tables is in files. None: most of the machine's for each.
+        rest of their tables is in files. None: most of the machine's for each.
 
     Durations are given as `Seconds`, and kept as a `timedelta`.
     """

@@ -62,9 +62,12 @@ class Read(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SpecialTopic:
-    """A topic whose records need conversion: a feed of changes, or a store of events. read:
-    converts a `MessageBatch` to records, in order, and may leave some out. parts: patterns of
-    the tables or streams that it keeps. is_table: a live table reads it."""
+    """A topic whose records need conversion: a feed of changes, or a store of events.
+
+    read: converts a `MessageBatch` to records, in order, and may leave some out.
+    parts: patterns of the tables or streams that it keeps.
+    is_table: a live table reads it.
+    """
 
     topic: str
     read: Callable[[Any], Iterable[Read]]
@@ -75,9 +78,12 @@ class SpecialTopic:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Reads topics. timestamp: the source of event time: a field, a function, or None for the
-    message's timestamp. reader: converts the topics' batches if they are not plain messages.
-    model: the type of its values."""
+    """Reads topics.
+
+    timestamp: the source of event time: a field, a function, or None for the message's timestamp.
+    reader: converts the topics' batches if they are not plain messages.
+    model: the type of its values.
+    """
 
     topics: tuple[str, ...]
     timestamp: Any = None
@@ -87,10 +93,14 @@ class Source:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """Calls a function for each record. apply: makes the output from the records and the function's
-    results. with_key: the function gets key and value. is_sink: the topology ends here.
+    """Calls a function for each record.
+
+    apply: makes the output from the records and the function's results.
+    with_key: the function gets key and value.
+    is_sink: the topology ends here.
     key_field: for `key_by`, the name of the field, or "" for a function. with_record, in any
-    operator: it needs the headers and windows of records."""
+        operator: it needs the headers and windows of records.
+    """
 
     function: Callable[..., Any]
     apply: Callable[[Columns, list[Any]], Columns]
@@ -128,7 +138,9 @@ class WriteRows:
 @dataclass(frozen=True, slots=True)
 class WriteTable:
     """Upserts and deletes the rows of a database's table. Its state has the unwritten changes.
-    with_record: its records are results of windows, each of which gets a row."""
+
+    with_record: its records are results of windows, each of which gets a row.
+    """
 
     target: TableSink
     with_record: bool = False
@@ -136,8 +148,11 @@ class WriteTable:
 
 @dataclass(frozen=True, slots=True)
 class MapBatches:
-    """Replaces the values of a whole batch at a time. columns: the form of the function's argument
-    and result: a `"list"` of values, a `"dict"` of lists by field, or an `"arrow"` table."""
+    """Replaces the values of a whole batch at a time.
+
+    columns: the form of the function's argument and result: a `"list"` of values, a `"dict"` of
+        lists by field, or an `"arrow"` table.
+    """
 
     function: Callable[..., Any]
     columns: str = "list"
@@ -145,7 +160,10 @@ class MapBatches:
 
 @dataclass(frozen=True, slots=True)
 class PooledMap:
-    """Replaces each value by a function that runs in other processes. processes: their number."""
+    """Replaces each value by a function that runs in other processes.
+
+    processes: their number.
+    """
 
     function: Callable[..., Any]
     processes: int
@@ -184,8 +202,8 @@ class WindowAggregate:
     records that came too late. Output 2 has early results: each time event time has advanced by
     `early_ms`, those of the windows that have changed.
 
-    aggregate: an `Aggregator`, or a function of the window's values. limit: the most values of one
-    window, if they are stored one by one.
+    aggregate: an `Aggregator`, or a function of the window's values.
+    limit: the most values of one window, if they are stored one by one.
     """
 
     window: WindowKind
@@ -197,8 +215,10 @@ class WindowAggregate:
 
 @dataclass(frozen=True, slots=True)
 class RunningAggregate:
-    """Outputs the aggregate of a key after each of its records. ttl_ms: a key's aggregate is
-    deleted once the key had no record for this time, in event time."""
+    """Outputs the aggregate of a key after each of its records.
+
+    ttl_ms: a key's aggregate is deleted once the key had no record for this time, in event time.
+    """
 
     aggregate: Aggregator
     ttl_ms: int | None = None
@@ -206,8 +226,10 @@ class RunningAggregate:
 
 @dataclass(frozen=True, slots=True)
 class TableOf:
-    """Keeps the latest value of each key; None deletes it. ttl_ms: a key is also deleted once it
-    had no record for this time, in event time."""
+    """Keeps the latest value of each key; None deletes it.
+
+    ttl_ms: a key is also deleted once it had no record for this time, in event time.
+    """
 
     ttl_ms: int | None = None
 
@@ -254,8 +276,12 @@ STATEFUL = (WindowAggregate, RunningAggregate, TableOf, StreamJoin, TableLookup,
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One operator. number: its index in the topology. inputs: the outputs that feed it. is_named:
-    whether the user named it; otherwise its name contains its number."""
+    """One operator.
+
+    number: its index in the topology.
+    inputs: the outputs that feed it.
+    is_named: whether the user named it; otherwise its name contains its number.
+    """
 
     number: int
     name: str
@@ -343,7 +369,8 @@ class Topology:
 
     def behind(self, nodes: Iterable[Node]) -> list[Node]:
         """Return the nodes that these feed, also through others, in order."""
-        reached, found = {node.number for node in nodes}, []
+        reached = {node.number for node in nodes}
+        found = []
         for node in self.nodes:
             if any(port.node in reached for port in node.inputs):
                 reached.add(node.number)

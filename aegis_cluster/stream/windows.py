@@ -63,8 +63,8 @@ def _keep_span(window: object, field: str, name: str, *, least: int = 1) -> int:
 class Tumbling:
     """Windows of one size, one after the other.
 
-    offset: the time from 1970 to the beginning of a window. zone: the time zone, such as
-    `"Europe/Berlin"`, for sizes in whole days; None: UTC.
+    offset: the time from 1970 to the beginning of a window.
+    zone: the time zone, such as `"Europe/Berlin"`, for sizes in whole days; None: UTC.
     """
 
     size: Seconds
@@ -161,7 +161,8 @@ class Calendar:
             number -= 1
         while self._begin(number + 1) <= time:
             number += 1
-        self._start, self._end = self._begin(number), self._begin(number + 1)
+        self._start = self._begin(number)
+        self._end = self._begin(number + 1)
 
     def _begin(self, number: int) -> int:
         local = number * self._size + self._offset
@@ -189,8 +190,8 @@ class Window(list[Any]):
     """The values of one window of one key, in event-time order. Values of the same time are in the
     order of arrival.
 
-    start: the first moment of the window, end: the first moment after it (UTC). key: the window's
-    key.
+    start: the first moment of the window, end: the first moment after it (UTC).
+    key: the window's key.
     """
 
     __slots__ = ("_end_ms", "_start_ms", "key")

@@ -313,7 +313,8 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         return self._opened_by(self._inner.__aenter__)
 
     def _opened_by(self, opening: Callable[[], Coroutine[Any, Any, object]]) -> Self:
-        portal, inner = Portal(), self._inner
+        portal = Portal()
+        inner = self._inner
         inner._is_dropped = portal.drop_test()
         try:
             portal.run(opening())
@@ -335,7 +336,9 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         self._end(self._inner.close(timeout=timeout))
 
     def _end(self, work: Coroutine[Any, Any, object]) -> None:
-        portal, self._present, self._again = self._present, NO_PORTAL, None
+        portal = self._present
+        self._present = NO_PORTAL
+        self._again = None
         if portal.was_open_at_fork:
             self._become(StreamingEngine(self._inner._unopened()))
         portal.end_engine(work)

@@ -75,9 +75,10 @@ class _Batch:
 class TopologyTestDriver:
     """Runs one processor in memory, without a cluster. Do not share it between threads.
 
-    partitions: the number that each source topic has; a record's key chooses one. Errors follow the
-        processor's `on_error`: with `"stop"`, `pipe` raises `ProcessingFailed`; dead letters are
-        sent to their topic.
+    partitions: the number that each source topic has; a record's key chooses one.
+
+    Errors follow the processor's `on_error`: with `"stop"`, `pipe` raises `ProcessingFailed`; dead
+    letters are sent to their topic.
     """
 
     def __init__(self, processor: StreamProcessor, *, partitions: int = 1) -> None:

@@ -94,12 +94,12 @@ class Schedule(Part):
     timezone: that of `cron`, such as `"Europe/Berlin"`.
     every: an interval instead of `cron`, counted from 1970 in UTC.
     missed: which of the ticks to publish that are more than `grace` late. `"latest"`: the last one,
-    unless a newer one is due. `"all"`. `"skip"`: none.
+        unless a newer one is due. `"all"`. `"skip"`: none.
     key, headers: as in `engine.publish`.
     overlap: `"skip"` leaves out a tick while the task of an earlier one is unfinished.
     options: those of `engine.enqueue` from `priority` on; `expires` counts from the tick. With any
-    of them, or with `overlap="skip"`, each tick is a task with the ID `TOPIC:NAME@TIME`, in
-    milliseconds since 1970.
+        of them, or with `overlap="skip"`, each tick is a task with the ID `TOPIC:NAME@TIME`, in
+        milliseconds since 1970.
 
     Raises `ConfigError`, `Misuse`, `UnsupportedPayload`.
     """
@@ -120,7 +120,8 @@ class Schedule(Part):
         overlap: Literal["allow", "skip"] = "allow",
         **options: Unpack[TaskOptions],
     ) -> None:
-        self.topic, self.name = arguments.name(topic), arguments.name(name, "name")
+        self.topic = arguments.name(topic)
+        self.name = arguments.name(name, "name")
         checked = _ScheduleOptions(topic, name, cron, every, str(missed), grace or 0, str(overlap))
         self._skips = overlap == "skip"
         self._task = given(TaskConfig, None, options) if options or self._skips else None
@@ -130,7 +131,8 @@ class Schedule(Part):
         if isinstance(payload, Message) or callable(payload):
             raise Misuse(f"payload is {payload!r:.60}; give the value for the handler of a Worker.")
         to_row(payload, 0, key, headers)
-        self._payload, self._key = payload, key
+        self._payload = payload
+        self._key = key
         self._headers = {**(headers or {}), NAME_HEADER: name}
 
     def __repr__(self) -> str:
@@ -162,10 +164,8 @@ class Schedule(Part):
         name = f"{self.name}@{tick_ms}"
         unique = f"schedule {self.name}" if self._skips else None
         row = to_row(self._payload, tick_ms, self._key, self._headers)
-        header, naming = (
-            (self._task or TaskConfig()).header(tick_ms),
-            Naming(When(0), name, unique, True),
-        )
+        header = (self._task or TaskConfig()).header(tick_ms)
+        naming = Naming(When(0), name, unique, True)
         task = await send_named(session, self.topic, row, header, naming, session.deadline(None))
         return None if task.id.endswith(f":{name}") else task.id
 
@@ -278,7 +278,8 @@ class Ticker(Work):
         """Publish what is due, and return when to look again, by the clock of this process."""
         schedule = self._schedule
         await self._store.create()
-        stored, local_ms = await self._store.read(schedule.name), now_ms()
+        stored = await self._store.read(schedule.name)
+        local_ms = now_ms()
         # One clock that is far ahead would publish future ticks, and so silence the schedule.
         time_ms = min(local_ms, (stored.leader_ms or local_ms) + SKEW_MS)
         local_ms, time_ms = map(self._session.time_at, (local_ms, time_ms))
@@ -290,7 +291,8 @@ class Ticker(Work):
         if state != stored.state:
             messages = [] if schedule.has_tasks else list(map(schedule._message, ticks))
             held = await self._enqueue(ticks) if schedule.has_tasks else {}
-            planned, ticks = state, [tick for tick in ticks if tick not in held]
+            planned = state
+            ticks = [tick for tick in ticks if tick not in held]
             if held:
                 last_ms = max(ticks, default=stored.state and stored.state.last_ms)
                 state = replace(state, last_ms=last_ms, skipped_ms=max(held))
@@ -320,7 +322,8 @@ class Ticker(Work):
             log.debug("%s has published the tick of %s.", self._schedule, from_ms(tick))
 
     def _check_clock(self, local_ms: int, time_ms: int, state: ScheduleState) -> None:
-        is_ahead, is_behind = local_ms > time_ms + 60_000, local_ms < state.through_ms - 60_000
+        is_ahead = local_ms > time_ms + 60_000
+        is_behind = local_ms < state.through_ms - 60_000
         if is_ahead and not self._is_warned:
             self._warn(
                 f"follows the cluster's clock, {from_ms(time_ms)}, which is behind. Use NTP."

@@ -34,7 +34,10 @@ log = logging.getLogger("aegis_cluster.scheduling.store")
 
 
 class Stored(NamedTuple):
-    """A schedule as it was read. leader_ms: the time by the clock of the node, if it tells it."""
+    """A schedule as it was read.
+
+    leader_ms: the time by the clock of the node, if it tells it.
+    """
 
     state: ScheduleState | None
     version: int
@@ -43,7 +46,10 @@ class Stored(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ScheduleDescription:
-    """A schedule as the cluster has it. is_overdue: no process has published `next` in time."""
+    """A schedule as the cluster has it.
+
+    is_overdue: no process has published `next` in time.
+    """
 
     topic: str
     name: str
@@ -67,7 +73,8 @@ class ScheduleStore:
 
     async def create(self) -> None:
         """Create the store unless it exists. Raises `TopicNotFound` if its topic does not."""
-        session, name = self._engine.session, self._events.topic
+        session = self._engine.session
+        name = self._events.topic
         await session.cluster.topic(self._topic, deadline := session.deadline(None))
         if name not in session.cluster.metadata.topics:
             config = TopicConfig(partitions=1, kind=EVENT_STORE)
@@ -75,7 +82,8 @@ class ScheduleStore:
 
     async def read(self, name: str) -> Stored:
         page = await self._events._page(_stream(name), None, self._engine.deadline(None))
-        head, state = page.head, None
+        head = page.head
+        state = None
         for version, record in page.records:
             state = self._events.decode(_stream(name), version, 0, record).data_as(ScheduleState)
         return Stored(state, ExpectedVersion.NO_STREAM if head.deleted else head.last, head.time_ms)
@@ -129,6 +137,7 @@ def _description(topic: str, name: str, state: ScheduleState) -> ScheduleDescrip
 
 async def scheduled_topics(engine: StreamingEngine) -> list[str]:
     """Return the topics that have or had schedules, as far as this user may see them."""
-    names, infos = await engine.list_topics(), engine.cluster.metadata.topics
+    names = await engine.list_topics()
+    infos = engine.cluster.metadata.topics
     stores = (n for n in names if n.startswith(SCHEDULES_PREFIX) and infos[n].settings.holds_events)
     return [name.removeprefix(SCHEDULES_PREFIX) for name in stores]

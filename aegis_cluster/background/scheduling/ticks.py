@@ -94,7 +94,10 @@ class Advance(NamedTuple):
 def advance(
     state: ScheduleState | None, timing: Timing, policy: Policy, *, started_ms: int, now_ms: int
 ) -> Advance:
-    """Decide what is due. started_ms: when this process began to run the schedule."""
+    """Decide what is due.
+
+    started_ms: when this process began to run the schedule.
+    """
     if state is None:
         return Advance([], ScheduleState(timing, policy, now_ms, next(timing.after(now_ms))))
     through_ms = state.through_ms
@@ -111,7 +114,10 @@ def advance(
 
 def _start_of_changed(timing: Timing, due_ms: int, started_ms: int) -> int:
     """A new timing has missed nothing, except a tick that both have and that has fallen into the
-    deployment. due_ms: the next tick of the earlier timing."""
+    deployment.
+
+    due_ms: the next tick of the earlier timing.
+    """
     is_recent = started_ms - due_ms <= DEPLOYMENT_MS
     if is_recent and list(islice(timing.between(due_ms - 1, started_ms), 2)) == [due_ms]:
         return due_ms - 1

@@ -40,15 +40,19 @@ if TYPE_CHECKING:
 
     Names = Callable[[Any], Iterable[object]]
 
-READ, WRITE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.DESCRIBE
-ALTER, DELETE = Operation.ALTER, Operation.DELETE
+READ = Operation.READ
+WRITE = Operation.WRITE
+DESCRIBE = Operation.DESCRIBE
+ALTER = Operation.ALTER
+DELETE = Operation.DELETE
 
 
 class On(NamedTuple):
     """An operation on the resources that `names` finds in a request. A number is a log, and stands
     for its topic; None and `UNSET` stand for nothing.
 
-    instead: each of these will do, too. for_any: some resource of the kind is enough.
+    instead: each of these will do, too.
+    for_any: some resource of the kind is enough.
     """
 
     operation: Operation
@@ -62,11 +66,15 @@ class Declared(NamedTuple):
     """The needs of one type of request.
 
     items: the field with a list whose items are refused one by one; each: what an item needs.
-    reply_filter: removes what the caller may not see. is_audited: its success is reported.
-    waits: it is checked again if the rules change before its reply. repairs: a shard serves it by
-    the rules that it has, even if it has not caught up with the cluster. for_gateways: no user may
-    send it, in any mode. producer: returns the producer whose transaction the request enters, if
-    any; its transactional id needs `write`. audits: whether this very request is audited.
+    reply_filter: removes what the caller may not see.
+    is_audited: its success is reported.
+    waits: it is checked again if the rules change before its reply.
+    repairs: a shard serves it by the rules that it has, even if it has not caught up with the
+        cluster.
+    for_gateways: no user may send it, in any mode.
+    producer: returns the producer whose transaction the request enters, if any; its transactional
+        id needs `write`.
+    audits: whether this very request is audited.
     operates: `OPERATE` is enough, unless an ACL is about `ADMINISTER`.
     """
 

@@ -46,7 +46,8 @@ class DelayFold(Fold):
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         note = decode_note(data)
         if note.moment is not None:
-            self.moment, self.time_ms = note.moment, header.time_ms
+            self.moment = note.moment
+            self.time_ms = header.time_ms
         self.dropped += note.dropped
 
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
@@ -79,8 +80,10 @@ class LivedClock:
         self._ahead_ms = fold.moment.lived_ms + passed_ms - machine.steady_ms()
 
     def now(self) -> Moment:
-        machine, noted = self._machine, self.noted
-        wall_ms, is_kept = machine.wall_ms(), UTC in machine.even_clocks()
+        machine = self._machine
+        noted = self.noted
+        wall_ms = machine.wall_ms()
+        is_kept = UTC in machine.even_clocks()
         lived_ms = machine.steady_ms() + self._ahead_ms
         # NTP may need a while after a boot, and a restored log has forgotten all clocks.
         missed_ms = (wall_ms - noted.wall_ms) - (lived_ms - noted.lived_ms) - ROUNDING_MS
@@ -96,7 +99,8 @@ class LivedClock:
     @property
     def is_note_due(self) -> bool:
         """Whether the last note is old, or the time of day has jumped forward since."""
-        now, noted = self.now(), self.noted
+        now = self.now()
+        noted = self.noted
         passed_ms = now.lived_ms - noted.lived_ms
         return passed_ms >= NOTE_MS or now.wall_ms - noted.wall_ms - passed_ms >= OFF_MS
 
@@ -110,7 +114,7 @@ class Due(NamedTuple):
     """When a message is due, on this clock.
 
     doubted_ms: the time of day that it waits for, if the leader's clock was far behind the client's
-    and may be wrong. A later clock that shows that time then lets it go, from `least_ms` on.
+        and may be wrong. A later clock that shows that time then lets it go, from `least_ms` on.
     """
 
     due_ms: int
@@ -121,7 +125,8 @@ class Due(NamedTuple):
 def due_of(schedule: Schedule, stored: Moment) -> Due:
     """A time of day becomes a delay, by the leader's clock if NTP keeps that. Otherwise the
     client's clock may be the right one, so the longer delay counts."""
-    begin_ms, at_ms = stored.lived_ms + ROUNDING_MS, schedule.at_ms
+    begin_ms = stored.lived_ms + ROUNDING_MS
+    at_ms = schedule.at_ms
     if at_ms is None:
         return Due(begin_ms + schedule.delay_ms)
     by_leader_ms = max(0, at_ms - stored.wall_ms)

@@ -19,8 +19,12 @@ if TYPE_CHECKING:
 
 
 class Moment(NamedTuple):
-    """A moment on two clocks. lived_ms: see `clock`. wall_ms: the leader's time of day. is_kept:
-    NTP keeps that."""
+    """A moment on two clocks.
+
+    lived_ms: see `clock`.
+    wall_ms: the leader's time of day.
+    is_kept: NTP keeps that.
+    """
 
     lived_ms: int = 0
     wall_ms: int = 0
@@ -75,8 +79,10 @@ class Cancel(Command, frozen=True, tag="cancel"):
 class Entry(NamedTuple):
     """A message as the timetable has it.
 
-    state: see `timetable`. spread: its partition is this, modulo the number of partitions.
-    schedule: its `Schedule`; empty once it is cancelled. log, term, frame: of its shipment.
+    state: see `timetable`.
+    spread: its partition is this, modulo the number of partitions.
+    schedule: its `Schedule`; empty once it is cancelled.
+    log, term, frame: of its shipment.
     doubted_ms, least_ms: see `clock.Due`.
     """
 

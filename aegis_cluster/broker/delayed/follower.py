@@ -72,7 +72,9 @@ class Follower:
     def _deleted_topics(self) -> Callable[[LogId], bool]:
         """Return a test by today's metadata, which the helper thread must not read itself."""
         table = self._env.table
-        self._checked_index, known, logs = table.index, table.next_log_id, set(table.logs())
+        self._checked_index = table.index
+        known = table.next_log_id
+        logs = set(table.logs())
         return lambda target: target < known and target not in logs
 
     def run(self, work: Callable[[Timetable], T], done: Callable[[T | AegisError], None]) -> None:
@@ -89,7 +91,8 @@ class Follower:
             elif not self._is_intact:
                 result = self.partition.not_leader()
             else:
-                self.trouble, (self.reached, result) = "", outcome
+                self.trouble = ""
+                (self.reached, result) = outcome
                 if self.reached < upto:
                     self._go_on(upto, work, done)
                     return
@@ -141,5 +144,6 @@ class Follower:
             if isinstance(error, HoldsDeleted) and self.partition.serving:
                 self.dropped = [*(self.dropped or ()), *error.targets]
         else:
-            self.trouble, self._next_ms = str(error), self._env.now_ms + AGAIN_MS
+            self.trouble = str(error)
+            self._next_ms = self._env.now_ms + AGAIN_MS
         return NotReady(f"The timetable of {name} cannot be used now: {error}. Try again.")

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 TOPIC_REACH_MS: Final = 1_000
 KEY_REACH_MS: Final = 30_000
 """A message may be under way for so long, during a failover."""
-_WHOLE_TOPIC, _NO_KEY = -1, -2
+_WHOLE_TOPIC = -1
+_NO_KEY = -2
 
 _NEIGHBOUR: Final = """SELECT at, id, due, partition FROM lines JOIN messages USING (id)
     WHERE lines.target = ? AND line = ? AND (at, lines.id)"""
@@ -33,7 +34,10 @@ _PUT_OFF: Final = "UPDATE messages SET due = ? WHERE id = ?"
 
 def create_lines(db: sqlite3.Connection, waiting: int) -> None:
     """Add the table of lines, which a file of release 0.3 lacks. Triggers take messages out, also
-    in that release. waiting: the last state in which a message's time may change."""
+    in that release.
+
+    waiting: the last state in which a message's time may change.
+    """
     remove = "BEGIN DELETE FROM lines WHERE id = old.id; END"
     for statement in (
         "TABLE IF NOT EXISTS lines (id INTEGER, line, target, at, PRIMARY KEY (id, line))"

@@ -34,7 +34,10 @@ NEVER: Final = 2**63 - 1
 
 
 class Route(NamedTuple):
-    """Where the messages for a target go. logs: by partition; empty if the topic was deleted."""
+    """Where the messages for a target go.
+
+    logs: by partition; empty if the topic was deleted.
+    """
 
     logs: tuple[LogId, ...] = ()
     compression: str = "none"
@@ -43,9 +46,10 @@ class Route(NamedTuple):
 class Facts(NamedTuple):
     """What the scheduler knows at the start of a round.
 
-    routes: lacks targets that are new. arrived: the logs whose shipments are committed there.
-    held: those whose shipment is on its way, or waits for another attempt. horizon: the log before
-    this offset should become unnecessary.
+    routes: lacks targets that are new.
+    arrived: the logs whose shipments are committed there.
+    held: those whose shipment is on its way, or waits for another attempt.
+    horizon: the log before this offset should become unnecessary.
     """
 
     now: Moment
@@ -60,8 +64,10 @@ class Facts(NamedTuple):
 
 
 class Shipment(NamedTuple):
-    """A batch of due messages. first: its first message, which names its log and the frame that has
-    decided it."""
+    """A batch of due messages.
+
+    first: its first message, which names its log and the frame that has decided it.
+    """
 
     first: Entry
     batch: bytes
@@ -69,10 +75,14 @@ class Shipment(NamedTuple):
 
 @dataclass(slots=True)
 class Plan:
-    """The decisions of one round. commands: for one frame. in_time: the answer to each cancel, once
-    they are committed.
-    shipments: those of earlier rounds that should be sent now. next_ms: when to plan again.
-    needed_from: the first offset that the log needs."""
+    """The decisions of one round.
+
+    commands: for one frame.
+    in_time: the answer to each cancel, once they are committed.
+    shipments: those of earlier rounds that should be sent now.
+    next_ms: when to plan again.
+    needed_from: the first offset that the log needs.
+    """
 
     targets: dict[LogId, Target]
     needed_from: int
@@ -125,9 +135,11 @@ def _cancel(timetable: Timetable, facts: Facts, plan: Plan) -> set[int]:
 
 def _ship(timetable: Timetable, facts: Facts, plan: Plan) -> set[LogId]:
     """End the shipments that have arrived, and read those to send. Returns the logs with one."""
-    busy, size = set(), 0
+    busy = set()
+    size = 0
     for first in timetable.shipments():
-        log, route = first.log, facts.routes.get(first.target)
+        log = first.log
+        route = facts.routes.get(first.target)
         assert log is not None
         if log in facts.arrived:
             plan.commands.append(Sent(log))
@@ -156,7 +168,8 @@ def _row_of(entry: Entry, now: Moment) -> Row:
 def _send_due(
     timetable: Timetable, facts: Facts, plan: Plan, busy: set[LogId], cancelled: set[int]
 ) -> None:
-    left, now_ms = ROUND_MESSAGES, facts.now.lived_ms
+    left = ROUND_MESSAGES
+    now_ms = facts.now.lived_ms
     has_gone = any(
         not route.logs and target in plan.targets and plan.targets[target].waiting
         for target, route in facts.routes.items()

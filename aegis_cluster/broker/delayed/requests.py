@@ -117,7 +117,8 @@ class DelayRequests(Coordinators[Scheduler]):
         return scheduler.take(batch, header, checks.admit(self._env, partition, batch))
 
     def _receive(self, exchange: Exchange, ship: messages.Ship) -> None:
-        partition, batch = self._env.leader(ship.log), bytes(take_part(exchange.parts, 0, "batch"))
+        partition = self._env.leader(ship.log)
+        batch = bytes(take_part(exchange.parts, 0, "batch"))
 
         def append(note: Note) -> LogIndex:
             if partition.name.topic == LATER_TOPIC:
@@ -140,7 +141,8 @@ class DelayRequests(Coordinators[Scheduler]):
 
     def _file(self, exchange: Exchange, request: tasks.FileFacts) -> None:
         partition = self._env.leader(request.log)
-        scheduler, batch = self.leading(partition), bytes(take_part(exchange.parts, 0, "batch"))
+        scheduler = self.leading(partition)
+        batch = bytes(take_part(exchange.parts, 0, "batch"))
         if self._env.store.space.is_full:  # the reserve is for delivering and cancelling
             raise DiskFull(f"The disk of the node that leads {partition.name} is full.")
         scheduler.check_room()
@@ -160,13 +162,15 @@ class DelayRequests(Coordinators[Scheduler]):
     # ---- queries
 
     def _list(self, exchange: Exchange, request: messages.ListLater) -> None:
-        scheduler, topic = self.of(request), self._env.table.topics.get(request.topic)
+        scheduler = self.of(request)
+        topic = self._env.table.topics.get(request.topic)
         now = scheduler.clock.now()
 
         def page(timetable: Timetable) -> messages.WaitingPage:
             entries = []
             if topic is not None:
-                target, after = topic.identity, request.after or (-1, -1)
+                target = topic.identity
+                after = request.after or (-1, -1)
                 entries = timetable.page(target, after, request.count, PAGE_BYTES)
             rows = [messages.Waiting(e.id, e.stored_ms, e.due_ms, e.schedule) for e in entries]
             return messages.WaitingPage(rows, now.lived_ms, now.wall_ms)
@@ -175,7 +179,8 @@ class DelayRequests(Coordinators[Scheduler]):
 
     def _count(self, exchange: Exchange, request: messages.CountLater) -> None:
         scheduler = self.of(request)
-        now_ms, dropped = scheduler.clock.now().lived_ms, scheduler.fold.dropped
+        now_ms = scheduler.clock.now().lived_ms
+        dropped = scheduler.fold.dropped
 
         def counts(timetable: Timetable) -> messages.Counts:
             times = [(first.due_ms, first.target) for first in timetable.shipments()]

@@ -132,13 +132,15 @@ class Scheduler(Coordinator[Any]):
         return decide(acls.rules, exchange.client.caller, _need(request))
 
     def _deny(self, exchange: Exchange, request: CancelLater, *, is_enforced: bool) -> None:
-        authorizer, caller = self._env.authorizer, exchange.client.caller
+        authorizer = self._env.authorizer
+        caller = exchange.client.caller
         authorizer.refuse(caller, request.api.name, _need(request))
         if is_enforced:
             exchange.end(authorizer.forbidden(caller, _need(request)))
 
     def close(self) -> None:
-        cancels, self._cancels = self._cancels, []
+        cancels = self._cancels
+        self._cancels = []
         for exchange, _ in cancels:
             exchange.refuse(self.partition.not_leader())
 
@@ -175,7 +177,8 @@ class Scheduler(Coordinator[Any]):
 
     def _count_dropped(self, targets: list[Target]) -> None:
         """Count the messages that have gone with a timetable, and look at the log's space anew."""
-        self._planned, self._look_ms = None, 0
+        self._planned = None
+        self._look_ms = 0
         with suppress(Refused):  # the next tick tries again
             count = sum(target.waiting for target in targets)
             self.partition.append_position(Note(self.clock.note(), dropped=count).encode())
@@ -221,7 +224,8 @@ class Scheduler(Coordinator[Any]):
 
     def _route(self, target: LogId) -> Route | None:
         """Return None for a topic that is too new for this shard."""
-        table, topic = self._env.table, self._env.topic_of(target)
+        table = self._env.table
+        topic = self._env.topic_of(target)
         if topic is None:
             return Route() if target < table.next_log_id else None
         if is_internal_topic(topic.name):
@@ -241,7 +245,8 @@ class Scheduler(Coordinator[Any]):
         def failed(error: AegisError) -> None:
             for exchange in exchanges:
                 exchange.refuse(error)
-            self._is_in_round, self._planned = False, None
+            self._is_in_round = False
+            self._planned = None
             self._not_before_ms = self._env.now_ms + AGAIN_MS
 
         if isinstance(plan, AegisError) or not self.is_current:
@@ -270,7 +275,8 @@ class Scheduler(Coordinator[Any]):
     def _learn(self, facts: Facts, plan: Plan) -> None:
         if plan.targets.keys() - self._targets.keys():
             self._planned = None  # they had no routes
-        self._targets, self._due_ms = plan.targets, plan.next_ms
+        self._targets = plan.targets
+        self._due_ms = plan.next_ms
         gone = {target for target, route in facts.routes.items() if not route.logs}
         for target in sorted((gone - self._gone) & plan.targets.keys()):
             _warn_of_drop(plan.targets[target])

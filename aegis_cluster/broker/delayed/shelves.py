@@ -61,7 +61,8 @@ class Shelves:
 
     def send(self, coordinator: SubscriptionCoordinator) -> None:
         """Send the oldest parcel, and only then the next: their numbers have to arrive in order."""
-        source, outbox = coordinator.partition, coordinator.fold.table.outbox
+        source = coordinator.partition
+        outbox = coordinator.fold.table.outbox
         later = self._env.table.topics.get(LATER_TOPIC)
         if not outbox or later is None or source.log_id in self._under_way:
             return

@@ -30,7 +30,10 @@ class Space:
         """The messages before this offset are to be copied."""
 
     def look(self, needed_from: int, needed_bytes: int) -> None:
-        """Move the start of the log or the horizon. needed_from: see `Timetable.needed_from`."""
+        """Move the start of the log or the horizon.
+
+        needed_from: see `Timetable.needed_from`.
+        """
         partition = self._partition
         start = max([partition.log_start_offset, *(at for _, at in partition.log.log_starts)])
         segments = partition.log.segments

@@ -112,8 +112,11 @@ _WAITING_FOR: Final = f"state = {WAITING} AND target = ? AND partition = ?"
 
 
 class Target(NamedTuple):
-    """A topic with delayed messages. partitions: the number by which its messages are sorted. size:
-    of all that the log has to keep for it, also of what is cancelled or not committed."""
+    """A topic with delayed messages.
+
+    partitions: the number by which its messages are sorted.
+    size: of all that the log has to keep for it, also of what is cancelled or not committed.
+    """
 
     topic: str
     partitions: int
@@ -139,7 +142,10 @@ class HoldsDeleted(IndexDamaged):
 
 
 class Timetable:
-    """The waiting messages of one replica. path: see `IndexFile`."""
+    """The waiting messages of one replica.
+
+    path: see `IndexFile`.
+    """
 
     def __init__(self, path: str | None) -> None:
         version = versions.TIMETABLES.newest
@@ -208,7 +214,8 @@ class Timetable:
         with self.file.opened() as db, db:
             db.execute("BEGIN")
             yield db
-            touched, self._touched = sorted(self._touched), set()
+            touched = sorted(self._touched)
+            self._touched = set()
             db.executemany("DELETE FROM heads WHERE target = ? AND partition = ?", touched)
             db.executemany(
                 "INSERT INTO heads SELECT target, partition, due FROM messages"
@@ -236,12 +243,15 @@ class Timetable:
     def _schedule(
         self, db: sqlite3.Connection, header: FrameHeader, batch: memoryview, note: Note
     ) -> None:
-        target, moment = note.target, note.moment
+        target = note.target
+        moment = note.moment
         assert target is not None
         assert moment is not None
-        records, head = decode_columns(batch), batch_header(batch)
+        records = decode_columns(batch)
+        head = batch_header(batch)
         state = FILED if note.has_facts else OPEN if head.is_transactional else WAITING
-        entries, timed = [], []
+        entries = []
+        timed = []
         for offset, value in zip(records.offsets, records.values, strict=True):
             assert value is not None
             schedule = SCHEDULE.decode(value)
@@ -266,8 +276,12 @@ class Timetable:
     def _insert(
         self, db: sqlite3.Connection, entries: list[tuple[int, Entry]], producer: int | None
     ) -> None:
-        """entries: of one target, each with its position."""
-        target, topic = entries[0][1].target, entries[0][1].topic
+        """Add waiting messages to the timetable.
+
+        entries: of one target, each with its position.
+        """
+        target = entries[0][1].target
+        topic = entries[0][1].topic
         if self._is_deleted(target):
             return
         db.execute("INSERT OR IGNORE INTO targets (target, topic) VALUES (?, ?)", (target, topic))
@@ -285,8 +299,9 @@ class Timetable:
             ],
         )
         self._touched.update((target, entry.spread % count) for _, entry in entries)
-        for _, entry in entries if entries[0][1].state == FILED else ():
-            facts.index(db, entry)
+        if entries[0][1].state == FILED:
+            for _, entry in entries:
+                facts.index(db, entry)
 
     def _end_transaction(self, db: sqlite3.Connection, batch: memoryview) -> None:
         marker = decode_marker(batch)
@@ -432,7 +447,10 @@ class Timetable:
         return next(self._entries("id = ?", message), None)
 
     def facts_of(self, target: LogId, keys: Sequence[str], size: int, lived_ms: int) -> list[Fact]:
-        """Return the facts of tasks that are not forgotten by a time. size: see `FindFacts`."""
+        """Return the facts of tasks that are not forgotten by a time.
+
+        size: see `FindFacts`.
+        """
 
         def schedule_of(message: int) -> bytes:
             if (entry := self.get(message)) is None:

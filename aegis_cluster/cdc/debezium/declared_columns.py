@@ -59,15 +59,18 @@ class DeclaredColumns:
         if isinstance(source, SQLiteSource):
             uri = f"{source._path.resolve().as_uri()}?mode=rw"  # this mode creates no file
             self._connect = partial(sqlite3.connect, uri, uri=True)
-            self._declared, self._error = _sqlite, sqlite3.Error
+            self._declared = _sqlite
+            self._error = sqlite3.Error
         elif isinstance(source, PostgresSource):
             self._connect = partial(postgres.connect_reader, source._dsn)
-            self._declared, self._error = _postgres, postgres_library().Error
+            self._declared = _postgres
+            self._error = postgres_library().Error
         elif isinstance(source, MySQLSource):
             address = source._address
             self.database = address.database
             self._connect = partial(mysql.connect, address)
-            self._declared, self._error = _mysql, mysql_library().Error
+            self._declared = _mysql
+            self._error = mysql_library().Error
         else:
             raise Misuse(f"Debezium's form of a {type(source).__name__} is not known here.")
 
@@ -98,13 +101,15 @@ class DeclaredColumns:
 
     def close(self) -> None:
         """Disconnect from the database; the next `read` connects again."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is not None:
             asyncio.get_running_loop().run_in_executor(thread, self._disconnect)
             thread.shutdown(wait=False)
 
     def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             with suppress(self._error):
                 connection.close()

@@ -34,8 +34,11 @@ _GEOMETRY: Final = struct(
 
 
 def mysql_field(declared: str, decimals: str, *, is_required: bool) -> Field:
-    """Return the field of a column. declared: its type, as `information_schema` has it.
-    is_required: whether it is NOT NULL."""
+    """Return the field of a column.
+
+    declared: its type, as `information_schema` has it.
+    is_required: whether it is NOT NULL.
+    """
     match = _DECLARED.match(declared)
     name, arguments, rest = match.groups() if match else (declared, None, "")
     numbers = [int(argument) for argument in (arguments or "").split(",") if argument.isdigit()]

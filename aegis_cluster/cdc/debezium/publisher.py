@@ -41,12 +41,16 @@ class DebeziumConfig:
     """The form of the topics and their records; the defaults are Debezium's.
 
     prefix: the topics are called `<prefix>.<schema>.<table>` (`topic.prefix`); None: the feed's
-    name. schemas: whether each record contains its schema (`schemas.enable`). decimals: the form of
-    exact numbers: `"precise"`, `"string"` or `"double"` (`decimal.handling.mode`). tombstones:
-    whether a record without a value follows each delete (`tombstones.on.delete`). truncates:
-    whether to publish that a table was emptied (`skipped.operations`), for feeds of one partition.
+        name.
+    schemas: whether each record contains its schema (`schemas.enable`).
+    decimals: the form of exact numbers: `"precise"`, `"string"` or `"double"`
+        (`decimal.handling.mode`).
+    tombstones: whether a record without a value follows each delete (`tombstones.on.delete`).
+    truncates: whether to publish that a table was emptied (`skipped.operations`), for feeds of one
+        partition.
     topic: settings for creating topics; None: as many partitions as the feed, kept without limit.
     skip: the ids of changes to continue without if this form cannot hold them, as in `CDCEngine`.
+
     Raises `ConfigError`.
     """
 
@@ -141,7 +145,8 @@ class DebeziumPublisher(FeedPublisher):
     async def _send(self, tx: Transaction, prepared: _Record) -> bool:
         change, record, table = prepared
         try:
-            topic, messages = table.topic, table.messages(change, record.payload)
+            topic = table.topic
+            messages = table.messages(change, record.payload)
             if messages[0].key is not None:
                 for message in messages:
                     await tx.send(topic, message)

@@ -54,8 +54,11 @@ _TRANSACTION: Final = struct(
 
 
 class Form(NamedTuple):
-    """The options of the form. prefix: Debezium's `topic.prefix`. database: MySQL's database name,
-    which is part of the topics' names."""
+    """The options of the form.
+
+    prefix: Debezium's `topic.prefix`.
+    database: MySQL's database name, which is part of the topics' names.
+    """
 
     prefix: str
     decimals: str
@@ -65,12 +68,15 @@ class Form(NamedTuple):
 
 
 class TableRecords:
-    """Writes the records of one table's changes. columns: the current columns; empty if the table
-    was dropped."""
+    """Writes the records of one table's changes.
+
+    columns: the current columns; empty if the table was dropped.
+    """
 
     def __init__(self, form: Form, source: ChangeSource, columns: Columns) -> None:
         self.topic = topic_of(form, source)
-        self._form, self._columns = form, columns
+        self._form = form
+        self._columns = columns
         self._connector = source.connector
         self._warned: set[str] = set()
         self._former: dict[tuple[str, str], Field] = {}
@@ -85,9 +91,13 @@ class TableRecords:
         }
 
     def messages(self, change: ChangeEvent, envelope: Mapping[str, Any]) -> list[Message]:
-        """Return the messages for a change: one, or two for a deleted row. envelope: the change in
-        the feed. Raises `UnsupportedPayload` for a key that Debezium's form cannot hold. Other such
-        values become null, as they do in Debezium."""
+        """Return the messages for a change: one, or two for a deleted row.
+
+        envelope: the change in the feed.
+
+        Raises `UnsupportedPayload` for a key that Debezium's form cannot hold. Other such values
+        become null, as they do in Debezium.
+        """
         key = self._key(change, envelope.get("declared"))
         messages = [Message(key=key, payload=self._value(change, envelope))]
         if isinstance(change, Delete) and key is not None and self._form.has_tombstones:
@@ -156,7 +166,8 @@ class TableRecords:
         self, row: Mapping[str, Any], declared: Declared, *, is_key: bool = False
     ) -> tuple[dict[str, Any], dict[str, Schema]]:
         """Return the values and their schemas, by column."""
-        values, schemas = {}, {}
+        values = {}
+        schemas = {}
         for name, value in row.items():
             field = self._field(name, value, declared)
             try:
@@ -164,13 +175,15 @@ class TableRecords:
             except UnsupportedPayload as error:
                 if is_key:
                     raise
-                values[name], schemas[name] = None, field.schema
+                values[name] = None
+                schemas[name] = field.schema
                 self._warn(name, f"null for a value of {name}: {error}")
         return values, schemas
 
     def _field(self, name: str, value: Any, declared: Declared) -> Field:
         """Return the field that a column had when a change was made."""
-        decimals, today = self._form.decimals, self._fields.get(name)
+        decimals = self._form.decimals
+        today = self._fields.get(name)
         if declared is not None and name in declared:
             former = name, declared[name]
             if former not in self._former:
@@ -243,8 +256,12 @@ _SOURCES: Final = {
 
 
 def _source(form: Form, change: ChangeEvent, source: Mapping[str, Any]) -> dict[str, Any]:
-    """Return Debezium's `source` block. source: the `source` block in the feed."""
-    where, position = change.source, change.position
+    """Return Debezium's `source` block.
+
+    source: the `source` block in the feed.
+    """
+    where = change.source
+    position = change.position
     times = _times(source["ts_ms"])
     common = {
         "version": source["version"],

@@ -27,8 +27,12 @@ _DECLARED: Final = re.compile(r"([^(]*?)\s*(?:\(([^)]*)\))?([^(\[]*)((?:\[\])*)"
 
 
 class Column(NamedTuple):
-    """A column's declaration. type: the type's name in the database. allowed: the values of
-    PostgreSQL's enum. is_required: whether it is NOT NULL; unknown for SQLite."""
+    """A column's declaration.
+
+    type: the type's name in the database.
+    allowed: the values of PostgreSQL's enum.
+    is_required: whether it is NOT NULL; unknown for SQLite.
+    """
 
     type: str
     allowed: tuple[str, ...] = ()
@@ -36,8 +40,11 @@ class Column(NamedTuple):
 
 
 def field_of(connector: str, column: Column, decimals: str) -> Field:
-    """Return the field of a column. connector: the `ChangeSource`'s. decimals: one of
-    `DECIMALS`."""
+    """Return the field of a column.
+
+    connector: the `ChangeSource`'s.
+    decimals: one of `DECIMALS`.
+    """
     if connector == "sqlite":
         return _AFFINITIES[_affinity(column.type)]
     if connector == "mysql":
@@ -46,8 +53,10 @@ def field_of(connector: str, column: Column, decimals: str) -> Field:
 
 
 def former_field(connector: str, declared: str, now: Column | None, decimals: str) -> Field:
-    """Return the field of a column that had a type when a change was made. now: the column today;
-    None: it was dropped or renamed."""
+    """Return the field of a column that had a type when a change was made.
+
+    now: the column today; None: it was dropped or renamed.
+    """
     if now is not None and (declared == now.type or _is_more_exact(now, declared)):
         return field_of(connector, now, decimals)
     if declared == "enum":
@@ -64,9 +73,11 @@ def _is_more_exact(now: Column, declared: str) -> bool:
 
 def natural_field(value: Any, decimals: str) -> Field:
     """Return the field of a value whose column was dropped or has another type."""
-    depth, inner = "", value
+    depth = ""
+    inner = value
     while isinstance(inner, list):
-        depth, inner = depth + "[]", next((item for item in inner if item is not None), None)
+        depth = depth + "[]"
+        inner = next((item for item in inner if item is not None), None)
     type_name = next((name for kind, name in _NATURAL if isinstance(inner, kind)), "text")
     if isinstance(inner, datetime) and inner.tzinfo is not None:
         type_name = "timestamp with time zone"

@@ -38,7 +38,8 @@ _DAY: Final = 86_400 * _SECOND
 _MONTH: Final = 2_629_800 * _SECOND
 """365.25 / 12 days, which is how Debezium counts an interval's months."""
 _EPOCH: Final = date(1970, 1, 1).toordinal()
-_ERA_YEARS, _ERA_DAYS = 400, 146_097
+_ERA_YEARS = 400
+_ERA_DAYS = 146_097
 """The calendar repeats after 400 years, which have 146,097 days."""
 _INFINITE: Final = {"infinity": 9223372036825200000, "-infinity": -9223372036832400000}
 _SPECIAL: Final = {"NaN": "NAN", "Infinity": "POSITIVE_INFINITY", "-Infinity": "NEGATIVE_INFINITY"}
@@ -47,9 +48,9 @@ _SPECIAL: Final = {"NaN": "NAN", "Infinity": "POSITIVE_INFINITY", "-Infinity": "
 class Field(NamedTuple):
     """The form of a column's values.
 
-    schema: Kafka Connect's schema, in the form of its JSON converter. write: returns a value's JSON
-    form, and raises Python's own errors for a value of another type. empty: the result of `empty`;
-    None: the schema determines it.
+    schema: Kafka Connect's schema, in the form of its JSON converter.
+    write: returns a value's JSON form, and raises Python's own errors for a value of another type.
+    empty: the result of `empty`; None: the schema determines it.
     """
 
     schema: Schema
@@ -182,11 +183,15 @@ def in_ms(write: Callable[[Any], int]) -> Callable[[Any], int]:
 
 
 def zoned_timestamp(precision: int) -> Callable[[datetime | str], str]:
-    """Return a writer of timestamps in UTC. precision: the number of digits after the second."""
+    """Return a writer of timestamps in UTC.
+
+    precision: the number of digits after the second.
+    """
 
     def write(value: datetime | str) -> str:
         if isinstance(value, datetime):
-            year, rest = value.year, value.replace(tzinfo=None).isoformat()[4:]
+            year = value.year
+            rest = value.replace(tzinfo=None).isoformat()[4:]
         else:
             match = _MOMENT.fullmatch(value)
             if match is None:
@@ -214,7 +219,8 @@ def zoned_time(text: str) -> str:
 
 def interval(text: str) -> int:
     """Return an interval in microseconds. Months have their average length."""
-    total, parts = 0, _INTERVAL.findall(text)
+    total = 0
+    parts = _INTERVAL.findall(text)
     if not parts:
         raise (_endless(text) if text in _INFINITE else ValueError(text))
     for count, unit, sign, hour, minute, second in parts:
@@ -258,25 +264,36 @@ JSON: Final = Field(schema_of("string", "io.debezium.data.Json"), text)
 
 
 def integer_field(kind: str) -> Field:
-    """Return the field of an integer. kind: Kafka Connect's type, such as `int16`."""
+    """Return the field of an integer.
+
+    kind: Kafka Connect's type, such as `int16`.
+    """
     return Field(schema_of(kind), exactly(int))
 
 
 def enum_field(members: Sequence[str], kind: str = "Enum") -> Field:
-    """Return the field of an enum. members: the allowed texts."""
+    """Return the field of an enum.
+
+    members: the allowed texts.
+    """
     return Field(schema_of("string", f"io.debezium.data.{kind}", allowed=",".join(members)), text)
 
 
 def timestamp_field(precision: int) -> Field:
-    """Return the field of a timestamp without a time zone. precision: the number of digits after
-    the second."""
+    """Return the field of a timestamp without a time zone.
+
+    precision: the number of digits after the second.
+    """
     if precision <= 3:
         return Field(schema_of("int64", "io.debezium.time.Timestamp"), in_ms(timestamp))
     return Field(schema_of("int64", "io.debezium.time.MicroTimestamp"), timestamp)
 
 
 def zoned_field(precision: int) -> Field:
-    """Return the field of a timestamp with a time zone. precision: as in `timestamp_field`."""
+    """Return the field of a timestamp with a time zone.
+
+    precision: as in `timestamp_field`.
+    """
     return Field(schema_of("string", "io.debezium.time.ZonedTimestamp"), zoned_timestamp(precision))
 
 
@@ -319,8 +336,10 @@ _VARIABLE: Final = struct(
 
 
 def decimal_field(arguments: Sequence[int | None], decimals: str) -> Field:
-    """Return the field of an exact number. arguments: precision and scale, as far as they are
-    declared."""
+    """Return the field of an exact number.
+
+    arguments: precision and scale, as far as they are declared.
+    """
     precision, scale = (*arguments, None, None)[:2]
     if decimals == "string":
         nothing = _decimal_text(Decimal(0).scaleb(-(scale or 0)))

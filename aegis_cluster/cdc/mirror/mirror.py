@@ -68,7 +68,8 @@ POLL_RECORDS: Final = 2_000
 CONFLICT_S: Final = 2.0
 CONFLICT_RECORDS_MAX: Final = 100_000
 """How long, and how far, a mirror reads on for changes that resolve a conflict between rows."""
-EMPTIED_LSN, EMPTIED_SEQUENCE = -1, -2
+EMPTIED_LSN = -1
+EMPTIED_SEQUENCE = -2
 """These numbers replace a partition's number in the table of offsets. They store the source's
 position at which a table was last emptied."""
 START: Final = Position(0, 0)
@@ -96,6 +97,8 @@ class Mirror(FeedFollower):
     """Applies a feed to a target while its `async with` block runs.
 
     applied: the number of changes applied since the block was entered.
+    tables: names or patterns. The target stores the progress for each of them.
+    skip: ids and patterns of rejected changes to continue without.
     """
 
     def __init__(
@@ -106,12 +109,11 @@ class Mirror(FeedFollower):
         tables: Sequence[str],
         skip: Sequence[str] = (),
     ) -> None:
-        """tables: names or patterns. The target stores the progress for each of them. skip:
-        ids and patterns of rejected changes to continue without."""
         super().__init__(engine, feed)
         self.applied = 0
         self._skips = Skips(engine, feed, skip, "mirror")
-        self._target, self._tables = target, tables
+        self._target = target
+        self._tables = tables
         self._database = name_of(target)
         chosen = "" if [*tables] == ["*"] else ",".join(sorted(tables))
         self._subject = Subject("mirror", feed, f"{chosen}@{short(self._database)}")
@@ -150,7 +152,8 @@ class Mirror(FeedFollower):
         """Stop the mirror. Applied changes stay."""
         await super().close()
         self._stored = {}
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is not None:
             await asyncio.get_running_loop().run_in_executor(thread, self._target.close)
             thread.shutdown(wait=False)
@@ -197,12 +200,14 @@ class Mirror(FeedFollower):
             self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"cdc mirror {self._feed}")
         cluster = self._engine.cluster
         await cluster.refresh([self._feed], self._engine.deadline(None))
-        info, have = cluster.metadata.topic(self._feed), await self._do(self._opened)
+        info = cluster.metadata.topic(self._feed)
+        have = await self._do(self._opened)
         starts = {name: await self._checked(info, have, name) for name in self._tables}
         await self._do(partial(self._note_start, starts, offsets.identities(cluster, info)))
         numbers = range(len(info.partitions))
         self._start = Checkpoint({n: min(at.points[n] for at in starts.values()) for n in numbers})
-        self._next, self._is_open = self._start.offsets, True
+        self._next = self._start.offsets
+        self._is_open = True
         self._stored = {
             (name, number): offset
             for name, start in starts.items()
@@ -217,7 +222,8 @@ class Mirror(FeedFollower):
 
     async def _checked(self, info: TopicInfo, have: offsets.Rows, name: str) -> Checkpoint:
         """Return where one of `tables` continues in each partition."""
-        cluster, deadline = self._engine.cluster, self._engine.deadline(None)
+        cluster = self._engine.cluster
+        deadline = self._engine.deadline(None)
         stored = offsets.checkpoint_in(have, name)
         is_old = not any(point.fingerprint for point in stored.points.values())
         if is_old and (why := await offsets.old_objection(cluster, info, have, deadline)):
@@ -287,7 +293,8 @@ class Mirror(FeedFollower):
                 await self._open()
             await self._read()
         except AegisError as error:
-            was_open, self._is_open = self._is_open, False
+            was_open = self._is_open
+            self._is_open = False
             await self._do(self._target.close)
             if not (was_open and isinstance(error, OffsetOutOfRange)):  # `_open` says what to do
                 raise
@@ -331,7 +338,8 @@ class Mirror(FeedFollower):
         refusal = await self._refusal(held[:count])
         until = now() + CONFLICT_S
         while refusal and is_conflict(refusal) and len(held) < CONFLICT_RECORDS_MAX:
-            is_last, ends = now() >= until, await self._engine.offsets(self._feed)
+            is_last = now() >= until
+            ends = await self._engine.offsets(self._feed)
             # Each attempt repeats the one before, so they become rarer.
             while polled := await feed.poll(POLL_RECORDS):
                 held += polled
@@ -341,7 +349,8 @@ class Mirror(FeedFollower):
                     is_last = False
                     break
             whole = _complete(held) if polled or feed.is_waiting else len(held)
-            before, count = count, max(count, whole)
+            before = count
+            count = max(count, whole)
             refusal = refusal if count == before else await self._refusal(held[:count])
             if is_last:
                 break
@@ -383,11 +392,13 @@ class Mirror(FeedFollower):
         change = None if record is None else change_from(record)
         if record is None or change is None:
             raise refusal
-        why, row = str(refusal), getattr(change, "new_row", {})
+        why = str(refusal)
+        row = getattr(change, "new_row", {})
         if isinstance(self._target, PostgresTarget) and classify(refusal) is Trouble.ROW:
             known = {name: value for name, value in row.items() if value is not UNCHANGED}
             column = await self._do(partial(self._target.unfit_column, change.source.table, known))
-            why += f" See the column {column}." if column else ""
+            if column:
+                why += f" See the column {column}."
         bad = bad_record(record, change, why)
         if not self._skips.has(bad):
             raise SourceError(f"{bad} {how_to_skip(bad)}") from refusal
@@ -401,17 +412,21 @@ class Mirror(FeedFollower):
         is_skipped: bool = False,
         in_any_order: bool = False,
     ) -> None:
-        """Apply messages in one transaction. is_skipped: only move the offsets past them."""
+        """Apply messages in one transaction.
+
+        is_skipped: only move the offsets past them.
+        """
         last = {message.partition: message.offset for message in messages}.items()
         end = Checkpoint({n: Point(at + 1, self._fingerprints.get((n, at), 0)) for n, at in last})
         order = self._rows.in_any_order() if in_any_order else nullcontext()
         with self._target.transaction(self._feed), order:
             have = self._have_no_less()
             changes = []
-            for message in () if is_skipped else messages:
-                change = change_from(message, json_as_text=True)
-                if change is not None and self._is_due(change, have):
-                    changes.append(change)
+            if not is_skipped:
+                for message in messages:
+                    change = change_from(message, json_as_text=True)
+                    if change is not None and self._is_due(change, have):
+                        changes.append(change)
             emptied = self._emptied(changes, have)
             self._changes(
                 [
@@ -507,7 +522,9 @@ class Mirror(FeedFollower):
 
     def _change(self, change: ChangeEvent) -> None:
         self._check_name(change.source)
-        target, table, key = self._target, change.source.table, change.key or {}
+        target = self._target
+        table = change.source.table
+        key = change.key or {}
         row = change.new_row if isinstance(change, (Insert, Update)) else {}
         old = change.old_row or {} if isinstance(change, (Update, Delete)) else {}
         target.prepare(table, [*(row or old)], [*key])
@@ -531,7 +548,8 @@ class Mirror(FeedFollower):
 
     def _make_room(self, table: str, column: str, rowid: int) -> None:
         """Give another rowid to a row that has a key, since a row without a key needs its rowid."""
-        name, column = self._target.named(table), quoted(column)
+        name = self._target.named(table)
+        column = quoted(column)
         self._target.execute(
             f"UPDATE {name} SET {column} = (SELECT max({column}) + 1 FROM {name})"
             f" WHERE {column} = {PLACEHOLDER}",

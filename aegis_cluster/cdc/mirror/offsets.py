@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 Rows: TypeAlias = "Mapping[tuple[str, int], int]"
 """Stored offsets, by the name or pattern of tables, and a partition's or another number."""
 
-_FEED, _CLUSTER = -3, -5
+_FEED = -3
+_CLUSTER = -5
 """With these numbers, releases up to 0.3 note whose offsets they are."""
 _FINGERPRINTS: Final = -100
 

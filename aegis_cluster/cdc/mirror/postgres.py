@@ -103,7 +103,10 @@ FROM {{}}, (SELECT {PLACEHOLDER}::text) g (writer)
 
 class _Columns(NamedTuple):
     """A table's columns: their types, the unique ones, and the identity columns that are GENERATED
-    ALWAYS. version: changes when one is altered."""
+    ALWAYS.
+
+    version: changes when one is altered.
+    """
 
     types: dict[str, str]
     unique: frozenset[str]
@@ -116,11 +119,10 @@ class PostgresTarget(Addressed, Target):
     and with a primary key (or unique constraint) on the same columns.
 
     schema: that of the tables; by default they are found by the connection's `search_path`.
-
     triggers: whether the target's own triggers run and its foreign keys are checked and cascade. If
-    False, rows are written without them, as in PostgreSQL's own replication. That requires a
-    superuser, or `GRANT SET ON PARAMETER session_replication_role`; for other users the triggers
-    always run.
+        False, rows are written without them, as in PostgreSQL's own replication. That requires a
+        superuser, or `GRANT SET ON PARAMETER session_replication_role`; for other users the
+        triggers always run.
 
     The target needs psycopg2: `pip install 'aegis-cluster[postgres]'`.
     """
@@ -131,7 +133,8 @@ class PostgresTarget(Addressed, Target):
     same_text = '{}::text = ({})::text COLLATE "C"'
 
     def __init__(self, dsn: str, *, schema: str = SEARCH_PATH, triggers: bool = False) -> None:
-        self._address, self._triggers = Address(dsn, True, chosen(schema)), triggers
+        self._address = Address(dsn, True, chosen(schema))
+        self._triggers = triggers
         self._database = Postgres(Address(dsn, True), "aegis cdc mirror", dict(FORMS))
         self._given = schema
         self._schema = schema
@@ -185,7 +188,8 @@ class PostgresTarget(Addressed, Target):
                     "%s stays in the schema public, where an earlier release has put it. Say so"
                     " with schema='public'.", writer,
                 )  # fmt: skip
-                self._schema, self._follows_path = "public", False
+                self._schema = "public"
+                self._follows_path = False
                 self._names.clear()
 
     def _rows_of(self, writer: str, schema: str) -> list[Any]:
@@ -369,7 +373,10 @@ class PostgresTarget(Addressed, Target):
         return bool(self.ask(_REFERENCES, self.named(table)))
 
     def types_of(self, table: str, *, is_fresh: bool = False) -> dict[str, str]:
-        """Return the type of each column. is_fresh: ask the server, even if they are known."""
+        """Return the type of each column.
+
+        is_fresh: ask the server, even if they are known.
+        """
         if is_fresh or table not in self._known:
             rows = self.ask(_COLUMNS, self.named(table), self.named(table))
             self._known[table] = _Columns(
@@ -382,7 +389,8 @@ class PostgresTarget(Addressed, Target):
 
     def prepare(self, table: str, columns: Sequence[str], key: Sequence[str]) -> None:
         """See `Target`."""
-        names, unique = self.types_of(table), self._known[table].unique
+        names = self.types_of(table)
+        unique = self._known[table].unique
         missing = [column for column in (*columns, *key) if column not in names]
         if missing or not set(key) <= unique:
             del self._known[table]  # the next attempt reads them again
@@ -429,7 +437,8 @@ class PostgresTarget(Addressed, Target):
 
     def _send(self) -> Any:
         """Send all waiting statements in one message. Returns the cursor of the last, if any."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         return self._database.execute(b";".join(waiting)) if waiting else None
 
 

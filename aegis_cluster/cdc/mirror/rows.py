@@ -54,14 +54,18 @@ class RowWriter:
         return self._change(table, row, key, self._update)
 
     def delete(self, table: str, key: Row, *, is_exact: bool = False) -> None:
-        """Delete a row. is_exact: spare a row whose key is spelled in another way."""
+        """Delete a row.
+
+        is_exact: spare a row whose key is spelled in another way.
+        """
         if self._aside:
             self._aside.pop(repr((table, key)), None)
         where, values = self._where(table, key)
         if is_exact and (spelled := {n: v for n, v in key.items() if isinstance(v, _SPELLED)}):
             holes, more = self._target.bound(table, spelled)
             same = map(self._target.same_text.format, map(quoted, spelled), holes)
-            where, values = " AND ".join([where, *same]), values + more
+            where = " AND ".join([where, *same])
+            values = values + more
         self._target.write(f"DELETE FROM {self._target.named(table)} WHERE {where}", values)
 
     # ---- constraints between rows
@@ -72,7 +76,8 @@ class RowWriter:
         self._aside = {}
         try:
             yield
-            rows, count = [*self._aside.values()], 0
+            rows = [*self._aside.values()]
+            count = 0
             while len(rows) != count:  # one may have to wait for another
                 count = len(rows)
                 rows = [r for r in rows[::-1] if self._attempt(partial(self._upsert, *r)) is None]
@@ -157,7 +162,8 @@ class RowWriter:
 
     def _check_identities(self, table: str, key: Row, identities: Row) -> None:
         """Refuse a row that has other values in columns that cannot be updated."""
-        name, (where, values) = self._target.named(table), self._where(table, key)
+        name = self._target.named(table)
+        (where, values) = self._where(table, key)
         same, more = self._where(table, identities)
         sql = f"SELECT 1 FROM {name} WHERE {where} AND NOT ({same})"
         if self._target.execute(sql, [*values, *more]) > 0:

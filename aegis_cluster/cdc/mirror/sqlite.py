@@ -36,8 +36,11 @@ class _Known(NamedTuple):
 
 
 class _Column(NamedTuple):
-    """A column. kind: its declared type, or empty. position_in_key: in the primary key, from
-    1; 0: it is not in the key."""
+    """A column.
+
+    kind: its declared type, or empty.
+    position_in_key: in the primary key, from 1; 0: it is not in the key.
+    """
 
     name: str
     kind: str
@@ -53,7 +56,8 @@ class SQLiteTarget(Addressed, Target):
     """
 
     def __init__(self, path: str | Path) -> None:
-        self._path, self._address = path, Address(os.fsdecode(path), False)
+        self._path = path
+        self._address = Address(os.fsdecode(path), False)
         self._database = SQLite(self._address.place, timeout=10, check_same_thread=False)
         self._known: dict[str, _Known] = {}
         self._declared: Mapping[str, str] = {}

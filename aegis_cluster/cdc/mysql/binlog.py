@@ -33,40 +33,71 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.values import Read
 
 HEADER: Final = 19
-QUERY, STOP, ROTATE, FORMAT, XID, LOAD_QUERY, TABLE_MAP = 2, 3, 4, 15, 16, 18, 19
-INCIDENT, HEARTBEAT, GTID, ANONYMOUS, XA_PREPARE = 26, 27, 33, 34, 38
-HEARTBEAT_2, TAGGED_GTID, MARIADB_GTID, QUERY_COMPRESSED = 41, 42, 162, 165
+QUERY = 2
+STOP = 3
+ROTATE = 4
+FORMAT = 15
+XID = 16
+LOAD_QUERY = 18
+TABLE_MAP = 19
+INCIDENT = 26
+HEARTBEAT = 27
+GTID = 33
+ANONYMOUS = 34
+XA_PREPARE = 38
+HEARTBEAT_2 = 41
+TAGGED_GTID = 42
+MARIADB_GTID = 162
+QUERY_COMPRESSED = 165
 BEGINS: Final = (GTID, ANONYMOUS, TAGGED_GTID, MARIADB_GTID)
 """Events that begin a transaction."""
 QUERIES: Final = (QUERY, QUERY_COMPRESSED, LOAD_QUERY)
 HEARTBEATS: Final = (HEARTBEAT, HEARTBEAT_2)
-PARTIAL_ROWS, PACKED_TRANSACTION = 39, 40
+PARTIAL_ROWS = 39
+PACKED_TRANSACTION = 40
 """MySQL writes these only with certain settings."""
 PACKED_BYTES: Final = 32 << 20
 """The size in bytes above which a compressed transaction is unpacked into a file."""
 
 
 class _RowsForm(NamedTuple):
-    """The form of a row event. op: `c`, `u` or `d`. has_extra: whether a field of any length
-    precedes the rows."""
+    """The form of a row event.
+
+    op: `c`, `u` or `d`.
+    has_extra: whether a field of any length precedes the rows.
+    """
 
     op: str
     has_extra: bool
     is_compressed: bool
 
 
-_ROWS_1, _ROWS_2, _COMPRESSED_ROWS_1, _COMPRESSED_ROWS_2 = 23, 30, 166, 169
+_ROWS_1 = 23
+_ROWS_2 = 30
+_COMPRESSED_ROWS_1 = 166
+_COMPRESSED_ROWS_2 = 169
 """The types of inserts in each version. Those of updates and deletes follow."""
 _ROWS: Final = {
     first + number: _RowsForm(op, first in (_ROWS_2, _COMPRESSED_ROWS_2), first > _ROWS_2)
     for first in (_ROWS_1, _ROWS_2, _COMPRESSED_ROWS_1, _COMPRESSED_ROWS_2)
     for number, op in enumerate("cud")
 } | {PARTIAL_ROWS: _RowsForm("u", has_extra=True, is_compressed=False)}
-_INTVAR, _RAND, _USER_VAR, _APPEND_BLOCK, _DELETE_FILE, _BEGIN_LOAD = 5, 13, 14, 9, 11, 17
+_INTVAR = 5
+_RAND = 13
+_USER_VAR = 14
+_APPEND_BLOCK = 9
+_DELETE_FILE = 11
+_BEGIN_LOAD = 17
 """Values and files for the statement that follows."""
-_IGNORABLE, _ROWS_QUERY, _ANNOTATE_ROWS = 28, 29, 160
+_IGNORABLE = 28
+_ROWS_QUERY = 29
+_ANNOTATE_ROWS = 160
 """Comments, and the statement that has changed the rows that follow."""
-_PREVIOUS_GTIDS, _CONTEXT, _VIEW_CHANGE, _CHECKPOINT, _GTID_LIST = 35, 36, 37, 161, 163
+_PREVIOUS_GTIDS = 35
+_CONTEXT = 36
+_VIEW_CHANGE = 37
+_CHECKPOINT = 161
+_GTID_LIST = 163
 _START_ENCRYPTION: Final = 164
 """The server decrypts its log for readers."""
 _WITHOUT_CHANGES: Final = frozenset({
@@ -74,11 +105,13 @@ _WITHOUT_CHANGES: Final = frozenset({
     _ANNOTATE_ROWS, _PREVIOUS_GTIDS, _CONTEXT, _VIEW_CHANGE, _CHECKPOINT, _GTID_LIST,
     _START_ENCRYPTION, STOP, FORMAT, *HEARTBEATS,
 })  # fmt: skip
-_USES_TEMPORARY_TABLE, _MAY_BE_PASSED = 0x04, 0x80
+_USES_TEMPORARY_TABLE = 0x04
+_MAY_BE_PASSED = 0x80
 """Flags of events."""
 _NO_FOREIGN_KEY_CHECKS: Final = 0x02
 """A flag of rows."""
-_TABLE_ID_BYTES, _TABLE_HEAD = 6, 8
+_TABLE_ID_BYTES = 6
+_TABLE_HEAD = 8
 """Table maps and rows begin with the table's number and flags."""
 _NO_TABLE: Final = (0xFF_FFFF, 0xFFFF_FFFF, 0xFFFF_FFFF_FFFF)
 """The table's number in an event without rows, which only ends a statement."""
@@ -86,15 +119,22 @@ _QUERY_HEAD: Final = struct.Struct("<8xBHH")
 """After thread and duration: the length of the database's name, the error, and the length of the
 session's variables."""
 _LOAD_HEAD_BYTES: Final = 13
-_FLAGS, _SQL_MODE, _AUTO_INCREMENT, _CHARACTER_SETS, _CATALOG = 0, 1, 3, 4, 6
+_FLAGS = 0
+_SQL_MODE = 1
+_AUTO_INCREMENT = 3
+_CHARACTER_SETS = 4
+_CATALOG = 6
 _VARIABLE_BYTES: Final = {_FLAGS: 4, _SQL_MODE: 8, _AUTO_INCREMENT: 4, _CHARACTER_SETS: 6}
 """The first variables of a statement's session. The others do not change how it is read."""
 _XA_HEAD: Final = struct.Struct("<?iII")
 """Whether it commits in one phase, the format of the transaction's id, and its two lengths."""
-_COMPRESSION, _SIZE = 2, 3
+_COMPRESSION = 2
+_SIZE = 3
 """Fields of a compressed transaction: the method, and the uncompressed size."""
-_ZSTD, _PLAIN = 0, 255
-STANDALONE, PREPARED = 1, 64
+_ZSTD = 0
+_PLAIN = 255
+STANDALONE = 1
+PREPARED = 64
 """Flags of MariaDB's GTIDs: a single statement without a closing event, and a prepared transaction
 (XA)."""
 
@@ -112,8 +152,11 @@ def _decoding() -> Iterator[None]:
 
 
 class Event(NamedTuple):
-    """An event of the log. seconds: its Unix time. end: the low 32 bits of the next event's offset
-    in the file."""
+    """An event of the log.
+
+    seconds: its Unix time.
+    end: the low 32 bits of the next event's offset in the file.
+    """
 
     type: int
     seconds: int
@@ -141,7 +184,8 @@ class Event(NamedTuple):
 class Query(NamedTuple):
     """A statement in the log.
 
-    database, sql_mode: those of its session. collation: that of its text; None: not logged.
+    database, sql_mode: those of its session.
+    collation: that of its text; None: not logged.
     is_certain: False if it failed halfway, or if its names may be those of temporary tables.
     """
 
@@ -165,8 +209,9 @@ class Column(NamedTuple):
 class TableMap:
     """Describes a table at the time when the following rows were written.
 
-    columns: in the order of the rows' values. key: the columns of its primary key. hidden: columns
-    that only the server sees.
+    columns: in the order of the rows' values.
+    key: the columns of its primary key.
+    hidden: columns that only the server sees.
     """
 
     name: str
@@ -254,10 +299,12 @@ def query_of(event: Event) -> Query:
 
 
 def _variables(data: bytes) -> dict[int, bytes]:
-    variables, at = {}, 0
+    variables = {}
+    at = 0
     while at < len(data) and (data[at] in _VARIABLE_BYTES or data[at] == _CATALOG):
         end = at + 1 + (_VARIABLE_BYTES.get(data[at]) or 1 + data[at + 1])
-        variables[data[at]], at = data[at + 1 : end], end
+        variables[data[at]] = data[at + 1 : end]
+        at = end
     return variables
 
 
@@ -298,14 +345,16 @@ def table_name(event: Event) -> tuple[str, str]:
 def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
     """Return the rows of an event, or None if some columns are missing."""
     op, has_extra, is_compressed = _ROWS[event.type]
-    body, at = event.body, _TABLE_HEAD
+    body = event.body
+    at = _TABLE_HEAD
     if has_extra:  # the partition, or NDB's data
         at += struct.unpack_from("<H", body, at)[0]
     count, at = number_at(body, at)
     if not 0 < count == len(table.columns):
         raise ValueError(f"its rows have {count} columns, and its table {len(table.columns)}")
     width = (count + 7) // 8
-    images, whole = [], (1 << count) - 1
+    images = []
+    whole = (1 << count) - 1
     for _ in range(2 if op == "u" else 1):
         present = int.from_bytes(body[at : at + width], "little")
         images.append([column for n, column in enumerate(table.columns) if present >> n & 1])
@@ -313,7 +362,8 @@ def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
             return None
         at += width
     if is_compressed:
-        body, at = _uncompressed(body[at:]), 0
+        body = _uncompressed(body[at:])
+        at = 0
     rows: list[Sides] = []
     while at < len(body):
         sides: list[dict[str, Any]] = []
@@ -333,8 +383,10 @@ def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
 def _row(
     body: bytes, at: int, columns: Sequence[Column], before: dict[str, Any] | None = None
 ) -> tuple[dict[str, Any], int]:
-    """Read one row. before: the old row, if JSON documents may be stored as their differences from
-    it."""
+    """Read one row.
+
+    before: the old row, if JSON documents may be stored as their differences from it.
+    """
     partial: set[str] = set()
     if before is not None:
         options, at = number_at(body, at)
@@ -353,7 +405,8 @@ def _row(
             row[name] = None
         elif before is not None and name in partial:
             end = at + 4 + int.from_bytes(body[at : at + 4], "little")
-            row[name], at = changed(before[name], body[at + 4 : end]), end
+            row[name] = changed(before[name], body[at + 4 : end])
+            at = end
         else:
             row[name], at = read(body, at)
     return row, at
@@ -367,13 +420,15 @@ def unpacked(event: Event) -> Iterator[Event]:
 
 
 def _unpacked(event: Event) -> Iterator[Event]:
-    body, fields = event.body, {}
+    body = event.body
+    fields = {}
     kind, at = number_at(body, 0)
     while kind:
         value, at = text_at(body, at)
         fields[kind] = number_at(value, 0)[0]
         kind, at = number_at(body, at)
-    form, size = fields[_COMPRESSION], fields.get(_SIZE, 0)
+    form = fields[_COMPRESSION]
+    size = fields.get(_SIZE, 0)
     if form not in (_ZSTD, _PLAIN):
         raise SourceError(f"The server's log has a transaction compressed in a form {form}.")
     with tempfile.NamedTemporaryFile() if size > PACKED_BYTES else io.BytesIO() as file:
@@ -403,21 +458,36 @@ def _uncompressed(data: bytes) -> bytes:
 
 # ---- table maps
 
-_SIGNS, _DEFAULT_SET, _SETS, _NAMES, _SET_MEMBERS, _ENUM_MEMBERS = 1, 2, 3, 4, 5, 6
-_KEY, _KEY_OF_PREFIXES, _DEFAULT_MEMBER_SET, _MEMBER_SETS = 8, 9, 10, 11
+_SIGNS = 1
+_DEFAULT_SET = 2
+_SETS = 3
+_NAMES = 4
+_SET_MEMBERS = 5
+_ENUM_MEMBERS = 6
+_KEY = 8
+_KEY_OF_PREFIXES = 9
+_DEFAULT_MEMBER_SET = 10
+_MEMBER_SETS = 11
 _META_BYTES: Final = {
     4: 1, 5: 1, 15: 2, 16: 2, 17: 1, 18: 1, 19: 1, 140: 1, 141: 2, 242: 1, 245: 1, 246: 2, 247: 2,
     248: 2, 249: 1, 250: 1, 251: 1, 252: 1, 253: 2, 254: 2, 255: 1,
 }  # fmt: skip
-_JSON, _ENUM, _SET, _STRING = 245, 247, 248, 254
+_JSON = 245
+_ENUM = 247
+_SET = 248
+_STRING = 254
 
 
 @_decoding()
 def table_map(
     event: Event, decoder: Callable[[int], Callable[[bytes], Any]], *, is_mariadb: bool
 ) -> TableMap:
-    """Return the table map of an event. decoder: returns the function that decodes texts of a
-    collation. Raises `SourceError` if the log lacks the names of columns."""
+    """Return the table map of an event.
+
+    decoder: returns the function that decodes texts of a collation.
+
+    Raises `SourceError` if the log lacks the names of columns.
+    """
     database, name = table_name(event)
     body = event.body
     at = _TABLE_HEAD + 2 + len(database.encode()) + 2 + len(name.encode())
@@ -431,7 +501,8 @@ def table_map(
             f"Rows of {database}.{name} were logged without the names of their columns, while"
             " binlog_row_metadata was not FULL. Put that setting into the server's configuration."
         )
-    names, at = [], 0
+    names = []
+    at = 0
     while at < len(more[_NAMES]):
         text, at = text_at(more[_NAMES], at)
         names.append(text.decode())
@@ -454,7 +525,8 @@ def table_map(
 
 def _kinds(types: Sequence[int], described: bytes) -> list[tuple[int, bytes]]:
     """Return each column's type, with the bytes that describe it."""
-    kinds, at = [], 0
+    kinds = []
+    at = 0
     for kind in types:
         width = _META_BYTES.get(kind, 0)
         meta = described[at : at + width]
@@ -486,8 +558,10 @@ def _signs(kinds: Sequence[tuple[int, bytes]], bits: bytes) -> set[int]:
 def _character_sets(
     kinds: Sequence[tuple[int, bytes]], more: dict[int, bytes], having: Set[int]
 ) -> dict[int, int]:
-    """Return the collation of each column that has one. having: the types with a collation, except
-    ENUM and SET, which the log lists separately."""
+    """Return the collation of each column that has one.
+
+    having: the types with a collation, except ENUM and SET, which the log lists separately.
+    """
     by_column: dict[int, int] = {}
     textual = [index for index, (kind, _) in enumerate(kinds) if kind in having]
     members = [index for index, (kind, _) in enumerate(kinds) if kind in (_ENUM, _SET)]
@@ -508,7 +582,8 @@ def _character_sets(
 
 def _members(data: bytes) -> list[list[bytes]]:
     """Return the members of each ENUM, or of each SET."""
-    lists, at = [], 0
+    lists = []
+    at = 0
     while at < len(data):
         count, at = number_at(data, at)
         names = []

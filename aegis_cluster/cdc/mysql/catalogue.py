@@ -42,7 +42,11 @@ _BUSY: Final = ("1205", "1684")
 
 
 class Definition(NamedTuple):
-    """A column. kind: its type without parameters. length: the most characters or digits."""
+    """A column.
+
+    kind: its type without parameters.
+    length: the most characters or digits.
+    """
 
     kind: str
     type: str
@@ -68,9 +72,13 @@ class Definition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CatalogueTable:
-    """A table. rows: the estimated number of rows. columns: their names and types. key: the columns
-    of the primary key, or of the unique index that the server takes for it. refusal: why the table
-    cannot be captured."""
+    """A table.
+
+    rows: the estimated number of rows.
+    columns: their names and types.
+    key: the columns of the primary key, or of the unique index that the server takes for it.
+    refusal: why the table cannot be captured.
+    """
 
     name: str
     engine: str
@@ -161,12 +169,14 @@ def _tables_of(connection: Any, database: str) -> dict[str, CatalogueTable]:
         "STATISTICS", "TABLE_NAME, INDEX_NAME, SEQ_IN_INDEX, COLUMN_NAME", " AND NON_UNIQUE = 0"
     ):
         indexes.setdefault(table, {}).setdefault(index, {})[int(number)] = column
-    tables, sees_all = {}, may_read_all(connection, database)
+    tables = {}
+    sees_all = may_read_all(connection, database)
     for name, schema, kind, engine, rows in listed(
         "TABLES", "TABLE_NAME, TABLE_SCHEMA, TABLE_TYPE, ENGINE, TABLE_ROWS",
         " AND TABLE_TYPE NOT IN ('VIEW', 'SYSTEM VIEW', 'TEMPORARY') ORDER BY TABLE_NAME",
     ):  # fmt: skip
-        columns, unique = definitions.get(name, {}), indexes.get(name, {})
+        columns = definitions.get(name, {})
+        unique = indexes.get(name, {})
         table = CatalogueTable(
             name, engine or "", int(rows or 0),
             tuple((column, definition.kind) for column, definition in columns.items()),
@@ -198,8 +208,11 @@ def _definition(
 
 
 def key_of(unique: Mapping[str, Mapping[int, str]], primary: set[str]) -> tuple[str, ...]:
-    """Return a table's key. unique: the columns of its unique indexes, by their numbers. primary:
-    the columns that the server treats as the primary key, even if there is none."""
+    """Return a table's key.
+
+    unique: the columns of its unique indexes, by their numbers.
+    primary: the columns that the server treats as the primary key, even if there is none.
+    """
     for index in sorted(unique, key=lambda name: (name != "PRIMARY", name)):
         if index == "PRIMARY" or {*unique[index].values()} == primary:
             return tuple(column for _, column in sorted(unique[index].items()))
@@ -223,8 +236,10 @@ def may_read_all(connection: Any, database: str) -> bool:
 
 
 def keeps_values(old: Definition, new: Definition, *, is_strict: bool) -> bool:
-    """Whether every value is known to stay the same when a column gets a new definition. is_strict:
-    whether the server has refused to cut values or to replace NULL."""
+    """Whether every value is known to stay the same when a column gets a new definition.
+
+    is_strict: whether the server has refused to cut values or to replace NULL.
+    """
     if old.expression != new.expression or new.is_counter > old.is_counter:
         return False
     if old.is_nullable > new.is_nullable and (not is_strict or new.kind == "timestamp"):
@@ -237,7 +252,8 @@ def keeps_values(old: Definition, new: Definition, *, is_strict: bool) -> bool:
 def _is_wider(old: Definition, new: Definition) -> bool:
     if old.kind in _INTEGER_BITS and new.kind in _INTEGER_BITS:
         more_bits = _INTEGER_BITS[new.kind] - _INTEGER_BITS[old.kind]
-        was_unsigned, is_unsigned = "unsigned" in old.type, "unsigned" in new.type
+        was_unsigned = "unsigned" in old.type
+        is_unsigned = "unsigned" in new.type
         return more_bits >= 0 if was_unsigned == is_unsigned else was_unsigned and more_bits > 0
     if old.kind == new.kind and old.kind in ("enum", "set"):
         return new.type.startswith(old.type[:-1] + ",")

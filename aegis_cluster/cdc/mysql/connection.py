@@ -189,18 +189,21 @@ def literal(value: str | bytes) -> str:
 
 
 class LogReader:
-    """Reads the server's log from a given place, as a replica does."""
+    """Reads the server's log from a given place, as a replica does.
+
+    gtids: the transactions that were read; they determine the place if `file` is empty.
+    """
 
     def __init__(
         self, connection: Any, file: str, offset: int, server_id: int, gtids: Gtids
     ) -> None:
-        """gtids: the transactions that were read; they determine the place if `file` is empty."""
         self._connection = connection
         for names in ("master", "source"):  # older and newer servers use different names
             ask(connection, f"SET @{names}_heartbeat_period = {HEARTBEAT_NS}")
             ask(connection, f"SET @{names}_binlog_checksum = @@GLOBAL.binlog_checksum")
         ask(connection, "SET @mariadb_slave_capability = 4")
-        command, request = _DUMP, struct.pack("<IHI", offset, 0, server_id) + file.encode()
+        command = _DUMP
+        request = struct.pack("<IHI", offset, 0, server_id) + file.encode()
         if not file and isinstance(gtids, Ranges):
             data = gtids.encoded()
             command = _DUMP_GTID
@@ -240,7 +243,8 @@ class LogReader:
 
     def _checked(self, data: bytes) -> bytes:
         """Return an event without its checksum, which is CRC-32."""
-        event, end = Event.parse(data), len(data) - CHECKSUM
+        event = Event.parse(data)
+        end = len(data) - CHECKSUM
         # This event always has a checksum. The byte before it says whether other events have one.
         if event.type == FORMAT:
             self._is_checked = data[end - 1] == 1

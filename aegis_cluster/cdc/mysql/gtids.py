@@ -39,7 +39,10 @@ class Domains:
         return ",".join(self._last.values())
 
     def is_within(self, state: str) -> bool:
-        """Whether a server has this set. state: its last transactions of each domain and server."""
+        """Whether a server has this set.
+
+        state: its last transactions of each domain and server.
+        """
         last = [gtid.rpartition("-") for gtid in state.split(",") if gtid]
         return all(
             any(gtid.startswith(f"{origin}-") and _number(gtid) <= int(n) for origin, _, n in last)

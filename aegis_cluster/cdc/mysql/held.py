@@ -20,8 +20,11 @@ MEMORY_BYTES: Final = 8 << 20
 
 
 class Target(NamedTuple):
-    """The table of some rows. name: its name in the feed; None: it is not captured. map: None: it
-    is not needed, or cannot be read because of `failure`."""
+    """The table of some rows.
+
+    name: its name in the feed; None: it is not captured.
+    map: None: it is not needed, or cannot be read because of `failure`.
+    """
 
     table: Name
     name: str | None = None
@@ -30,7 +33,10 @@ class Target(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """An event with rows. stored: the offset and the length of its body, if that is in the file."""
+    """An event with rows.
+
+    stored: the offset and the length of its body, if that is in the file.
+    """
 
     position: tuple[int, int]
     target: Target

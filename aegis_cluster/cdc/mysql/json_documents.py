@@ -17,14 +17,21 @@ from typing import Any, Final
 from aegis_cluster.cdc.mysql.numbers import decimal_reader, text_at
 from aegis_cluster.cdc.values import JsonText
 
-_SMALL, _OBJECTS = (0, 2), (0, 1)
+_SMALL = (0, 2)
+_OBJECTS = (0, 1)
 _CONTAINERS: Final = range(4)
-_LITERAL, _DOUBLE, _TEXT, _OPAQUE = 4, 11, 12, 15
+_LITERAL = 4
+_DOUBLE = 11
+_TEXT = 12
+_OPAQUE = 15
 _LITERALS: Final = ("null", "true", "false")
 _NUMBERS: Final = {5: "<h", 6: "<H", 7: "<i", 8: "<I", 9: "<q", 10: "<Q"}
 _IN_ENTRY: Final = {True: (4, 5, 6), False: (4, 5, 6, 7, 8)}
 """Types that fit into an entry, in small documents (True) and in large ones (False)."""
-_TIME, _DATE, _MOMENTS, _DECIMAL = 11, 10, (7, 12), 246
+_TIME = 11
+_DATE = 10
+_MOMENTS = (7, 12)
+_DECIMAL = 246
 
 
 def document(data: bytes) -> JsonText:
@@ -57,14 +64,16 @@ def _container(kind: int, data: bytes) -> str:
     is_small = kind in _SMALL
     number, width = ("<H", 2) if is_small else ("<I", 4)
     (count,) = struct.unpack_from(number, data)
-    at, names = 2 * width, []
+    at = 2 * width
+    names = []
     if kind in _OBJECTS:
         for _ in range(count):
             (position,) = struct.unpack_from(number, data, at)
             (length,) = struct.unpack_from("<H", data, at + width)
             names.append(_quoted(data[position : position + length].decode()) + ": ")
             at += width + 2
-    items, room = [], len(data) - at
+    items = []
+    room = len(data) - at
     for _ in range(count):
         position = at + 1
         if data[at] not in _IN_ENTRY[is_small]:
@@ -84,7 +93,8 @@ def _sized(data: bytes, at: int) -> bytes:
     while True:
         byte = data[at]
         length |= (byte & 127) << shift
-        at, shift = at + 1, shift + 7
+        at = at + 1
+        shift = shift + 7
         if byte < 128:
             return data[at : at + length]
 
@@ -98,7 +108,8 @@ def _opaque(kind: int, data: bytes) -> str:
         return _quoted(f"base64:type{kind}:{lines}")
     (packed,) = struct.unpack("<q", data)
     sign, packed = ("-", -packed) if packed < 0 else ("", packed)
-    bits, fraction = packed >> 24, packed & 0xFFFFFF
+    bits = packed >> 24
+    fraction = packed & 0xFFFFFF
     clock = f"{bits >> 6 & 63:02}:{bits & 63:02}.{fraction:06}"
     if kind == _TIME:
         return _quoted(f"{sign}{bits >> 12 & 1023:02}:{clock}")
@@ -132,8 +143,9 @@ def changed(before: str, steps: bytes) -> JsonText:
     """Return a document after some of its values were replaced, inserted or removed.
 
     steps: for each change the operation, the path after its length and, unless the value is
-    removed, the value after its length. Raises `ValueError` if a path is not understood, or does
-    not fit the document.
+        removed, the value after its length.
+
+    Raises `ValueError` if a path is not understood, or does not fit the document.
     """
     tree: Any = [_tree(before)]
     at = 0

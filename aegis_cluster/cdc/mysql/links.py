@@ -26,13 +26,18 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.catalogue import CatalogueTable
     from aegis_cluster.cdc.mysql.scope import Scope
 
-KEY, INTO_PART, FROM_PART = "key", "into part", "from part"
+KEY = "key"
+INTO_PART = "into part"
+FROM_PART = "from part"
 """The kinds of links: a foreign key, and the two directions between a MERGE table and its part."""
 _CHANGING: Final = ("CASCADE", "SET NULL", "SET DEFAULT")
 
 
 class Link(NamedTuple):
-    """Writes to `parent` may change `child`. columns: those of the parent whose update does so."""
+    """Writes to `parent` may change `child`.
+
+    columns: those of the parent whose update does so.
+    """
 
     parent: Name
     child: Name
@@ -71,21 +76,27 @@ def links_of(
     connection: Any, scope: Scope, tables: Iterable[CatalogueTable]
 ) -> tuple[set[Link], set[Name]]:
     """Return the links that lead to captured tables, and the parents whose own keys the user may
-    not see. tables: those of the captured databases."""
+    not see.
+
+    tables: those of the captured databases.
+    """
     tables = [table for table in tables if not table.refusal]
     waiting = {
         Name(table.database, table.name) for table in tables if table.engine.lower() == MERGE
     }
     has_keys = not logs_cascades(connection)
-    for database in scope.databases if has_keys else ():
-        names = ask(
-            connection,
-            "SELECT TABLE_NAME FROM information_schema.KEY_COLUMN_USAGE WHERE TABLE_SCHEMA ="
-            f" {literal(database)} AND REFERENCED_TABLE_NAME IS NOT NULL",
-        )
-        children = (Name(database, name) for (name,) in names)
-        waiting.update(child for child in children if scope.captured(child))
-    links, hidden, seen = set[Link](), set[Name](), set[Name]()
+    if has_keys:
+        for database in scope.databases:
+            names = ask(
+                connection,
+                "SELECT TABLE_NAME FROM information_schema.KEY_COLUMN_USAGE WHERE TABLE_SCHEMA ="
+                f" {literal(database)} AND REFERENCED_TABLE_NAME IS NOT NULL",
+            )
+            children = (Name(database, name) for (name,) in names)
+            waiting.update(child for child in children if scope.captured(child))
+    links = set[Link]()
+    hidden = set[Name]()
+    seen = set[Name]()
     while waiting := waiting - seen:
         seen.add(table := waiting.pop())
         try:
@@ -112,7 +123,8 @@ def logs_cascades(connection: Any) -> bool:
 def reached(links: Iterable[Link], first: Iterable[Link]) -> set[Name]:
     """Return the children of some links, with all tables that these change in turn."""
     further = [link for link in links if link.kind != INTO_PART]
-    children, new = set[Name](), {link.child for link in first}
+    children = set[Name]()
+    new = {link.child for link in first}
     while new:
         children |= new
         new = {link.child for link in further if link.parent in new} - children

@@ -26,7 +26,8 @@ def number_at(data: bytes, at: int) -> tuple[int, int]:
 
 def numbers_in(data: bytes) -> list[int]:
     """Return all numbers in the data."""
-    numbers, at = [], 0
+    numbers = []
+    at = 0
     while at < len(data):
         number, at = number_at(data, at)
         numbers.append(number)

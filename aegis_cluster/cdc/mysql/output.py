@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class Output:
-    """What the reader has for the feed. complete: fills in a copy of the progress for a mark."""
+    """What the reader has for the feed.
+
+    complete: fills in a copy of the progress for a mark.
+    """
 
     def __init__(self, complete: Callable[[CaptureProgress], None]) -> None:
         self.progress: CaptureProgress
@@ -33,13 +36,16 @@ class Output:
         self.batches: deque[SourceBatch] = deque()
         self.position = (0, 0)
         """The highest position that was used, or that the feed has."""
-        self.marked, self.marked_at = LogPosition(0, 0), -math.inf
+        self.marked = LogPosition(0, 0)
+        self.marked_at = -math.inf
         self._complete = complete
         self._last: CaptureProgress | None = None
 
     def begin(self, progress: CaptureProgress, stream: ChangeStream) -> None:
         """Continue with another stream."""
-        self.progress, self.stream, self._last = progress, stream, None
+        self.progress = progress
+        self.stream = stream
+        self._last = None
 
     def _next(self) -> tuple[int, int]:
         """Return a position after all that were used, and before the next transaction."""
@@ -68,9 +74,13 @@ class Output:
         return RowChange(source, op, self._next(), now_ms, key, before, row, declared=declared)
 
     def send(self, changes: list[RowChange], only: frozenset[int] | None = None) -> None:
-        """Queue changes. only: see `SourceBatch`."""
+        """Queue changes.
+
+        only: see `SourceBatch`.
+        """
         self.position = max(self.position, changes[-1].position)
-        stream, tail = self.stream, None
+        stream = self.stream
+        tail = None
         if self._last is not None and self._last.gtids:
             part = (stream.gtid, stream.released - len(stream.out)) if stream.releasing else ("", 0)
             tail = self._last.with_tail(Tail(str(stream.gtids), self.position, *part))
@@ -82,22 +92,29 @@ class Output:
 
     def mark(self) -> None:
         """Write a mark to every partition."""
-        position, mark = self._next(), self._next_mark()
+        position = self._next()
+        mark = self._next_mark()
         self.batches.append(SourceBatch(mark=mark, position=position, token=self.progress.number))
 
     def _next_mark(self) -> bytes:
-        progress, stream = self.progress, self.stream
+        progress = self.progress
+        stream = self.stream
         progress.number += 1
-        progress.at, progress.gtids = stream.needed, stream.gtids_needed
+        progress.at = stream.needed
+        progress.gtids = stream.gtids_needed
         progress.identity = stream.identities.get(progress.at.file, progress.identity)
-        self.marked, self.marked_at = progress.at, system.monotonic()
+        self.marked = progress.at
+        self.marked_at = system.monotonic()
         self._last = last = copy.copy(progress)
-        last.asked, last.notes = [*last.asked], copy.copy(last.notes)
+        last.asked = [*last.asked]
+        last.notes = copy.copy(last.notes)
         last.notes.tail = None
         self._complete(last)
         if last.at == stream.at:
-            last.position, last.notes.read = self.position, None
+            last.position = self.position
+            last.notes.read = None
             return last.mark()
         # The feed has changes after a prepared transaction that is still open.
-        last.position, last.notes.read = (0, 0), stream.at
+        last.position = (0, 0)
+        last.notes.read = stream.at
         return last.with_tail(Tail(str(stream.gtids), self.position))

@@ -41,16 +41,19 @@ ROWS_AT_FIRST: Final = 200
 
 
 class MySQLProbe(Probe):
-    """See `Probe`."""
+    """See `Probe`.
+
+    opened: gets the connections.
+    """
 
     def __init__(
         self, address: Address, name: str, choice: TableChoice, opened: contextlib.ExitStack
     ) -> None:
-        """opened: gets the connections."""
         self._control = connect(address)
         opened.callback(drop, self._control)
         ask(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
-        reading, locking = connect(address), connect(address)
+        reading = connect(address)
+        locking = connect(address)
         opened.callback(drop, reading)
         opened.callback(drop, locking)
         self._reader = TableReader(reading, locking)
@@ -93,7 +96,9 @@ class MySQLProbe(Probe):
     def pieces(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
         """See `Probe`."""
         described = self._schema.captured.get(table.source.full_name)
-        after, limit, is_begun = None, min(ROWS_AT_FIRST, rows_max), False
+        after = None
+        limit = min(ROWS_AT_FIRST, rows_max)
+        is_begun = False
         while described is not None:
             try:
                 if not table.key:
@@ -115,7 +120,8 @@ class MySQLProbe(Probe):
                 return
             pieces = list(_cut(table, iter(rows), rows_max))
             yield from pieces
-            after, limit = rows[-1][1], min(4 * limit, rows_max)
+            after = rows[-1][1]
+            limit = min(4 * limit, rows_max)
             if len(pieces) > 1:  # the rows are large
                 limit = len(pieces[0])
         raise Unreadable(ALTERED)
@@ -126,13 +132,15 @@ def _cut(
 ) -> Iterator[list[RowChange]]:
     """Yield rows as changes, in pieces of a limited size."""
     piece: list[RowChange] = []
-    size, now_ms = 0, time.time_ns() // 1_000_000
+    size = 0
+    now_ms = time.time_ns() // 1_000_000
     for row, _ in rows:
         key = {name: row[name] for name in table.key}
         piece.append(RowChange(table.source, SNAPSHOT_OP, (0, 0), now_ms, key, None, row))
         size += sum(len(value) for value in row.values() if isinstance(value, (str, bytes)))
         if len(piece) >= rows_max or size > CHUNK_BYTES:
             yield piece
-            piece, size = [], 0
+            piece = []
+            size = 0
     if piece:
         yield piece

@@ -42,7 +42,8 @@ class Programs:
     def mentioned(self, names: Iterable[Name]) -> set[Name] | None:
         """Return all names in the programs that belong to these names, and in theirs in turn. None:
         a program cannot be read."""
-        mentioned, waiting = set[Name](), [*names]
+        mentioned = set[Name]()
+        waiting = [*names]
         while waiting:
             name = waiting.pop()
             for text in self._of(name):
@@ -59,7 +60,8 @@ class Programs:
 
     def _of(self, name: Name) -> list[str | None]:
         if name not in self._texts:
-            database, own = literal(name.database), literal(name.name)
+            database = literal(name.database)
+            own = literal(name.name)
             self._texts[name] = [
                 text
                 for column, view, schema, table in (

@@ -47,7 +47,8 @@ _NOTES: Final = "\0"
 class Chunk(NamedTuple):
     """The last rows of a table that were sent while it is being read.
 
-    key: the key's columns. before, end: the key before these rows and their last key, in SQL.
+    key: the key's columns.
+    before, end: the key before these rows and their last key, in SQL.
     """
 
     table: str
@@ -57,7 +58,10 @@ class Chunk(NamedTuple):
 
 
 class LogPosition(NamedTuple):
-    """A place in the server's log. file: the file's number."""
+    """A place in the server's log.
+
+    file: the file's number.
+    """
 
     file: int
     offset: int
@@ -71,7 +75,8 @@ def file_number(name: str) -> int:
 class Tail(NamedTuple):
     """What a partition has, unless its position is above `position`.
 
-    gtids: whole transactions. gtid, changes: one more, and how many of its first changes were sent.
+    gtids: whole transactions.
+    gtid, changes: one more, and how many of its first changes were sent.
     """
 
     gtids: str
@@ -120,12 +125,17 @@ _MARK: Final = msgspec.msgpack.Decoder(
 class CaptureProgress:
     """The content of a mark.
 
-    identity: identifies the server's log. at: the place from which to read it again. gtids: the
-    transactions before that; empty: the server has no GTIDs. position: the highest position in the
-    feed at the mark. number: the mark's number. reading: the last table that the first snapshot has
-    finished, in order of their names; None: the snapshot is complete. asked: tables that wait for
-    snapshots. chunk: the last rows of the table that is being read. wanted: the captured tables;
-    None: all. is_old: whether the mark has no notes.
+    identity: identifies the server's log.
+    at: the place from which to read it again.
+    gtids: the transactions before that; empty: the server has no GTIDs.
+    position: the highest position in the feed at the mark.
+    number: the mark's number.
+    reading: the last table that the first snapshot has finished, in order of their names; None: the
+        snapshot is complete.
+    asked: tables that wait for snapshots.
+    chunk: the last rows of the table that is being read.
+    wanted: the captured tables; None: all.
+    is_old: whether the mark has no notes.
     """
 
     identity: str

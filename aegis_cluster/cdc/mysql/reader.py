@@ -94,15 +94,22 @@ log = logging.getLogger(__name__)
 
 
 class Request:
-    """A requested snapshot of a table. number: the mark that records it in the feed."""
+    """A requested snapshot of a table.
+
+    number: the mark that records it in the feed.
+    """
 
     def __init__(self, table: str) -> None:
-        self.table, self.number = table, 0
+        self.table = table
+        self.number = 0
 
 
 class Reader:
     """Reads changes and snapshots. Only the source's thread uses it, except for `progress` and
-    `confirmed`. warnings: kept up to date with the problems that last."""
+    `confirmed`.
+
+    warnings: kept up to date with the problems that last.
+    """
 
     def __init__(
         self,
@@ -116,8 +123,10 @@ class Reader:
         again_if_lost: bool,
         rows_max: int,
     ) -> None:
-        self._address, self._warnings = address, warnings
-        self._again_if_lost, self._rows_max = again_if_lost, rows_max
+        self._address = address
+        self._warnings = warnings
+        self._again_if_lost = again_if_lost
+        self._rows_max = rows_max
         # All connectors of a feed have the same id, so the server closes the previous one's
         # connection.
         self._server_id = zlib.crc32(feed.encode()) | 1 << 31
@@ -205,12 +214,15 @@ class Reader:
 
     def _resume_tables(self, progress: CaptureProgress) -> None:
         """Find the tables that have to be read again because of what an earlier connector did."""
-        scope, schema, notes = self._scope, self._schema, progress.notes
+        scope = self._scope
+        schema = self._schema
+        notes = progress.notes
         before = scope.with_choice(notes.databases, TableChoice.from_stored(progress.wanted))
         if (before.databases, progress.wanted) != (scope.databases, scope.choice.stored()):
             notes.catalogue = 0
         schema.begin(notes)
-        rebuilt, captured = schema.needs.rebuilt, schema.captured
+        rebuilt = schema.needs.rebuilt
+        captured = schema.captured
         rebuilt += captured if ALL_TABLES in notes.stale else scope.wanted(notes.stale)
         rebuilt += sorted(captured.keys() - before.wanted(captured))
         if progress.is_old:
@@ -219,9 +231,12 @@ class Reader:
                 rebuilt.append(name)
 
     def _begin_now(self, number: int) -> None:
-        """Begin with a snapshot of all tables, and with the end of the log. number: the newest
-        mark's number."""
-        at, is_on = log_end(self._control), False
+        """Begin with a snapshot of all tables, and with the end of the log.
+
+        number: the newest mark's number.
+        """
+        at = log_end(self._control)
+        is_on = False
         if is_mariadb(self._control):
             files = log_files(self._control)
             if at.file not in files:
@@ -324,7 +339,10 @@ class Reader:
 
     def _start_over(self, why: str, progress: CaptureProgress) -> None:
         """Truncate all tables in the feed, and read all rows again. Raises `SourceError` if the
-        source's settings do not allow this. progress: the newest one."""
+        source's settings do not allow this.
+
+        progress: the newest one.
+        """
         if not self._again_if_lost:
             raise SourceError(f"{why} So changes are missing. {READ_AGAIN}")
         check_server(self._control)  # otherwise the same would soon happen again
@@ -381,7 +399,8 @@ class Reader:
     def _is_settled(self) -> bool:
         """Whether the stream is past all changes in the feed, so that positions of snapshots may
         follow."""
-        output, stream = self._output, self._stream
+        output = self._output
+        stream = self._stream
         is_past = output.progress.first(stream.at) >= output.position[0]
         is_named = stream.at.file in stream.identities  # otherwise a new file has just begun
         return stream.is_between and is_past and is_named and not self._overlap
@@ -419,7 +438,8 @@ class Reader:
         self._schema.look()
 
     def _send(self, changes: list[RowChange]) -> None:
-        stream, needs = self._stream, self._schema.needs
+        stream = self._stream
+        needs = self._schema.needs
         if self._is_live:
             self._snapshots.begin_empty(needs.created)
             self._snapshots.note(changes)
@@ -437,15 +457,18 @@ class Reader:
     def _streamed(self) -> list[RowChange]:
         """Return the next changes of the log, up to a size limit or to the place of rows that
         wait."""
-        stream, stop = self._stream, self._snapshots.stop
-        size, stream.has_news = 0, False
+        stream = self._stream
+        stop = self._snapshots.stop
+        size = 0
+        stream.has_news = False
         while len(stream.out) <= self._rows_max and size < CHUNK_BYTES:
             if stream.releasing is not None:
                 size += next(stream.releasing, 0)
             elif stream.is_between and stop is not None and stream.at >= stop:
                 break
             else:
-                asked_at, event = system.monotonic(), self._log.next()
+                asked_at = system.monotonic()
+                event = self._log.next()
                 self._take(event)
                 if event.type in binlog.HEARTBEATS:
                     self._waited_s += min(system.monotonic() - asked_at, HEARTBEAT_NS / 1e9)
@@ -472,9 +495,12 @@ class Reader:
         return not self._is_behind or system.monotonic() >= self._watched_at + 2 * WATCH_S
 
     def _watch(self, *, is_idle: bool) -> None:
-        """Notice changes that the log will never have. is_idle: whether the server has just said
-        that it has nothing more."""
-        now, stream = system.monotonic(), self._stream
+        """Notice changes that the log will never have.
+
+        is_idle: whether the server has just said that it has nothing more.
+        """
+        now = system.monotonic()
+        stream = self._stream
         if now < self._watched_at + (WATCH_S if is_idle else 2 * WATCH_S) or stream.out:
             return
         self._watched_at = now
@@ -485,7 +511,8 @@ class Reader:
             )
         end = log_end(self._control)
         if not is_idle or self._stuck != stream.at:
-            self._stuck, self._waited_s = stream.at if end > stream.at else None, 0.0
+            self._stuck = stream.at if end > stream.at else None
+            self._waited_s = 0.0
         if end < stream.at or self._waited_s >= STUCK_S:  # as after RESET MASTER
             raise LostLog("it has started a new one")
         if is_idle and end == stream.at and now >= self._looked_at + LOOK_S:
@@ -495,8 +522,11 @@ class Reader:
     def _between(self) -> None:
         """Do the work that is possible only between two transactions, once the stream is past the
         feed."""
-        stream, output, snapshots = self._stream, self._output, self._snapshots
-        progress, self._is_live = output.progress, True
+        stream = self._stream
+        output = self._output
+        snapshots = self._snapshots
+        progress = output.progress
+        self._is_live = True
         if self._schema.needs.lost is not None:
             self._start_over(self._schema.needs.lost, progress)
             return
@@ -506,7 +536,8 @@ class Reader:
         while self._requests and len(progress.asked) < ASKED_MAX:
             request = self._requests.popleft()
             progress.asked.append(request.table)
-            request.number, is_news = progress.number + 1, True
+            request.number = progress.number + 1
+            is_news = True
         now = system.monotonic()
         due_at = min(output.marked_at + MARK_S, self._changed_at + QUIET_S)
         if is_news or (stream.needed > output.marked and now >= due_at):
@@ -531,7 +562,8 @@ class Reader:
 
     def ask_for(self, table: str) -> Request:
         """See `LogReader.ask_for`."""
-        request, known = Request(self._scope.named(table)), self._schema.captured
+        request = Request(self._scope.named(table))
+        known = self._schema.captured
         if request.table not in known:
             raise not_captured(self._scope.feed, table, hint(table, known))
         self._requests.append(request)
@@ -547,7 +579,8 @@ class Reader:
 
     def consistency(self) -> consistency.Consistency | None:
         """See `Database.consistency`."""
-        output, schema = self._output, self._schema
+        output = self._output
+        schema = self._schema
         is_known = self._is_live and schema.is_settled and not schema.needs.lost
         if output.progress.reading is not None:
             tables = [consistency.ALL_TABLES]
@@ -563,7 +596,9 @@ class Reader:
 
     def room_after(self, end: LogEnd, count: int) -> Room | None:
         """See `Database.room_after`."""
-        stream, output, schema = self._stream, self._output, self._schema
+        stream = self._stream
+        output = self._output
+        schema = self._schema
         if output.batches or stream.out or stream.at < end.position or not self._is_settled:
             return None
         if not schema.is_settled or schema.needs.lost or not self._snapshots.has_read(end):
@@ -617,11 +652,14 @@ def ends_before(files: dict[int, tuple[str, int]], position: LogPosition) -> boo
 def prepared_in(earlier: LogReader, transaction: str, end: int) -> set[Name] | None:
     """Return the tables of the last prepared transaction with this id before an offset of a file.
     None: there is none, or it has statements."""
-    changed, tables, statements = None, set[Name](), 0
+    changed = None
+    tables = set[Name]()
+    statements = 0
     while True:
         event = earlier.next()
         if event.type in binlog.BEGINS:
-            tables, statements = set(), 0
+            tables = set()
+            statements = 0
         elif event.type == binlog.TABLE_MAP:
             tables.add(Name(*binlog.table_name(event)))
         elif event.type in binlog.QUERIES:

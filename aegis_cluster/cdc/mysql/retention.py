@@ -21,8 +21,9 @@ _DAY_S: Final = 86_400
 class MySQLLag(NamedTuple):
     """The lag of a feed behind the server's log.
 
-    bytes: the unread bytes of the log. seconds: the greatest possible age of the first of them; 0:
-    there are none. kept_seconds: the age at which the server deletes its log; None: never.
+    bytes: the unread bytes of the log.
+    seconds: the greatest possible age of the first of them; 0: there are none.
+    kept_seconds: the age at which the server deletes its log; None: never.
     """
 
     bytes: int
@@ -45,7 +46,10 @@ def kept_seconds(connection: Any) -> float | None:
 
 
 def bytes_behind(sizes: Mapping[int, int], at: LogPosition) -> int:
-    """Return the number of bytes after a place. sizes: the sizes of the log's files, by number."""
+    """Return the number of bytes after a place.
+
+    sizes: the sizes of the log's files, by number.
+    """
     return max(0, sum(size for file, size in sizes.items() if file >= at.file) - at.offset)
 
 

@@ -63,7 +63,8 @@ class Schema:
     """The tables of the captured databases, and what statements do to them."""
 
     def __init__(self, connection: Any, scope: Scope, on_tables: Callable[[Tables], None]) -> None:
-        self.scope, self.needs = scope, Needs()
+        self.scope = scope
+        self.needs = Needs()
         self.tables: dict[str, CatalogueTable] = {}
         """All tables at the last look."""
         self.captured: dict[str, CatalogueTable] = {}
@@ -73,7 +74,8 @@ class Schema:
         """Tables whose changes had another key than the catalogue has."""
         self.warnings: dict[str, str] = {}
         self.is_settled = False
-        self._connection, self._on_tables = connection, on_tables
+        self._connection = connection
+        self._on_tables = on_tables
         self._programs = Programs(connection)
         self._since = self._until = LogPosition(0, 0)
         """The ends of the log before and after the last look."""
@@ -112,9 +114,13 @@ class Schema:
     # ---- looking and comparing
 
     def begin(self, notes: Notes | None) -> None:
-        """Look at the catalogue for the first time. notes: those of the feed's mark; None: all
-        tables are about to be read."""
-        self.needs, self._settled, self._is_whole = Needs(), {}, False
+        """Look at the catalogue for the first time.
+
+        notes: those of the feed's mark; None: all tables are about to be read.
+        """
+        self.needs = Needs()
+        self._settled = {}
+        self._is_whole = False
         self.doubted.clear()
         self._noted = {*((notes and notes.tables) or ())}
         self._fed = {*self.scope.wanted(self._noted)}
@@ -124,12 +130,15 @@ class Schema:
         self._notes.merges |= self._has_merges
         self._written = {Name("", "")} if self._notes.has_written else set()
         if self._notes.catalogue == self._digest():
-            self._settled, self._is_whole = dict(self.tables), True
+            self._settled = dict(self.tables)
+            self._is_whole = True
 
     def look(self) -> None:
         """Read the catalogue. Raises `SourceError` and `ConfigError` if it does not fit the
         settings."""
-        connection, scope, before = self._connection, self.scope, self.tables
+        connection = self._connection
+        scope = self.scope
+        before = self.tables
         self._since = log_end(connection)
         self.tables = {
             scope.spell(Name(table.database, table.name)): table
@@ -140,7 +149,8 @@ class Schema:
         self._partly_seen = [
             name for name in scope.databases if not catalogue.may_read_all(connection, name)
         ]
-        self._until, self.is_settled = log_end(connection), False
+        self._until = log_end(connection)
+        self.is_settled = False
         wanted = {name: self.tables[name] for name in scope.wanted(self.tables)}
         self.captured = {name: table for name, table in wanted.items() if not table.refusal}
         self._fed.update(self.captured)
@@ -266,7 +276,9 @@ class Schema:
         else:
             self._compare_with_notes()
         self.needs.rebuilt += sorted(self.doubted)
-        self._settled, self._is_whole, self.is_settled = dict(self.tables), True, True
+        self._settled = dict(self.tables)
+        self._is_whole = True
+        self.is_settled = True
         self._notes = Notes(
             catalogue=self._digest(), cascades=bool(self._links), merges=self._has_merges,
             skipped=self._skipped(), is_partial=bool(self._partly_seen),
@@ -304,10 +316,13 @@ class Schema:
 
     def note(self, notes: Notes) -> None:
         """Put what the next connector has to know about the catalogue into the notes of a mark."""
-        notes.catalogue, notes.cascades = self._notes.catalogue, self._notes.cascades
-        notes.skipped, notes.is_partial = self._notes.skipped, self._notes.is_partial
+        notes.catalogue = self._notes.catalogue
+        notes.cascades = self._notes.cascades
+        notes.skipped = self._notes.skipped
+        notes.is_partial = self._notes.is_partial
         notes.has_written = self._notes.cascades and bool(self._written)
-        notes.merges, self._noted = self._notes.merges, {*self._fed}
+        notes.merges = self._notes.merges
+        self._noted = {*self._fed}
         notes.tables = sorted(self._fed) if sum(map(len, self._fed)) <= NAMES_MAX else None
 
     # ---- statements
@@ -315,15 +330,20 @@ class Schema:
     def follow(
         self, effect: Meaning, begin: LogPosition, end: LogPosition, *, is_strict: bool
     ) -> None:
-        """Follow a statement that defines something. begin, end: its places in the log."""
-        scope, was_ahead = self.scope, begin < self._until
+        """Follow a statement that defines something.
+
+        begin, end: its places in the log.
+        """
+        scope = self.scope
+        was_ahead = begin < self._until
         self._programs.forget()
         tables = {*effect.created, *effect.emptied, *effect.read, *effect.altered}
         self._fed -= {*scope.captured(*effect.emptied)} - self.captured.keys()
         self._fed.update(scope.captured(*effect.created, *(new for new, _ in effect.renamed)))
         linked = {table for link in self._all_links for table in (link.parent, link.child)}
         for new, old in effect.renamed:
-            new_name, old_name = scope.name(new), scope.name(old)
+            new_name = scope.name(new)
+            old_name = scope.name(old)
             if new_name and old_name:
                 self._renamed[new_name] = self._renamed.pop(old_name, old_name)
         if effect.changes_rights or any(scope.name(t) or scope.plain(t) in linked for t in tables):
@@ -370,7 +390,8 @@ class Schema:
             self.needs.read.append(name)
 
     def _follow_altered(self, name: str, effect: Meaning, *, is_strict: bool) -> None:
-        old, new = self._settled.get(name), self.tables.get(name)
+        old = self._settled.get(name)
+        new = self.tables.get(name)
         if new is None:
             return  # a later statement drops or renames it
         if changes_identity(old, new, effect):
@@ -411,7 +432,10 @@ class Schema:
             self._written.add(self.scope.plain(table))
 
     def _follow_links(self, effect: Meaning, *, was_ahead: bool) -> None:
-        """was_ahead: whether no look has seen the links as they were before the statement."""
+        """Note what a statement does to the foreign keys.
+
+        was_ahead: whether no look has seen the links as they were before the statement.
+        """
         plain = self.scope.plain
         self._notes.cascades |= effect.cascades
         if effect.cascades and not logs_cascades(self._connection):
@@ -431,14 +455,18 @@ class Schema:
             if plain(old) in self._written:
                 self._written.add(plain(new))
                 self.cause(self.links_from(new))
-        for table in effect.altered if effect.unlinks else ():
-            self._written.add(plain(table))
-            self.cause([Link(plain(table), plain(table))])
+        if effect.unlinks:
+            for table in effect.altered:
+                self._written.add(plain(table))
+                self.cause([Link(plain(table), plain(table))])
 
     def is_changed_by(self, effect: Meaning, database: str) -> bool:
         """Whether a statement that changes rows may have changed those of a captured table.
-        database: its session's."""
-        programs, written = self._programs, [*map(self.scope.plain, effect.written)]
+
+        database: its session's.
+        """
+        programs = self._programs
+        written = [*map(self.scope.plain, effect.written)]
         if self.scope.captured(*written) or (effect.is_call and not programs.exists(written[0])):
             return True
         # Built-in functions have no database, and triggers usually write to their own.
@@ -513,7 +541,10 @@ class Schema:
 
 def changes_identity(old: CatalogueTable | None, new: CatalogueTable, effect: Meaning) -> bool:
     """Whether a statement that keeps a table's rows may have given them other keys, or has moved
-    them to an engine that cannot be captured. old: None: the earlier definition is unknown."""
+    them to an engine that cannot be captured.
+
+    old: None: the earlier definition is unknown.
+    """
     if effect.engine and effect.engine.lower() not in catalogue.ENGINES:
         return True
     return effect.may_change_key and (not new.has_primary if old is None else old.key != new.key)

@@ -19,8 +19,10 @@ CONNECTOR: Final = "mysql"
 class Scope:
     """The captured tables.
 
-    feed: the source's name. database: that of the address. others: further databases; None: names
-    have no database. ignores_case: whether the server has `lower_case_table_names`.
+    feed: the source's name.
+    database: that of the address.
+    others: further databases; None: names have no database.
+    ignores_case: whether the server has `lower_case_table_names`.
     """
 
     def __init__(
@@ -32,7 +34,9 @@ class Scope:
         *,
         ignores_case: bool = False,
     ) -> None:
-        self.feed, self.choice, self.ignores_case = feed, choice, ignores_case
+        self.feed = feed
+        self.choice = choice
+        self.ignores_case = ignores_case
         self.has_schemas = others is not None
         self.databases = list(dict.fromkeys(map(self.folded, [database, *(others or ())])))
         tables = None if choice.tables is None else [*map(self.folded, choice.tables)]

@@ -31,7 +31,10 @@ def unpacked(line: bytes) -> dict[str, Any]:
 
 
 class SentRows:
-    """The rows of one table. is_complete: whether the feed has no other rows of it."""
+    """The rows of one table.
+
+    is_complete: whether the feed has no other rows of it.
+    """
 
     def __init__(self, *, is_complete: bool) -> None:
         self.is_complete = is_complete

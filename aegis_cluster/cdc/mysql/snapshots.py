@@ -37,7 +37,10 @@ REST_FACTOR: Final = 2.0
 
 @dataclass(slots=True)
 class _Pass:
-    """A pass over a table. after: the last key that it has read, in SQL."""
+    """A pass over a table.
+
+    after: the last key that it has read, in SQL.
+    """
 
     name: str
     sent: SentRows
@@ -49,8 +52,9 @@ class _Piece:
     """Rows that wait until the stream reaches their place.
 
     changed: keys that the stream changed meanwhile, whose rows are left out; None: the place is
-    exact, so there are none. file: has the rows of a table without a key. of_pass: None: they
-    belong to a snapshot.
+        exact, so there are none.
+    file: has the rows of a table without a key.
+    of_pass: None: they belong to a snapshot.
     """
 
     name: str
@@ -67,8 +71,11 @@ class _Piece:
 
 @dataclass(slots=True)
 class LogEnd:
-    """Where the log ended when a checkpoint was requested. stale: the tables that were stale at
-    `passed_at`, when the stream had got there; None: it has not."""
+    """Where the log ended when a checkpoint was requested.
+
+    stale: the tables that were stale at `passed_at`, when the stream had got there; None: it has
+        not.
+    """
 
     position: LogPosition
     stale: set[str] | None = None
@@ -79,7 +86,10 @@ class Snapshots:
     """Decides which rows are read next, and sends them."""
 
     def __init__(self, reader: TableReader, schema: Schema, output: Output, rows_max: int) -> None:
-        self._reader, self._schema, self._output, self._rows_max = reader, schema, output, rows_max
+        self._reader = reader
+        self._schema = schema
+        self._output = output
+        self._rows_max = rows_max
         self.lacking: frozenset[int] = frozenset()
         """The partitions that lack the last chunk."""
         self.work: Generator[None] | None = None
@@ -94,7 +104,8 @@ class Snapshots:
         self.passes: dict[str, float] = {}
         """When the last complete reading of each stale table began."""
         self._rests_until: dict[str, float] = {}
-        self._rows_next, self._done = min(ROWS_AT_FIRST, rows_max), 0
+        self._rows_next = min(ROWS_AT_FIRST, rows_max)
+        self._done = 0
 
     @property
     def stop(self) -> LogPosition | None:
@@ -119,13 +130,16 @@ class Snapshots:
     @property
     def waiting(self) -> list[str]:
         """The tables that are to be read again."""
-        asked, needs = self._output.progress.asked, self._schema.needs
+        asked = self._output.progress.asked
+        needs = self._schema.needs
         return [*asked, *self._unfinished, *needs.rebuilt, *needs.read, *self._schema.doubted]
 
     def progress(self) -> SnapshotProgress | None:
         """See `Source.progress`. Another thread calls this."""
-        progress, tables = self._output.progress, self._schema.captured
-        waiting, reached = self.waiting, progress.reading
+        progress = self._output.progress
+        tables = self._schema.captured
+        waiting = self.waiting
+        reached = progress.reading
         if reached is not None:
             waiting[:0] = sorted(name for name in tables if name > reached)
         if not waiting:
@@ -137,9 +151,11 @@ class Snapshots:
     def has_read(self, end: LogEnd) -> bool:
         """Whether no snapshot is due, and the tables that were stale when the stream passed the
         end of the log were read since. They may be stale again: cascades need not ever cease."""
-        progress, needs = self._output.progress, self._schema.needs
+        progress = self._output.progress
+        needs = self._schema.needs
         if end.stale is None:
-            end.stale, end.passed_at = {*self._unfinished}, system.monotonic()
+            end.stale = {*self._unfinished}
+            end.passed_at = system.monotonic()
         end.stale.intersection_update(self._unfinished)
         is_due = progress.asked or needs.read or needs.rebuilt or self._schema.doubted
         if is_due or progress.reading is not None or self.work is not None:
@@ -170,7 +186,8 @@ class Snapshots:
 
     def note(self, changes: Sequence[RowChange]) -> None:
         """Note changes that go to the feed."""
-        piece, children = self._piece, self._schema.children
+        piece = self._piece
+        children = self._schema.children
         if not (children or self._sent or self._empty or piece):
             return
         for change in changes:
@@ -205,7 +222,8 @@ class Snapshots:
 
     def take_needs(self) -> bool:
         """Take over what the schema has found. Returns whether a mark has to record it."""
-        needs, progress = self._schema.needs, self._output.progress
+        needs = self._schema.needs
+        progress = self._output.progress
         self._stale |= needs.stale
         needs.stale.clear()
         for name in self._sent.keys() - self._schema.children:
@@ -223,12 +241,16 @@ class Snapshots:
             if name not in progress.asked[1:]:
                 progress.asked.append(name)
         if len(progress.asked) > ASKED_MAX:
-            progress.reading, progress.chunk, progress.asked = "", None, []
+            progress.reading = ""
+            progress.chunk = None
+            progress.asked = []
             self.drop_piece()
         if rebuilt:
             self._output.mark()  # the next connector may not come to the same conclusion
             self.truncate(rebuilt)
-        needs.read, needs.rebuilt, needs.reordered = [], [], []
+        needs.read = []
+        needs.rebuilt = []
+        needs.reordered = []
         return bool(asked or rebuilt)
 
     def _cancel_pass(self, name: str) -> None:
@@ -239,7 +261,8 @@ class Snapshots:
 
     def drop_piece(self) -> None:
         """Give up the rows that wait; they are read again."""
-        piece, self._piece = self._piece, None
+        piece = self._piece
+        self._piece = None
         if piece is not None and piece.file is not None:
             piece.file.close()
 
@@ -249,7 +272,8 @@ class Snapshots:
             self.work.close()
         self.drop_piece()
         self.forget_rows()
-        self.work, self.lacking = None, frozenset()
+        self.work = None
+        self.lacking = frozenset()
         self._stale.clear()
 
     def turn(self) -> str | None:
@@ -260,7 +284,8 @@ class Snapshots:
             name = min((name for name in self._schema.captured if name > reached), default=None)
             if name is not None:
                 return name
-            progress.reading, progress.chunk = None, None
+            progress.reading = None
+            progress.chunk = None
             self._output.mark()
         return progress.asked[0] if progress.asked else None
 
@@ -282,19 +307,22 @@ class Snapshots:
             if table is None or not table.key:
                 self._forget(self._pass.name)
             elif piece := self._read(self._pass.name, table, self._pass.after):
-                self._piece, piece.of_pass = piece, self._pass
+                self._piece = piece
+                piece.of_pass = self._pass
 
     def _choose_pass(self) -> None:
         """Begin to read a stale table that has rested, or else to learn the rows of a child."""
         if self._pass is not None and self._pass.sent.is_complete:
             return
-        tables, now = self._schema.captured, system.monotonic()
+        tables = self._schema.captured
+        now = system.monotonic()
         self._stale &= tables.keys()
         rested = [name for name in sorted(self._stale) if self._rests_until.get(name, 0) <= now]
         if rested:
             name = min(rested, key=lambda name: self._rests_until.get(name, 0))
             self._stale.remove(name)
-            self._began[name], sent = now, self._sent.get(name)
+            sent = self._sent.get(name)
+            self._began[name] = now
             if sent is not None and sent.is_complete:
                 sent.begin_pass()
                 self._pass = _Pass(name, sent)
@@ -314,7 +342,8 @@ class Snapshots:
     # ---- reading
 
     def _read_snapshot(self, name: str) -> None:
-        table, chunk = self._schema.captured.get(name), self._output.progress.chunk
+        table = self._schema.captured.get(name)
+        chunk = self._output.progress.chunk
         if table is None:
             self._finish(name)
         elif not table.key:
@@ -333,8 +362,14 @@ class Snapshots:
         after: list[str] | None,
         upto: list[str] | None = None,
     ) -> _Piece | None:
-        """Read the next rows after a key. upto: the last key of a chunk that is read once more."""
-        rows, end, size, stream = [], after, 0, self._output.stream
+        """Read the next rows after a key.
+
+        upto: the last key of a chunk that is read once more.
+        """
+        rows = []
+        end = after
+        size = 0
+        stream = self._output.stream
         limit = self._rows_next if upto is None else None
         with self._reader.piece(table, str(stream.gtids)) as (known, ending):
             if known is not None and known < stream.at:
@@ -354,7 +389,8 @@ class Snapshots:
             self._rows_next = max(1, min(self._rows_max, CHUNK_ROWS_MAX, fit, 4 * self._rows_next))
         end = upto or end
         chunk = None if end is None else Chunk(name, [*table.key], after, end)
-        only, changed = None if upto is None else self.lacking, None if known else set[Any]()
+        only = None if upto is None else self.lacking
+        changed = None if known else set[Any]()
         return _Piece(name, table, position, rows, chunk, is_last, only, changed)
 
     def _read_whole(self, name: str, table: CatalogueTable) -> Generator[None]:
@@ -388,7 +424,8 @@ class Snapshots:
         if piece.of_pass is not None:
             self._compare(piece, piece.of_pass, rows)
             return
-        self._done, self.lacking = self._done + len(rows), frozenset()
+        self._done = self._done + len(rows)
+        self.lacking = frozenset()
         if piece.chunk is not None:
             self._output.progress.chunk = piece.chunk
         self._send(self._changes(piece, ((SNAPSHOT_OP, key, row) for key, row in rows)), piece)
@@ -409,19 +446,22 @@ class Snapshots:
         self._finish(piece.name)
 
     def _compare(self, piece: _Piece, current: _Pass, rows: list[tuple[Any, Any]]) -> None:
-        sent, differing = current.sent, []
+        sent = current.sent
+        differing = []
         for key, row in rows:
             if not sent.is_complete:
                 sent.put(key, row)
             elif op := sent.compare(key, row):
                 differing.append((op, key, row))
         self._send(self._changes(piece, differing))
-        self._done += len(rows) if sent.is_complete else 0
+        if sent.is_complete:
+            self._done += len(rows)
         current.after = None if piece.chunk is None else piece.chunk.end
         if piece.is_last and sent.is_complete:
             self.work = self._send_gone(piece, sent)
         elif piece.is_last:
-            self._pass, sent.is_complete = None, piece.name not in self._stale
+            self._pass = None
+            sent.is_complete = piece.name not in self._stale
 
     def _send_gone(self, piece: _Piece, sent: SentRows) -> Generator[None]:
         last = None
@@ -433,14 +473,19 @@ class Snapshots:
         self._end(piece.name)
 
     def _changes(self, piece: _Piece, rows: Iterable[tuple[str, Any, Any]]) -> list[RowChange]:
-        """Return changes of a piece's table. rows: the operation, the key and the row of each."""
-        source, declared = self._schema.scope.source(piece.name), piece.table.declared
+        """Return changes of a piece's table.
+
+        rows: the operation, the key and the row of each.
+        """
+        source = self._schema.scope.source(piece.name)
+        declared = piece.table.declared
         return [self._output.change(source, op, key, row, declared) for op, key, row in rows]
 
     def _finish(self, name: str) -> None:
         """Finish the snapshot of a table."""
         progress = self._output.progress
-        progress.chunk, self.lacking = None, frozenset()
+        progress.chunk = None
+        self.lacking = frozenset()
         if progress.reading is not None:
             progress.reading = name
         else:
@@ -448,9 +493,11 @@ class Snapshots:
         self._end(name)
 
     def _end(self, name: str) -> None:
-        self._rows_next, self._done = min(ROWS_AT_FIRST, self._rows_max), 0
+        self._rows_next = min(ROWS_AT_FIRST, self._rows_max)
+        self._done = 0
         if name in self._began:
-            now, began = system.monotonic(), self._began.pop(name)
+            now = system.monotonic()
+            began = self._began.pop(name)
             self.passes[name] = began
             self._rests_until[name] = now + max(REST_S, REST_FACTOR * (now - began))
         self._output.mark()

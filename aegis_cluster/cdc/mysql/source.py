@@ -31,11 +31,13 @@ if TYPE_CHECKING:
 class MySQLSource(LogSource[Reader]):
     """A database of a MariaDB (10.5 or newer) or MySQL server (8.0.14 or newer) with a binary log.
 
-    url: `mysql://user:password@host:3306/database`. tables: names or patterns; None: all tables of
-    the database. exclude: names or patterns of tables to leave out.
-    databases: further databases to capture; with it, tables are called `database.table`. name: the
-    feed's name; None: the database's name. on_lost_slot: what to do if the log lacks changes, or is
-    that of another server: `"stop"`, or `"snapshot"` to read rows again (after a `Truncate`).
+    url: `mysql://user:password@host:3306/database`.
+    tables: names or patterns; None: all tables of the database.
+    exclude: names or patterns of tables to leave out.
+    databases: further databases to capture; with it, tables are called `database.table`.
+    name: the feed's name; None: the database's name.
+    on_lost_slot: what to do if the log lacks changes, or is that of another server: `"stop"`, or
+        `"snapshot"` to read rows again (after a `Truncate`).
 
     The server needs `binlog_format = ROW`, `binlog_row_image = FULL` and `binlog_row_metadata =
     FULL`. The source needs PyMySQL: `pip install 'aegis-cluster[mysql]'`.
@@ -83,7 +85,8 @@ class MySQLSource(LogSource[Reader]):
 
     async def lag(self) -> MySQLLag:
         """Return the feed's lag, and the time for which the server keeps its log."""
-        self._lag, self._lag_at = await self._run(self._opened().lag), system.monotonic()
+        self._lag = await self._run(self._opened().lag)
+        self._lag_at = system.monotonic()
         return self._lag
 
     async def tend(self) -> str | None:
@@ -97,7 +100,10 @@ class MySQLSource(LogSource[Reader]):
         return concern(self._lag._replace(seconds=behind))
 
     def probe(self, opened: ExitStack) -> MySQLProbe:
-        """Open the database for a verification. opened: gets what has to be closed."""
+        """Open the database for a verification.
+
+        opened: gets what has to be closed.
+        """
         return MySQLProbe(self._address, self._name, self._tables, opened)
 
     def _explained(self, error: Exception) -> AegisError | None:

@@ -17,9 +17,15 @@ from typing import Final
 
 from aegis_cluster.cdc.mysql.tokens import Cursor, Dialect, Name, NotUnderstood, tokens
 
-BEGIN, COMMIT, ROLLBACK, SAVEPOINT = "BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT"
-ROLLBACK_TO, XA_START, XA_END = "ROLLBACK TO", "XA START", "XA END"
-XA_COMMIT, XA_ROLLBACK = "XA COMMIT", "XA ROLLBACK"
+BEGIN = "BEGIN"
+COMMIT = "COMMIT"
+ROLLBACK = "ROLLBACK"
+SAVEPOINT = "SAVEPOINT"
+ROLLBACK_TO = "ROLLBACK TO"
+XA_START = "XA START"
+XA_END = "XA END"
+XA_COMMIT = "XA COMMIT"
+XA_ROLLBACK = "XA ROLLBACK"
 _CONTROLS: Final = (BEGIN, COMMIT, ROLLBACK_TO, ROLLBACK, SAVEPOINT, XA_START, XA_END, XA_COMMIT,
                     XA_ROLLBACK)  # fmt: skip
 ALL_COLUMNS: Final = ""
@@ -99,7 +105,10 @@ class Meaning:
 
 
 def meaning(sql: str, database: str, dialect: Dialect = Dialect()) -> Meaning:  # noqa: B008
-    """Return the effect of a statement. database: the database of names without one."""
+    """Return the effect of a statement.
+
+    database: the database of names without one.
+    """
     if sql in (BEGIN, COMMIT):  # MySQL has one in every transaction
         return Meaning(sql)
     try:
@@ -320,7 +329,9 @@ def _writes(sql: Cursor, *ends: str) -> Meaning:
     """Return the effect of a statement whose tables follow, up to one of the keywords `ends`."""
     sql.skip(*_MODIFIERS, "FROM")
     called = [name for name, is_called in Cursor(sql.rest(), sql.database).names() if is_called]
-    written, depth, is_table = [], 0, True
+    written = []
+    depth = 0
+    is_table = True
     while sql and not (depth == 0 and sql.take(*ends)):
         if is_table and sql.peek().keyword != "(":
             written.append(sql.name())

@@ -39,8 +39,12 @@ log = logging.getLogger(__name__)
 
 
 class Prepared(NamedTuple):
-    """A prepared transaction. at: the place where it begins. gtids: the transactions before it.
-    seconds: its Unix time."""
+    """A prepared transaction.
+
+    at: the place where it begins.
+    gtids: the transactions before it.
+    seconds: its Unix time.
+    """
 
     at: LogPosition
     gtids: str
@@ -119,7 +123,8 @@ class ChangeStream:
         if event.type == binlog.ROTATE:
             name, offset = binlog.rotated_to(event)
             if file_number(name) != self.at.file:
-                self.at, self._targets = LogPosition(file_number(name), offset), {}
+                self.at = LogPosition(file_number(name), offset)
+                self._targets = {}
             return
         self._ts_ms = event.seconds * 1000
         if event.type == binlog.FORMAT:
@@ -167,7 +172,9 @@ class ChangeStream:
         self.gtid, flags = binlog.gtid_of(event)
         self._is_known = bool(self.gtid) and self.gtid in self.gtids
         self.come_to(event)
-        self._begun, self.is_between, self.released = self.at, False, 0
+        self._begun = self.at
+        self.is_between = False
+        self.released = 0
         self._position = (self._first(self._end_of(event)), 0)
         self._is_mariadb = event.type == binlog.MARIADB_GTID
         self._is_single = bool(flags & binlog.STANDALONE) if self._is_mariadb else None
@@ -178,7 +185,8 @@ class ChangeStream:
         self._position = (self._position[0], self._position[1] + STEP)
 
     def _commit(self, *, was_prepared: bool = False) -> None:
-        self.releasing, self.released = self._released(was_prepared=was_prepared), 0
+        self.releasing = self._released(was_prepared=was_prepared)
+        self.released = 0
 
     def _released(self, *, was_prepared: bool) -> Iterator[int]:
         first = self._position[0]
@@ -200,7 +208,9 @@ class ChangeStream:
     def _end(self) -> None:
         if self.gtid:
             self.gtids.add(self.gtid)
-        self.is_between, self.releasing, self._held = True, None, Held()
+        self._held = Held()
+        self.is_between = True
+        self.releasing = None
 
     def _prepare(self, event: Event) -> None:
         if binlog.is_one_phase(event):
@@ -228,7 +238,8 @@ class ChangeStream:
 
     def _roll_back(self, savepoint: str | None) -> None:
         """Drop undone rows. Tables without transactions keep theirs, and are read again."""
-        tables, stale = self._schema.captured, self._schema.needs.stale
+        tables = self._schema.captured
+        stale = self._schema.needs.stale
         try:
             undone = self._held.roll_back(savepoint)
         except KeyError:
@@ -269,7 +280,8 @@ class ChangeStream:
         return statements.meaning(sql, query.database, Dialect(self._is_mariadb, query.sql_mode))
 
     def _statement(self, effect: Meaning, query: Query, end: LogPosition) -> None:
-        schema, scope = self._schema, self._schema.scope
+        schema = self._schema
+        scope = self._schema.scope
         self.has_news = True
         if effect.is_unknown:
             where = (
@@ -295,7 +307,8 @@ class ChangeStream:
         except SourceError as error:
             is_alone = self.is_between or self._is_single is not False
             if self.is_between:
-                self._position, self.gtid = (self._first(self._end_of(event)), 0), ""
+                self._position = (self._first(self._end_of(event)), 0)
+                self.gtid = ""
             self.is_between = False
             self._gap(str(error), (self._position[0], self._position[1] + STEP - 1))
             if is_alone:
@@ -317,7 +330,8 @@ class ChangeStream:
     # ---- rows
 
     def _map(self, event: Event) -> None:
-        table, schema = Name(*binlog.table_name(event)), self._schema
+        table = Name(*binlog.table_name(event))
+        schema = self._schema
         target = Target(table, None if self._is_known else schema.name_of(table))
         if target.name is not None or schema.links_from(table):
             try:
@@ -348,7 +362,9 @@ class ChangeStream:
     def _changes(self, rows: Rows) -> list[RowChange]:
         """Decode an event's rows, and note what they have done to other tables."""
         (first, second), target, event, _ = rows
-        table, failure, sides = target.map, target.failure, None
+        table = target.map
+        failure = target.failure
+        sides = None
         if table is not None:
             try:
                 sides = binlog.rows_of(event, table)
@@ -362,8 +378,11 @@ class ChangeStream:
             return []
         if table is None or sides is None:
             return self._unread(target.name, rows.position, failure)
-        op, ts_ms, changes = binlog.operation(event), event.seconds * 1000, list[RowChange]()
-        source, gtid = self._schema.scope.source(target.name), self.gtid or None
+        op = binlog.operation(event)
+        ts_ms = event.seconds * 1000
+        changes = list[RowChange]()
+        source = self._schema.scope.source(target.name)
+        gtid = self.gtid or None
         for number, pair in enumerate(sides):
             before, after = (None if row is None else _image(row, table) for row in pair)
             position = (first, second + 2 * number)
@@ -385,8 +404,11 @@ class ChangeStream:
 def is_triggered(
     link: Link, event: Event, sides: Sequence[Sides] | None, key: Sequence[str]
 ) -> bool:
-    """Whether rows of a link's parent may have changed its child. sides: None: they are unknown.
-    key: the parent's."""
+    """Whether rows of a link's parent may have changed its child.
+
+    sides: None: they are unknown.
+    key: the parent's.
+    """
     if link.kind != KEY or not binlog.may_cascade(event):
         return link.kind != KEY
     if binlog.operation(event) == "d":

@@ -51,7 +51,8 @@ class TableReader:
     """Reads one table at a time."""
 
     def __init__(self, reading: Any, locking: Any) -> None:
-        self._reading, self._locking = reading, locking
+        self._reading = reading
+        self._locking = locking
         self._must_lock = not is_mariadb(reading)
 
     @contextmanager
@@ -60,8 +61,9 @@ class TableReader:
         query.
 
         The rows are those at that place. If the place is None, they are those of some moment
-        between now and `end()`, provided that the query has the given end. gtids: the transactions
-        that the stream has read.
+        between now and `end()`, provided that the query has the given end.
+
+        gtids: the transactions that the stream has read.
         """
         if not self._must_lock or not table.has_transactions or _computed(table):
             with self.snapshot(table) as position:
@@ -98,7 +100,8 @@ class TableReader:
             else:
                 ask(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
                 status = dict(ask(self._reading, "SHOW STATUS LIKE 'binlog_snapshot_%'"))
-                file, offset = status["Binlog_snapshot_file"], status["Binlog_snapshot_position"]
+                file = status["Binlog_snapshot_file"]
+                offset = status["Binlog_snapshot_position"]
                 position = LogPosition(file_number(file), int(offset))
             if is_locked and table.has_transactions:
                 ask(self._locking, "UNLOCK TABLES")
@@ -119,8 +122,13 @@ class TableReader:
         limit: int | None = None,
         ending: str = "",
     ) -> Iterator[tuple[dict[str, Any], list[str]]]:
-        """Yield rows in the order of the key, each with its key in SQL. after, upto: limits for the
-        key. ending: the end of the query. Raises `OtherType`."""
+        """Yield rows in the order of the key, each with its key in SQL.
+
+        after, upto: limits for the key.
+        ending: the end of the query.
+
+        Raises `OtherType`.
+        """
         kinds = dict(table.columns)
         keys = [_sorted_by(name, kinds[name]) for name in table.key]
         asked = [selected(quoted(name), kind) for name, kind in table.columns]
@@ -142,7 +150,8 @@ class TableReader:
         sql += ending
         readers = [written(kind) for _, kind in table.columns]
         literals = [_is_literal(table, name) for name in table.key]
-        names, width = table.names, len(table.columns)
+        names = table.names
+        width = len(table.columns)
         with closing(self._reading.cursor(library().cursors.SSCursor)) as cursor:
             cursor.execute(sql)
             for values in cursor:

@@ -44,7 +44,8 @@ def check_has(connection: Any, gtids: str) -> None:
 class Overlap:
     """What each partition has of the log after a mark. It is false once all that is passed.
 
-    kind: the server's sets of GTIDs. start: the transactions before the mark.
+    kind: the server's sets of GTIDs.
+    start: the transactions before the mark.
     """
 
     def __init__(
@@ -71,7 +72,9 @@ class Overlap:
         self, gtid: str, changes: list[RowChange], first: int
     ) -> Iterator[tuple[list[RowChange], frozenset[int]]]:
         """Yield changes of the transaction that is being read, with the partitions that lack them.
-        first: the number of its changes before these."""
+
+        first: the number of its changes before these.
+        """
         had = [0] * len(self._sets)
         for number, (gtids, tail) in enumerate(zip(self._sets, self._tails, strict=True)):
             if gtid and gtids.awaits(gtid):
@@ -82,5 +85,6 @@ class Overlap:
 
     def passed(self, gtid: str) -> None:
         """Note that a transaction was read."""
-        for gtids in self._sets if gtid else ():
-            gtids.passed(gtid)
+        if gtid:
+            for gtids in self._sets:
+                gtids.passed(gtid)

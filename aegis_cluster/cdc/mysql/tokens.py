@@ -12,23 +12,34 @@ from functools import cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-WORD, NAME, TEXT, SIGN = "word", "name", "text", "sign"
+WORD = "word"
+NAME = "name"
+TEXT = "text"
+SIGN = "sign"
 """The kinds of tokens. A word is a keyword, a number or a name without quotes."""
-_ANSI_QUOTES, _MSSQL, _NO_BACKSLASH_ESCAPES = 1 << 2, 1 << 10, 1 << 20
+_ANSI_QUOTES = 1 << 2
+_MSSQL = 1 << 10
+_NO_BACKSLASH_ESCAPES = 1 << 20
 """Bits of `sql_mode`."""
 _OPENERS: Final = ("'", '"', "`", "/*")
 
 
 class Dialect(NamedTuple):
-    """What determines the tokens of a statement. sql_mode: the bits of its session's modes."""
+    """What determines the tokens of a statement.
+
+    sql_mode: the bits of its session's modes.
+    """
 
     is_mariadb: bool = False
     sql_mode: int = 0
 
 
 class Token(NamedTuple):
-    """A token of SQL. value: without quotes. keyword: a word in capitals, or a sign; otherwise
-    empty."""
+    """A token of SQL.
+
+    value: without quotes.
+    keyword: a word in capitals, or a sign; otherwise empty.
+    """
 
     kind: str
     value: str
@@ -44,14 +55,18 @@ class NotUnderstood(Exception):
 
 def tokens(sql: str, dialect: Dialect) -> Iterator[Token]:
     """Yield the tokens of a statement. Raises `NotUnderstood` at an open quote or comment."""
-    is_executable, offset = False, 0
+    is_executable = False
+    offset = 0
     pattern = _pattern(dialect)
     while match := pattern.match(sql, offset):
-        kind, value, offset = match.lastgroup, match[0], match.end()
+        kind = match.lastgroup
+        value = match[0]
+        offset = match.end()
         if kind == "executable":
             is_executable = True
         elif is_executable and value == "*" and sql.startswith("/", offset):
-            is_executable, offset = False, offset + 1
+            is_executable = False
+            offset = offset + 1
         elif kind in (NAME, TEXT):
             yield Token(kind, value[1:-1].replace(value[-1] * 2, value[-1]))
         elif value in _OPENERS:
@@ -67,7 +82,8 @@ def _pattern(dialect: Dialect) -> re.Pattern[str]:
         return f"{quote}(?:{inside}|{quote}{quote})*+{quote}"
 
     escapes = not dialect.sql_mode & _NO_BACKSLASH_ESCAPES
-    names, texts = [quoted("`", escapes=False)], [quoted("'", escapes=escapes)]
+    names = [quoted("`", escapes=False)]
+    texts = [quoted("'", escapes=escapes)]
     if dialect.sql_mode & _ANSI_QUOTES:
         names.append(quoted('"', escapes=False))
     else:
@@ -96,11 +112,14 @@ class Name(NamedTuple):
 
 
 class Cursor:
-    """Reads tokens from left to right, and only as far as needed. database: the database of names
-    without one."""
+    """Reads tokens from left to right, and only as far as needed.
+
+    database: the database of names without one.
+    """
 
     def __init__(self, source: Iterable[Token], database: str) -> None:
-        self._source, self.database = iter(source), database
+        self._source = iter(source)
+        self.database = database
         self._tokens: list[Token] = []
         self._index = 0
 
@@ -144,7 +163,8 @@ class Cursor:
 
     def group(self) -> list[Token]:
         """Pass a token, or a pair of parentheses with their content. Returns what was passed."""
-        start, depth = self._index, 0
+        start = self._index
+        depth = 0
         while self:
             depth += {"(": 1, ")": -1}.get(self.next().keyword, 0)
             if depth <= 0:

@@ -11,7 +11,10 @@ if TYPE_CHECKING:
 
 
 def wrong_tables(database: str, schema: Schema) -> dict[str, str]:
-    """Return these tables, each with the reason. database: as the address spells it."""
+    """Return these tables, each with the reason.
+
+    database: as the address spells it.
+    """
     wrong = {}
     for name in schema.scope.wanted(schema.tables):
         table = schema.tables[name]

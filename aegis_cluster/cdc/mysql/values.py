@@ -38,8 +38,12 @@ _BLOBS: Final = (242, 249, 250, 251, 252)
 
 
 class Kind(NamedTuple):
-    """A column's type in the log. meta: bytes that describe the type. decode: decodes the column's
-    texts; None: it has no character set. members: the members of an ENUM or a SET."""
+    """A column's type in the log.
+
+    meta: bytes that describe the type.
+    decode: decodes the column's texts; None: it has no character set.
+    members: the members of an ENUM or a SET.
+    """
 
     type: int
     meta: bytes
@@ -49,8 +53,12 @@ class Kind(NamedTuple):
 
 
 def reader(kind: Kind, column: str) -> Read:
-    """Return the reader for a column's values in the log. column: the column's name, for errors.
-    Raises `SourceError` for an unknown type, since it shifts the descriptions of later columns."""
+    """Return the reader for a column's values in the log.
+
+    column: the column's name, for errors.
+
+    Raises `SourceError` for an unknown type, since it shifts the descriptions of later columns.
+    """
     if kind.type in _OLD_MOMENTS:
         return _old_moment(column)
     if kind.type not in _MAKERS:
@@ -81,7 +89,8 @@ def _fixed(width: int, convert: Callable[[bytes], Any]) -> Read:
 
 
 def _integer(kind: Kind) -> Read:
-    width, signed = _INTEGERS[kind.type], not kind.is_unsigned
+    width = _INTEGERS[kind.type]
+    signed = not kind.is_unsigned
     return _fixed(width, lambda data: int.from_bytes(data, "little", signed=signed))
 
 
@@ -119,8 +128,11 @@ def _decimal(kind: Kind) -> Read:
 
 
 def _text(kind: Kind, width: int, length: int = 0) -> Read:
-    """Return a reader of texts. width: the bytes of the length before a text. length: the length to
-    which binary values are padded."""
+    """Return a reader of texts.
+
+    width: the bytes of the length before a text.
+    length: the length to which binary values are padded.
+    """
     decode = kind.decode or bytes
 
     def read(data: bytes, at: int) -> tuple[Any, int]:
@@ -200,8 +212,10 @@ def _date(_: Kind) -> Read:
 
 
 def _fraction(number: int, digits: int) -> str:
-    """Return the fraction of a second as text. number: in hundredths, ten thousandths or
-    millionths."""
+    """Return the fraction of a second as text.
+
+    number: in hundredths, ten thousandths or millionths.
+    """
     return f".{number:0{digits + digits % 2}d}"[: digits + 1] if digits else ""
 
 
@@ -241,7 +255,8 @@ def _time(kind: Kind) -> Read:
     def convert(data: bytes) -> str:
         number = int.from_bytes(data, "big") - (0x800000 << 8 * more)
         sign, number = ("-", -number) if number < 0 else ("", number)
-        bits, fraction = number >> 8 * more, number & (1 << 8 * more) - 1
+        bits = number >> 8 * more
+        fraction = number & (1 << 8 * more) - 1
         text = f"{sign}{bits >> 12 & 1023:02}:{bits >> 6 & 63:02}:{bits & 63:02}"
         return text + _fraction(fraction, digits)
 

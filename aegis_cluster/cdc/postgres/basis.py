@@ -20,10 +20,12 @@ class Basis(NamedTuple):
     """The version of a table that a feed's rows match. If it changes, the rows may have to be read
     again.
 
-    oid: the table's id, which it keeps when it is renamed. key: the columns of its key, in order.
+    oid: the table's id, which it keeps when it is renamed.
+    key: the columns of its key, in order.
     columns: all columns, by their numbers. A dropped column is None, or `GONE` and its name if the
-    feed's rows may still have it. If the last one is `GONE` alone, rows may have values under names
-    that are not listed. stamp: None: an earlier release has saved this basis.
+        feed's rows may still have it. If the last one is `GONE` alone, rows may have values under
+        names that are not listed.
+    stamp: None: an earlier release has saved this basis.
     """
 
     oid: int
@@ -90,8 +92,11 @@ OUTDATED: Final = Basis(0, ())
 
 
 class CapturedTable(NamedTuple):
-    """A table that can be captured. quoted: its name in SQL. filled: columns that have a value in
-    rows that are older than the column."""
+    """A table that can be captured.
+
+    quoted: its name in SQL.
+    filled: columns that have a value in rows that are older than the column.
+    """
 
     quoted: str
     basis: Basis
@@ -103,7 +108,8 @@ class CapturedTable(NamedTuple):
         The stream does not show that a column was renamed, or added with a value. A new column may
         also have the name of a dropped one, whose values the feed still has.
         """
-        known, now = len(have.columns), self.basis.columns
+        known = len(have.columns)
+        now = self.basis.columns
         past = have.past
         return not (have.is_void(self.basis) or have.is_unsure) and not any(
             name not in (None, have.columns[index])

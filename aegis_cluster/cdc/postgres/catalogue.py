@@ -92,7 +92,11 @@ class _Listed(NamedTuple):
 
 
 class Catalogue:
-    """Reads PostgreSQL's catalogue for the tables of one database."""
+    """Reads PostgreSQL's catalogue for the tables of one database.
+
+    wanted: the tables to capture.
+    warnings: gets those about tables.
+    """
 
     def __init__(
         self,
@@ -103,13 +107,16 @@ class Catalogue:
         publication: Publication,
         warnings: dict[str, str],
     ) -> None:
-        """wanted: the tables to capture. warnings: gets those about tables."""
         self.there: dict[Name, Basis] = {}
         """All tables of the database, as last read."""
         self.present: set[Name] = set()
         """The tables to capture that exist, even if they cannot be captured."""
-        self._ask, self.database, self._feed, self._wanted = ask, database, feed, wanted
-        self._publication, self._warnings = publication, warnings
+        self._ask = ask
+        self.database = database
+        self._feed = feed
+        self._wanted = wanted
+        self._publication = publication
+        self._warnings = warnings
         self._keyless: set[str] = set()
         self._sending: dict[int, Sending] = {}
         self._version = int(ask("SHOW server_version_num")[0][0]) // 10_000
@@ -123,7 +130,9 @@ class Catalogue:
         self._publication.look()
         tables: dict[Name, CapturedTable] = {}
         warnings: dict[str, str] = {}
-        self.there, self.present, self._sending = {}, set(), {}
+        self.there = {}
+        self.present = set()
+        self._sending = {}
         for row in map(_Listed._make, self._ask(_TABLES)):
             name = row.schema, row.table
             sent = tuple(
@@ -284,7 +293,10 @@ class Catalogue:
         key: Sequence[str] = (),
         identity: Sequence[str] | None = None,
     ) -> TableRows:
-        """Return the writer for a table's rows; see `TableRows`. identity: None: the key."""
+        """Return the writer for a table's rows; see `TableRows`.
+
+        identity: None: the key.
+        """
         names = frozenset(key if identity is None else identity)
         types = [(column, kind) for column, kind, _ in columns]
         declared = {

@@ -73,7 +73,10 @@ class Snapshots:
     """Open transactions that had written to the next table when its turn came."""
 
     def begin(self, connection: Any, rows_max: int) -> None:
-        """Prepare to read tables. connection: the connection that reads them."""
+        """Prepare to read tables.
+
+        connection: the connection that reads them.
+        """
         self._reader = TableReader(connection, self._ask, self._catalogue, rows_max)
 
     @property
@@ -124,7 +127,8 @@ class Snapshots:
 
         Returns the mark that records the request; the feed has to store it together with the row.
         """
-        progress, torn = self._output.progress, self._stream.partial
+        progress = self._output.progress
+        torn = self._stream.partial
         if not torn:
             return None
         chunk = progress.chunk  # perhaps one that an earlier connector has read
@@ -173,7 +177,9 @@ class Snapshots:
             after = progress.reached or ("", "")
             name = min((table for table in self._publication.tables if table > after), default=None)
             if name is None:
-                progress.stage, progress.chunk, self._target = DONE, None, None
+                progress.stage = DONE
+                progress.chunk = None
+                self._target = None
                 self._output.mark()
             else:
                 self._read_on(name)
@@ -181,7 +187,8 @@ class Snapshots:
             self._begin_asked(progress.asked[0])
 
     def _begin_asked(self, asked: Asked) -> None:
-        name, publication = asked.name, self._publication
+        name = asked.name
+        publication = self._publication
         if asked.step in (EMPTY, FORGET):
             self._announce(Chunk(None, None))
             return
@@ -225,7 +232,8 @@ class Snapshots:
         have = chunk if chunk is not None and chunk[:2] == name else None
         target = self._target
         if target is None or target.name != name:
-            oid, after = self._publication.tables[name], have[3] if have else None
+            oid = self._publication.tables[name]
+            after = have[3] if have else None
             target = self._target = self._reader.target(oid, name, after)
         try:
             if target.key:
@@ -244,10 +252,16 @@ class Snapshots:
     def _read_chunk(
         self, target: Target, have: tuple[str, str, list[str] | None, list[str]] | None
     ) -> None:
-        """Read one chunk. have: the last chunk in the feed, which some partitions may lack."""
-        only, upto = None, None
+        """Read one chunk.
+
+        have: the last chunk in the feed, which some partitions may lack.
+        """
+        only = None
+        upto = None
         if self.lacking and have is not None:
-            only, target.after, upto = self.lacking, have[2], have[3]
+            only = self.lacking
+            upto = have[3]
+            target.after = have[2]
         self.lacking = frozenset()
         before = target.after
         with self._reader.locked(target, self._stream.given) as seen:
@@ -281,13 +295,15 @@ class Snapshots:
 
     def _announce(self, chunk: Chunk) -> None:
         """Write a message into the server's log, which marks the chunk's place in the stream."""
-        self._chunk, self._stream.window = chunk, chunk.window
+        self._chunk = chunk
+        self._stream.window = chunk.window
         token = chunk.token.decode()
         self._ask("SELECT pg_logical_emit_message(true, %s, %s::text)", PREFIX, token)
 
     def arrive(self, token: bytes, lsn: int) -> None:
         """Send a chunk, now that the stream has reached its place."""
-        chunk, output = self._chunk, self._output
+        chunk = self._chunk
+        output = self._output
         if chunk is None or chunk.token != token:
             return  # an earlier connector wrote the message
         self._chunk = self._stream.window = None
@@ -305,7 +321,8 @@ class Snapshots:
     def _send_chunk(self, chunk: Chunk, target: Target, window: Window) -> None:
         progress = self._output.progress
         changes = [] if window.is_void else self._changes(target, chunk.lines, window)
-        target.after, target.done = chunk.end, target.done + len(chunk.lines)
+        target.done = target.done + len(chunk.lines)
+        target.after = chunk.end
         if chunk.before is not None or chunk.end is not None:
             progress.chunk = (*target.name, chunk.before, chunk.end or chunk.before or [])
         if changes:
@@ -316,7 +333,8 @@ class Snapshots:
     def _changes(
         self, target: Target, lines: Sequence[bytes], window: Window | None
     ) -> list[EncodedChange]:
-        rows, moment = target.rows, self._output.moment()
+        rows = target.rows
+        moment = self._output.moment()
         changes = []
         for line in lines:
             values = copied(line)
@@ -347,7 +365,8 @@ class Snapshots:
 
     def progress(self) -> SnapshotProgress | None:
         """See `Source.progress`. Another thread calls this."""
-        target, progress = self._target, self._output.progress
+        target = self._target
+        progress = self._output.progress
         if target is None:
             return None
         waiting = len(progress.asked)

@@ -40,8 +40,11 @@ class Confirming:
         return self._next_lsn if self._output.has(self._number) else self._lsn
 
     def is_due(self, lsn: int, *, is_awaited: bool) -> bool:
-        """Whether a mark is due. lsn: all changes before it were returned. is_awaited: commits wait
-        for the slot."""
+        """Whether a mark is due.
+
+        lsn: all changes before it were returned.
+        is_awaited: commits wait for the slot.
+        """
         if lsn <= self._next_lsn or not self._output.has(self._number):
             return False
         beats = self._beats if self._is_idle(lsn) else 1
@@ -50,9 +53,11 @@ class Confirming:
     def mark(self, lsn: int, *, more: bool) -> None:
         output = self._output
         self._beats = min(2 * self._beats, IDLE_BEATS_MAX) if self._is_idle(lsn) else 1
-        self._lsn, self._next_lsn = self.lsn, lsn
+        self._lsn = self.lsn
+        self._next_lsn = lsn
         self._number = output.mark(lsn, more=more)
-        self._position, self._marked_at = output.position, system.monotonic()
+        self._position = output.position
+        self._marked_at = system.monotonic()
 
     def _is_idle(self, lsn: int) -> bool:
         return self._output.position == self._position and lsn < self._next_lsn + IDLE_BYTES

@@ -71,14 +71,18 @@ def traces(ask: Ask) -> object:
 
 
 def described(ask: Ask, sending: Mapping[int, Sending]) -> Catalog:
-    """Return the catalog. sending: for the tables that have rows of their own, by id."""
+    """Return the catalog.
+
+    sending: for the tables that have rows of their own, by id.
+    """
     relations = [row for row in ask(_RELATIONS) if row[3] in "pvm" or row[0] in sending]
     names = {oid: f"{schema}.{name}" for oid, schema, name, *_ in relations}
     wanted = [
         oid for oid, _, _, kind, _ in relations
         if kind == "p" or (oid in sending and not sending[oid].obstacle)
     ]  # fmt: skip
-    columns, keys = _columns(ask, wanted, sending), dict[int, tuple[str, ...]]()
+    columns = _columns(ask, wanted, sending)
+    keys = dict[int, tuple[str, ...]]()
     references: defaultdict[int, list[Reference]] = defaultdict(list)
     for oid, other, own, targets in ask(_KEYS, wanted):
         if not other:

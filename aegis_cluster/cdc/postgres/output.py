@@ -50,13 +50,17 @@ class Output:
     def mark(self, lsn: int = 0, *, more: bool = True) -> int:
         """Write a mark to every partition. Returns its number, which is above the LSN."""
         self.progress.number = max(self.progress.number, lsn)
-        mark, number = self.progress.mark(), self.progress.number
+        mark = self.progress.mark()
+        number = self.progress.number
         token = Token(number)
         self.batches.append(SourceBatch(mark=mark, position=self.next(), token=token, more=more))
         return number
 
     def read(self, changes: list[EncodedChange], only: frozenset[int] | None) -> None:
-        """Add rows of a snapshot, with a mark of the progress. only: see `SourceBatch`."""
+        """Add rows of a snapshot, with a mark of the progress.
+
+        only: see `SourceBatch`.
+        """
         changes[-1].as_last()
         mark = self.progress.mark()
         token = Token(self.progress.number)

@@ -49,7 +49,10 @@ class Column(NamedTuple):
 
 
 class Relation(NamedTuple):
-    """Describes a table for later messages. identity: `d`efault, `n`othing, `f`ull or `i`ndex."""
+    """Describes a table for later messages.
+
+    identity: `d`efault, `n`othing, `f`ull or `i`ndex.
+    """
 
     oid: int
     schema: str
@@ -119,7 +122,8 @@ def _absent(kind: int) -> Unchanged | None:
 def _row(data: bytes) -> tuple[str, int, Values | None, Values | None, bool]:
     """Return a row's operation as in `RowChange`, its table's id, the old and the new row, and
     whether the old one has only the columns of the replica identity."""
-    op, at = _OPS[data[:1]], 5
+    op = _OPS[data[:1]]
+    at = 5
     old: Values | None = None
     new: Values | None = None
     if op != "c" and data[5] in b"KO":
@@ -143,13 +147,15 @@ def _text(data: bytes, at: int) -> tuple[str, int]:
 def _relation(data: bytes) -> tuple[Relation]:
     schema, at = _text(data, 5)
     table, at = _text(data, at)
-    columns, position = [], at + 3
+    columns = []
+    position = at + 3
     for _ in range(_SHORT(data, at + 1)[0]):
         name, end = _text(data, position + 1)
         type_oid, modifier = _COLUMN(data, end)
         columns.append(Column(name, type_oid, bool(data[position] & 1), modifier))
         position = end + 8
-    oid, identity = _INT(data, 1)[0], chr(data[at])
+    oid = _INT(data, 1)[0]
+    identity = chr(data[at])
     return (Relation(oid, schema or "pg_catalog", table, identity, tuple(columns)),)
 
 

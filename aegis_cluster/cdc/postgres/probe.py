@@ -25,10 +25,12 @@ if TYPE_CHECKING:
 
 
 class PostgresProbe(Probe):
-    """See `Probe`."""
+    """See `Probe`.
+
+    opened: gets the connections.
+    """
 
     def __init__(self, options: Options, opened: contextlib.ExitStack) -> None:
-        """opened: gets the connections."""
         control, self._reading = (
             opened.enter_context(contextlib.closing(connect_reader(options.dsn))) for _ in range(2)
         )
@@ -66,7 +68,8 @@ class PostgresProbe(Probe):
         target = reader.target(self._oids.get(table.name, 0), table.name, None)
         try:
             for lines in (_chunks if target.key else _whole)(reader, target):
-                change, moment = target.rows.change, Moment(0, time.time_ns() // 1_000_000, None)
+                change = target.rows.change
+                moment = Moment(0, time.time_ns() // 1_000_000, None)
                 rows = (
                     change(SNAPSHOT_OP, (0, 0), moment, None, copied(row)) for row in lines or ()
                 )

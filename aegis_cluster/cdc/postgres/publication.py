@@ -51,8 +51,12 @@ WHERE t.pubname = %s ORDER BY 1, 2
 
 
 class Sent(NamedTuple):
-    """What a publication sends of a table. columns: None: the server does not say. has_list:
-    whether an administrator has chosen them. rows: a condition in SQL; None: all rows."""
+    """What a publication sends of a table.
+
+    columns: None: the server does not say.
+    has_list: whether an administrator has chosen them.
+    rows: a condition in SQL; None: all rows.
+    """
 
     columns: Sequence[str] | None = None
     has_list: bool = False
@@ -79,7 +83,9 @@ class Publication:
         """The ids of tables that are published although they are not to be captured."""
         self.saved: dict[Name, Basis] = {}
         """The tables in the comment."""
-        self._ask, self.slot, self.quoted = ask, slot, quoted(slot)
+        self._ask = ask
+        self.slot = slot
+        self.quoted = quoted(slot)
 
     def number(self) -> int | None:
         """Return the publication's id, which changes if it is dropped and created again, or None if

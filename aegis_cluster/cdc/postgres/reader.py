@@ -62,7 +62,8 @@ WAIT_S: Final = 0.05
 """The longest wait for changes, in seconds."""
 LINGER_S: Final = 0.001
 """The time for which a batch waits for further changes, in seconds."""
-BEHIND_MS, CATCH_UP_S = 20, 0.002
+BEHIND_MS = 20
+CATCH_UP_S = 0.002
 """If the server sends a transaction more than `BEHIND_MS` after its commit, more of them follow
 soon. The reader then waits `CATCH_UP_S` for them."""
 OLDEST: Final = 14
@@ -76,9 +77,14 @@ log = logging.getLogger(__name__)
 
 
 class Options(NamedTuple):
-    """Settings of a source. database: the database's name, which changes contain. feed: the feed's
-    name. slot: the name of slot and publication. tables: the tables to capture.
-    again_if_lost: read all rows again if changes are missing."""
+    """Settings of a source.
+
+    database: the database's name, which changes contain.
+    feed: the feed's name.
+    slot: the name of slot and publication.
+    tables: the tables to capture.
+    again_if_lost: read all rows again if changes are missing.
+    """
 
     dsn: str
     database: str
@@ -90,7 +96,11 @@ class Options(NamedTuple):
 
 class Reader:
     """Reads changes and snapshots. Only the source's thread uses it, except for `confirm`,
-    `progress` and `interrupt`."""
+    `progress` and `interrupt`.
+
+    on_tables, warnings: those of the source.
+    slot_ms: the timeout for creating a slot.
+    """
 
     def __init__(
         self,
@@ -100,9 +110,10 @@ class Reader:
         rows_max: int,
         slot_ms: int,
     ) -> None:
-        """on_tables, warnings: those of the source. slot_ms: the timeout for creating a slot."""
-        self._options, self._slot = options, options.slot
-        self._rows_max, self._slot_ms = rows_max, slot_ms
+        self._options = options
+        self._slot = options.slot
+        self._rows_max = rows_max
+        self._slot_ms = slot_ms
         self._control = connect_reader(options.dsn)
         self._ask = asking(self._control)
         self._reading: Any = None
@@ -124,7 +135,8 @@ class Reader:
             self._stream,
             self._watch.published,
         )
-        self.ask_for, self.has_asked = self._snapshots.ask_for, self._snapshots.has_asked
+        self.ask_for = self._snapshots.ask_for
+        self.has_asked = self._snapshots.has_asked
         self.progress = self._snapshots.progress
         self._confirming = Confirming(self._output)
         self.confirm = self._output.confirm
@@ -137,10 +149,13 @@ class Reader:
     # ---- starting
 
     def start(self, points: Sequence[PartitionPoint], *, is_stuck: bool = False) -> None:
-        """Continue the stream and snapshots, or begin with a new slot. is_stuck: the server has
-        refused to send a part of its log."""
+        """Continue the stream and snapshots, or begin with a new slot.
+
+        is_stuck: the server has refused to send a part of its log.
+        """
         self._check_server()
-        output, slot = self._output, self._slot
+        output = self._output
+        slot = self._slot
         ((server,),) = self._ask("SELECT system_identifier::text FROM pg_control_system()")
         output.position = max((point.position for point in points), default=(0, 0))
         progress, self._snapshots.lacking = SnapshotProgress.stored(points, server)
@@ -193,12 +208,14 @@ class Reader:
     def _has_passed_feed(self, points: Sequence[PartitionPoint], confirmed: int) -> bool:
         """Whether the slot has given up changes that the feed has lost. Raises `SourceError` then,
         unless all rows may be read again."""
-        passed, cause = behind(points, confirmed), "was restored or recovered"
+        passed = behind(points, confirmed)
+        cause = "was restored or recovered"
         has_passed = any(point.may_have_lost for point in passed)
         if all(point.is_restored for point in points):  # which may be that of any release
             is_far = confirmed - self._output.position[0] >= TWO_COMMITS_BYTES
             marked = [point._replace(is_inherited=False) for point in points]
-            has_passed, cause = is_far and bool(behind(marked, confirmed)), "is from a backup"
+            has_passed = is_far and bool(behind(marked, confirmed))
+            cause = "is from a backup"
         elif passed and not has_passed:
             log.warning(
                 "Another client has moved the slot %s, so its feed may lack changes. Run `aegis"
@@ -293,7 +310,9 @@ class Reader:
 
     def _step(self, slot: SlotStream) -> None:
         """Read rows of a snapshot or changes of the stream."""
-        stream, output, snapshots = self._stream, self._output, self._snapshots
+        stream = self._stream
+        output = self._output
+        snapshots = self._snapshots
         if snapshots.read_whole():
             return
         if stream.is_between:
@@ -320,12 +339,14 @@ class Reader:
         if self._is_mark_due(slot):
             self._confirming.mark(upto, more=more)
         if stream.reached is not None:
-            reached, stream.reached = stream.reached, None
+            reached = stream.reached
+            stream.reached = None
             snapshots.arrive(*reached)
 
     def _is_mark_due(self, slot: SlotStream) -> bool:
         """A mark must follow all that any partition has, and must not hide that one lacks rows."""
-        stream, output = self._stream, self._output
+        stream = self._stream
+        output = self._output
         if not stream.is_between or self._snapshots.owes_rows:
             return False
         is_past = output.is_settled or stream.end_lsn > output.position[0]
@@ -336,7 +357,8 @@ class Reader:
         """Return the changes that the slot has sent, up to a size limit or to the place of a chunk.
         The call is limited in time, since a server whose log others write to may send keepalives
         without end."""
-        stream, size = self._stream, 0
+        stream = self._stream
+        size = 0
         until = system.monotonic() + WAIT_S
         gather_s = 0.0 if self.is_busy or slot.is_awaited else self._pace.gather_s
         out = stream.out
@@ -427,7 +449,8 @@ class Reader:
 
     def consistency(self) -> Consistency | None:
         """See `Database.consistency`."""
-        output, is_open = self._output, not self._stream.is_between
+        output = self._output
+        is_open = not self._stream.is_between
         if output.progress.stage != DONE:
             return Consistency(frozenset([ALL_TABLES]), is_open)
         if not output.is_settled or any(batch.changes for batch in output.batches):
@@ -446,7 +469,8 @@ class Reader:
 
     def room_after(self, end: int, count: int) -> Room | None:
         """See `Database.room_after`."""
-        stream, output = self._stream, self._output
+        stream = self._stream
+        output = self._output
         is_past = stream.end_lsn >= end and stream.is_between and output.is_settled
         if not is_past or output.batches or self.is_busy or not self._watch.look_at:
             return None

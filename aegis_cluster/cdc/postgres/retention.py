@@ -25,8 +25,8 @@ class PostgresLag(NamedTuple):
     """The lag of a feed behind the server.
 
     bytes: the size of the log that the slot still keeps. This includes open transactions, and some
-    megabytes even if there are none. seconds: the time since the commit of the transaction that is
-    being read; 0: there is none.
+        megabytes even if there are none.
+    seconds: the time since the commit of the transaction that is being read; 0: there is none.
     """
 
     bytes: int
@@ -36,10 +36,12 @@ class PostgresLag(NamedTuple):
 class Kept(NamedTuple):
     """The log that a slot keeps.
 
-    size: its bytes. lacking: the number of them that the feed lacks. left: the number of bytes that
-    may follow before the server invalidates the slot; None: any number. is_read: whether a
-    connector reads the slot. is_standby: whether the server counts the connector as a synchronous
-    standby.
+    size: its bytes.
+    lacking: the number of them that the feed lacks.
+    left: the number of bytes that may follow before the server invalidates the slot; None: any
+        number.
+    is_read: whether a connector reads the slot.
+    is_standby: whether the server counts the connector as a synchronous standby.
     """
 
     size: int
@@ -84,7 +86,8 @@ def _too_much(slot: str, have: Kept, own_max: int | None) -> str | None:
         limit = have.size + have.left
         ends = f"at {_megabytes(limit)} the server takes it away (max_slot_wal_keep_size)"
     if own_max is not None and (own_max <= limit or have.left is None):
-        limit, ends = own_max, f"at {size_text(own_max)} it is given up (keeps_max)"
+        limit = own_max
+        ends = f"at {size_text(own_max)} it is given up (keeps_max)"
     if have.size < TOLD_AT * limit:
         return None
     is_behind = have.lacking > have.size // 2

@@ -42,12 +42,15 @@ _KEY_TYPES: Final = frozenset({16, 20, 21, 23, 26, 2950, 18, 19, 25, 1042, 1043}
 
 
 class _Form:
-    """Writes some columns of a row as one JSON object."""
+    """Writes some columns of a row as one JSON object.
+
+    places: the indexes of the columns in a row.
+    writers: the writers of all columns.
+    """
 
     def __init__(
         self, names: Sequence[str], indexes: Sequence[int], writers: Sequence[Writer]
     ) -> None:
-        """places: the indexes of the columns in a row. writers: the writers of all columns."""
         self._heads = [write_text(names[index].encode()) + b":" for index in indexes]
         fields = (head.replace(b"%", b"%%") + b"%b" for head in self._heads)
         self._form = b"{" + b",".join(fields) + b"}"
@@ -73,7 +76,10 @@ class _Form:
         return self._form % tuple(chosen)
 
     def pieces(self, written: Sequence[Pieces]) -> Pieces:
-        """Return many rows in JSON. written: all their columns."""
+        """Return many rows in JSON.
+
+        written: all their columns.
+        """
         pieces: Pieces = []
         for head, index in zip(self._heads, self._indexes, strict=True):
             pieces += b",", head, *written[index]
@@ -87,8 +93,10 @@ def _cannot_write(_: bytes) -> None:
 class TableRows:
     """Writes the rows of one version of a table.
 
-    columns: names and type ids. key: the columns that identify a row. identity: the columns of the
-    replica identity, to which an old row may be limited. declared: see `RowChange`.
+    columns: names and type ids.
+    key: the columns that identify a row.
+    identity: the columns of the replica identity, to which an old row may be limited.
+    declared: see `RowChange`.
     """
 
     def __init__(
@@ -182,8 +190,11 @@ class TableRows:
         key_only: bool = False,
         key: bytes | None = None,
     ) -> EncodedChange:
-        """Return a change. key_only: `before` has only the columns of the replica identity. key:
-        the record's key, if it is known."""
+        """Return a change.
+
+        key_only: `before` has only the columns of the replica identity.
+        key: the record's key, if it is known.
+        """
         if key is None:
             key = self.record_key(after if after is not None else before or ())
         old: bytes | None = b"null"
@@ -215,13 +226,19 @@ class TableRows:
         key_only: bool,
     ) -> set[int]:
         """Give changes of one operation the keys and envelopes that `change` would. So far each has
-        only the end of its envelope. columns: see `Run.add`. Returns the indexes of those that
-        are left as they were. Raises `UnicodeDecodeError` before it changes any."""
+        only the end of its envelope.
+
+        columns: see `Run.add`.
+
+        Returns the indexes of those that are left as they were. Raises `UnicodeDecodeError` before
+        it changes any.
+        """
         failed: set[int] = set()
         written = [write_column(*pair, failed) for pair in zip(cycle(self._writers), columns)]
         if len(failed) == len(changes):
             return failed
-        op, width = changes[0].op, len(self.names)
+        op = changes[0].op
+        width = len(self.names)
         keys: Iterable[bytes | None] = map(self.record_key, zip(*columns[-width:], strict=True))
         if self.key and self._key_form is not None:
             keys = rows_of(self._key_form.pieces(written[-width:]))
@@ -240,7 +257,8 @@ class TableRows:
         ])  # fmt: skip
         for index, change, key, value in zip(count(), changes, keys, values):
             if index not in failed:
-                change.record_key, change.value = key, value
+                change.record_key = key
+                change.value = value
         return failed
 
     def _slowly(
@@ -289,7 +307,8 @@ class Moment:
     __slots__ = ("lsn", "now_ms", "source", "transaction_id", "ts_ms")
 
     def __init__(self, lsn: int, ts_ms: int, transaction_id: str | None) -> None:
-        self.lsn, self.ts_ms = lsn, ts_ms
+        self.lsn = lsn
+        self.ts_ms = ts_ms
         self.transaction_id = transaction_id
         self.now_ms = time.time_ns() // 1_000_000
         xid = b"null" if transaction_id is None else b'"' + transaction_id.encode() + b'"'

@@ -21,13 +21,18 @@ class Run:
     """Its changes get their keys and envelopes from `write`."""
 
     def __init__(self, table: TableRows, op: str, *, key_only: bool = False) -> None:
-        self._table, self._op, self._key_only = table, op, key_only
+        self._table = table
+        self._op = op
+        self._key_only = key_only
         self._changes: list[EncodedChange] = []
         self._moments: list[Moment] = []
         self._values: list[Any] = []
 
     def add(self, position: Position, moment: Moment, values: Raw) -> EncodedChange:
-        """values: of one row, or of the old and then the new one; as many for each change."""
+        """Add a change to the run, and return it.
+
+        values: of one row, or of the old and then the new one; as many for each change.
+        """
         change = EncodedChange(
             self._table.source, self._op, position, moment.ts_ms, None, UNWRITTEN
         )
@@ -37,8 +42,12 @@ class Run:
         return change
 
     def write(self) -> None:
-        table, op, key_only, changes = self._table, self._op, self._key_only, self._changes
-        step, width = len(self._values) // max(1, len(changes)), len(table.names)
+        table = self._table
+        op = self._op
+        key_only = self._key_only
+        changes = self._changes
+        step = len(self._values) // max(1, len(changes))
+        width = len(table.names)
         left: Iterable[int] = range(len(changes))
         if len(changes) >= ROWS_MIN and width:
             columns = [self._values[column::step] for column in range(step)]
@@ -48,7 +57,9 @@ class Run:
             values = self._values[index * step : (index + 1) * step]
             old = values[:width] if op == "d" or step > width else None
             new = None if op == "d" else values[-width:]
-            change, moment = changes[index], self._moments[index]
+            change = changes[index]
+            moment = self._moments[index]
             whole = table.change(op, change.position, moment, old, new, key_only=key_only)
-            change.record_key, change.failure = whole.record_key, whole.failure
+            change.record_key = whole.record_key
+            change.failure = whole.failure
             change.value = whole.value[:-1] + change.value

@@ -23,13 +23,16 @@ _ONLY_WHEN_ASKED_S: Final = 1e9
 
 
 class SlotStream:
-    """A connection to a replication slot. Only one thread may use it."""
+    """A connection to a replication slot. Only one thread may use it.
+
+    connection: a replication connection, which `close` closes.
+    options: the plugin's options.
+    """
 
     def __init__(self, connection: Any, slot: str, options: dict[str, str]) -> None:
-        """connection: a replication connection, which `close` closes. options: the plugin's
-        options."""
         self._connection = connection
-        self._reader, self._writer = connection.cursor(), connection.cursor()
+        self._reader = connection.cursor()
+        self._writer = connection.cursor()
         self._reader.start_replication(
             slot_name=slot, decode=False, options=options, status_interval=_ONLY_WHEN_ASKED_S
         )

@@ -58,8 +58,10 @@ class Seen(NamedTuple):
         return cls(int(xmin), int(xmax), numbers)
 
     def sees(self, xid: int) -> bool:
-        """Whether the snapshot sees a committed transaction. xid: the low 32 bits of a recent
-        id."""
+        """Whether the snapshot sees a committed transaction.
+
+        xid: the low 32 bits of a recent id.
+        """
         full = self.full(xid)
         return full < self.xmin or (full < self.xmax and full not in self.running)
 
@@ -73,7 +75,8 @@ class Seen(NamedTuple):
 
     def misses(self, given: Iterable[int]) -> bool:
         """Whether the snapshot does not see one of these committed transactions."""
-        running, xmax = {xid % _XID for xid in self.running}, self.xmax
+        running = {xid % _XID for xid in self.running}
+        xmax = self.xmax
         # The newest ones are not listed as running. An id far ahead is an old one that has wrapped.
         return any(xid in running or (xid - xmax) % _XID < _AHEAD_MAX for xid in given)
 
@@ -122,8 +125,11 @@ class Window:
 
 @dataclass(slots=True)
 class Asked:
-    """A table that waits for its snapshot. step: `EMPTY`, `READ` or `FORGET`. number: the mark that
-    records this in the feed, which has to be stored before the next step."""
+    """A table that waits for its snapshot.
+
+    step: `EMPTY`, `READ` or `FORGET`.
+    number: the mark that records this in the feed, which has to be stored before the next step.
+    """
 
     schema: str
     table: str
@@ -153,8 +159,10 @@ _MARK: Final = msgspec.msgpack.Decoder(
 class SnapshotProgress:
     """The progress of snapshots, which the feed's marks store.
 
-    server: the server's system identifier, to recognise another server. number: the mark's number.
-    reached: the last table that the first snapshot has finished. asked: the tables that wait.
+    server: the server's system identifier, to recognise another server.
+    number: the mark's number.
+    reached: the last table that the first snapshot has finished.
+    asked: the tables that wait.
     chunk: the last chunk in the feed.
     """
 
@@ -214,10 +222,13 @@ def behind(points: Sequence[PartitionPoint], lsn: int) -> list[PartitionPoint]:
 class Target:
     """A table that is being read.
 
-    rows: writes its changes. estimate: the number of its rows by the server's statistics; -1:
-    unknown. after: the key of the last row that was read. key: the key's columns with the names of
-    their types, in the order of the key; empty if there is no key. columns: see
-    `Catalogue.columns`. done: the number of rows that were read.
+    rows: writes its changes.
+    estimate: the number of its rows by the server's statistics; -1: unknown.
+    after: the key of the last row that was read.
+    key: the key's columns with the names of their types, in the order of the key; empty if there is
+        no key.
+    columns: see `Catalogue.columns`.
+    done: the number of rows that were read.
     """
 
     oid: int
@@ -245,8 +256,10 @@ class Target:
 class Chunk:
     """Rows that wait until the stream reaches their place. Without a target it is only a place.
 
-    before: the key of the row before the first one. end: the key of the last one. only: see
-    `SourceBatch`. token: the message that marks the chunk's place in the stream.
+    before: the key of the row before the first one.
+    end: the key of the last one.
+    only: see `SourceBatch`.
+    token: the message that marks the chunk's place in the stream.
     """
 
     target: Target | None

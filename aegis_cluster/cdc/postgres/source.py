@@ -45,13 +45,16 @@ class PostgresSource(LogSource[Reader]):
     """A database of a PostgreSQL server with `wal_level = logical`.
 
     dsn: `postgresql://user@host/database`. The user has the attribute REPLICATION and owns the
-    tables, or is a superuser. tables: patterns, or names with the schema where it is not `public`;
-    None: all of the user's tables. exclude: names or patterns of tables to leave out.
-    name: the feed's name; None: the database's name. slot: the name of the slot
-    and the publication; None: `aegis_` and the feed's name. on_lost_slot: what to do if the slot is
-    lost: `"stop"`, or `"snapshot"` to create a new one and read all rows again (after a `Truncate`
-    of each table). keeps_max: how much of its log the server may keep for the slot, as `"50GB"`. A
-    slot that keeps more is dropped, and counts as lost. None: as much as the server allows.
+        tables, or is a superuser.
+    tables: patterns, or names with the schema where it is not `public`; None: all of the user's
+        tables.
+    exclude: names or patterns of tables to leave out.
+    name: the feed's name; None: the database's name.
+    slot: the name of the slot and the publication; None: `aegis_` and the feed's name.
+    on_lost_slot: what to do if the slot is lost: `"stop"`, or `"snapshot"` to create a new one and
+        read all rows again (after a `Truncate` of each table).
+    keeps_max: how much of its log the server may keep for the slot, as `"50GB"`. A slot that keeps
+        more is dropped, and counts as lost. None: as much as the server allows.
 
     The source needs psycopg2: `pip install 'aegis-cluster[postgres]'`.
     """
@@ -100,7 +103,8 @@ class PostgresSource(LogSource[Reader]):
         def start() -> None:
             slot_ms = min(SLOT_MS * 2**self._tries, SLOT_MS_MAX)
             self._database = Reader(self._options, self.on_tables, self.warnings, rows_max, slot_ms)
-            is_stuck, self._is_stuck = self._is_stuck, False
+            is_stuck = self._is_stuck
+            self._is_stuck = False
             self._database.start(points, is_stuck=is_stuck)
 
         await self._begin(start)
@@ -137,7 +141,10 @@ class PostgresSource(LogSource[Reader]):
         return None
 
     def probe(self, opened: contextlib.ExitStack) -> PostgresProbe:
-        """Open the database for a verification. opened: gets what has to be closed."""
+        """Open the database for a verification.
+
+        opened: gets what has to be closed.
+        """
         return PostgresProbe(self._options, opened)
 
     async def _interrupt(self) -> None:

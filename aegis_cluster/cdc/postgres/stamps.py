@@ -71,8 +71,11 @@ SAMPLE_ROWS: Final = 1_000
 
 
 class ColumnStamp(NamedTuple):
-    """The version of a column. writer: the transaction that last altered the column. parts:
-    versions of what `_PARTS` selects for its type, by id."""
+    """The version of a column.
+
+    writer: the transaction that last altered the column.
+    parts: versions of what `_PARTS` selects for its type, by id.
+    """
 
     type: int
     writer: int
@@ -86,8 +89,11 @@ class ColumnStamp(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Changes that were not sent. reason: the end of a sentence about the table. is_void: whether
-    the feed may have rows under keys that the table does not have."""
+    """Changes that were not sent.
+
+    reason: the end of a sentence about the table.
+    is_void: whether the feed may have rows under keys that the table does not have.
+    """
 
     reason: str
     is_void: bool = True
@@ -97,12 +103,15 @@ class Gap(NamedTuple):
 class Stamp:
     """The traces in the catalogue of one table.
 
-    published: identifies the rows by which it is published; empty: it is not. is_listed: whether
-    the publication names the table itself. is_narrowed: whether it sends only some columns or rows.
-    key: the id of a primary key that the stream does not describe (`REPLICA IDENTITY FULL`). file:
-    the id of its file. columns: by their numbers. horizon: all older transactions had ended when
-    this was read. ties: identify the rows that make it a part of other tables; None: a release up
-    to 0.4 has stored this.
+    published: identifies the rows by which it is published; empty: it is not.
+    is_listed: whether the publication names the table itself.
+    is_narrowed: whether it sends only some columns or rows.
+    key: the id of a primary key that the stream does not describe (`REPLICA IDENTITY FULL`).
+    file: the id of its file.
+    columns: by their numbers.
+    horizon: all older transactions had ended when this was read.
+    ties: identify the rows that make it a part of other tables; None: a release up to 0.4 has
+        stored this.
     """
 
     published: str
@@ -123,8 +132,9 @@ class Stamp:
     ) -> Gap | None:
         """Return what the stream may have missed since an earlier stamp, or None.
 
-        before: None: an earlier release has read the table. names: the columns in the feed, by
-        their numbers. is_rewritten: see `has_only_newer_rows`.
+        before: None: an earlier release has read the table.
+        names: the columns in the feed, by their numbers.
+        is_rewritten: see `has_only_newer_rows`.
         """
         if before is None:
             return Gap("was read without its publication's limits") if self.is_narrowed else None
@@ -154,12 +164,16 @@ class Stamp:
 def read_stamps(
     ask: Ask, publication: str, oids: Collection[int], narrowed: Collection[int], version: int
 ) -> dict[int, Stamp]:
-    """Return the stamps of tables, by their ids. version: the server's, such as 15."""
+    """Return the stamps of tables, by their ids.
+
+    version: the server's, such as 15.
+    """
     rows = ask(_STAMPS.format(_BY_SCHEMA if version >= 15 else ""), publication, [*oids])
     own_types = {kind for *_, columns, _ in rows for kind, _ in columns if kind >= OWN_TYPES}
     parts: defaultdict[int, dict[str, str]] = defaultdict(dict)
-    for kind, part, written in ask(_PARTS, [*own_types]) if own_types else ():
-        parts[kind][part] = written
+    if own_types:
+        for kind, part, written in ask(_PARTS, [*own_types]):
+            parts[kind][part] = written
     return {
         oid: Stamp(
             " ".join([writer, *ways, *parents]) if ways else "", is_listed, oid in narrowed, key,

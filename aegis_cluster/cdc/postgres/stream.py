@@ -43,7 +43,10 @@ class PutBack(Exception):
 
 
 class _Begin(msgspec.Struct, gc=False):
-    """A transaction that is being returned. lsn, time_ms: those of its commit."""
+    """A transaction that is being returned.
+
+    lsn, time_ms: those of its commit.
+    """
 
     lsn: int
     time_ms: int
@@ -86,9 +89,10 @@ def _raise_misfit(error: Exception) -> NoReturn:
 class ChangeStream:
     """Takes messages and appends changes to `out`, which are complete after `write`.
 
-    describe: returns the writer of a table's rows. reached: the content and the LSN of the
-    connector's last message in the server's log, once its transaction has ended. window: notes the
-    changes of a table while a snapshot reads it.
+    describe: returns the writer of a table's rows.
+    reached: the content and the LSN of the connector's last message in the server's log, once its
+        transaction has ended.
+    window: notes the changes of a table while a snapshot reads it.
     """
 
     def __init__(self, describe: Callable[[Relation], TableRows]) -> None:
@@ -151,7 +155,10 @@ class ChangeStream:
     def take_from(self, messages: Iterable[bytes], rows_max: int, bytes_max: int) -> int:
         """Process messages until `out` has more than `rows_max` changes, or the caller has to act.
         Returns their size. Raises `PeerViolation`."""
-        out, runs, size, head = self.out, self._runs, 0, slice(pgoutput.ROW_HEAD)
+        out = self.out
+        runs = self._runs
+        size = 0
+        head = slice(pgoutput.ROW_HEAD)
         try:
             for data in messages:
                 size += len(data)
@@ -165,7 +172,8 @@ class ChangeStream:
                         self._unpaused = 0
                         return size
                 elif self._begin and (run := runs.get(data[head]) or self._new_run(data[head])):
-                    moment, row = self._moment, pgoutput.values_at(data, 6)[0]
+                    moment = self._moment
+                    row = pgoutput.values_at(data, 6)[0]
                     out.append(run.add((moment.lsn, self._sequence), moment, row))
                     self._sequence += 1
                 elif (fields := pgoutput.decode(data)) is not None:
@@ -221,17 +229,23 @@ class ChangeStream:
             raise PutBack
 
     def _start(self, lsn: int, time_us: int, xid: int) -> None:
-        """Begin to return a transaction. lsn, time_us: those of its commit."""
+        """Begin to return a transaction.
+
+        lsn, time_us: those of its commit.
+        """
         if lsn == self.awaited:
             self.awaited = 0
         elif self.awaited:
             self.passes(lsn)
-        self._sequence, self._message = 0, None
+        self._sequence = 0
+        self._message = None
         self._begin = begin = _Begin(lsn, pgoutput.EPOCH_MS + time_us // 1000, xid)
         self._moment = Moment(lsn, begin.time_ms, str(xid))
 
     def _commit(self, end_lsn: int) -> None:
-        begin, self._begin, self.end_lsn = self._begin, None, end_lsn
+        begin = self._begin
+        self._begin = None
+        self.end_lsn = end_lsn
         if begin is None:
             return
         if self.out and self.out[-1].position[0] == begin.lsn:
@@ -240,7 +254,8 @@ class ChangeStream:
         if len(self.given) > REMEMBERED:
             self.given.popitem(last=False)
         if self._message is not None:
-            self.reached, self._message = (self._message, begin.lsn), None
+            self.reached = (self._message, begin.lsn)
+            self._message = None
 
     def _describe(self, relation: Relation) -> None:
         self.write()
@@ -260,7 +275,9 @@ class ChangeStream:
 
     def _commit_streamed(self, xid: int, lsn: int, end_lsn: int, time_us: int) -> None:
         self._start(lsn, time_us, xid)
-        self._replay, self._replay_end, self.is_replaying = self._spooled(xid), end_lsn, True
+        self._replay = self._spooled(xid)
+        self._replay_end = end_lsn
+        self.is_replaying = True
 
     def _spooled(self, xid: int) -> Iterator[bytes]:
         spool = self._open.pop(xid, None)
@@ -279,7 +296,8 @@ class ChangeStream:
     # ---- changes
 
     def _table(self, oid: int) -> tuple[TableRows, _Begin]:
-        table, begin = self._tables.get(oid), self._begin
+        table = self._tables.get(oid)
+        begin = self._begin
         if table is None or begin is None:
             raise PeerViolation("PostgreSQL sent a change of a table that it has not described.")
         return table, begin

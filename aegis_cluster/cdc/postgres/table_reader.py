@@ -37,17 +37,24 @@ class Altered(Exception):
 
 
 class TableReader:
-    """Reads one table at a time, each chunk under one snapshot of PostgreSQL's."""
+    """Reads one table at a time, each chunk under one snapshot of PostgreSQL's.
+
+    ask: runs a statement on another connection, outside of the snapshot.
+    """
 
     def __init__(self, connection: Any, ask: Ask, catalogue: Catalogue, rows_max: int) -> None:
-        """ask: runs a statement on another connection, outside of the snapshot."""
-        self._connection, self._ask = connection, ask
-        self._catalogue, self._rows_max = catalogue, rows_max
+        self._connection = connection
+        self._ask = ask
+        self._catalogue = catalogue
+        self._rows_max = rows_max
         self.rows_next = ROWS_AT_FIRST
         connection.set_session(isolation_level="REPEATABLE READ", readonly=True, autocommit=False)
 
     def target(self, oid: int, name: Name, after: list[str] | None) -> Target:
-        """Return a table to read. after: the key of the last row that was read."""
+        """Return a table to read.
+
+        after: the key of the last row that was read.
+        """
         statistics = self._ask("SELECT reltuples::int8 FROM pg_class WHERE oid = %s", oid)
         self.rows_next = min(ROWS_AT_FIRST, self._rows_max)
         estimate = int(statistics[0][0]) if statistics else -1
@@ -57,9 +64,11 @@ class TableReader:
 
     def _describe(self, target: Target) -> None:
         """Read the table's current key and columns."""
-        key, columns = self._catalogue.key(target.oid), self._catalogue.columns(target.oid)
+        key = self._catalogue.key(target.oid)
+        columns = self._catalogue.columns(target.oid)
         if (key, columns) != (target.key, target.columns):
-            target.key, target.columns = key, columns
+            target.key = key
+            target.columns = columns
             target.rows = self._catalogue.rows(target.name, columns, [name for name, _ in key])
 
     @contextlib.contextmanager
@@ -68,8 +77,11 @@ class TableReader:
         reader sees.
 
         It yields None if the caller should retry later, because another session is about to alter
-        the table, or because the reader does not see a transaction that the feed has. given: these
-        transactions. Raises `Altered`.
+        the table, or because the reader does not see a transaction that the feed has.
+
+        given: these transactions.
+
+        Raises `Altered`.
         """
         try:
             seen = self._lock(target)
@@ -111,8 +123,10 @@ class TableReader:
 
     def chunk(self, target: Target, upto: list[str] | None) -> list[bytes] | None:
         """Return the next rows of a locked table, in the order of its key, or None if they had too
-        many bytes. After None, call it again. upto: the key of the last row; None: as many rows as
-        fit."""
+        many bytes. After None, call it again.
+
+        upto: the key of the last row; None: as many rows as fit.
+        """
         key = ", ".join(quoted(name) for name, _ in target.key)
         where = [
             f"({key}) {sign} ({self._literals(values, target.key)})"
@@ -145,7 +159,9 @@ class TableReader:
     def pages(self, target: Target) -> Iterator[list[bytes]]:
         """Yield all rows of a locked table without a key, some pages of its file at a time."""
         ((size,),) = self._ask("SELECT pg_relation_size(%s::oid)", target.oid)
-        at, step, skipped = 0, 16, 0
+        at = 0
+        step = 16
+        skipped = 0
         while at * PAGE_BYTES < size:
             rest = f" AND ctid >= '({at},0)'::tid AND ctid < '({at + step},0)'::tid"
             lines = self._lines(target, f"{rest} OFFSET {skipped}", LINES_BYTES_MAX)
@@ -155,14 +171,18 @@ class TableReader:
             if lines.is_too_much:
                 skipped += len(lines.rows)  # the page has more rows
             else:
-                at, skipped = at + step, 0
+                at = at + step
+                skipped = 0
             self.adapt(lines.rows)
             for start in range(0, len(lines.rows), self.rows_next):
                 yield lines.rows[start : start + self.rows_next]
 
     def _lines(self, target: Target, rest: str, bytes_max: float) -> _Lines:
-        """Read rows. rest: the end of the query, after a first condition. bytes_max: see
-        `_Lines`."""
+        """Read rows.
+
+        rest: the end of the query, after a first condition.
+        bytes_max: see `_Lines`.
+        """
         columns = ", ".join(quoted(name) for name, *_ in target.columns)
         published = self._catalogue.row_filter(target.oid)
         query = f"SELECT {columns} FROM ONLY {target.quoted} WHERE ({published}){rest}"
@@ -185,7 +205,8 @@ class _Lines:
 
     def __init__(self, bytes_max: float) -> None:
         self.rows: list[bytes] = []
-        self._size, self._bytes_max = 0, bytes_max
+        self._size = 0
+        self._bytes_max = bytes_max
         self.is_too_much = False
         """Whether some lines were not kept."""
 

@@ -62,7 +62,8 @@ class TableWatch:
 
     def start(self) -> None:
         """Create the publication if it does not exist, and load the basis that it stores."""
-        publication, catalogue = self._publication, self._catalogue
+        publication = self._publication
+        catalogue = self._catalogue
         tables = self._report(publication.saved)
         self._number, missing = publication.number(), catalogue.missing()
         if self._number is not None:
@@ -79,7 +80,8 @@ class TableWatch:
 
     def _report(self, known: Mapping[Name, Basis]) -> dict[Name, CapturedTable]:
         """Read the tables, and tell the connector if they differ from the known ones."""
-        catalogue, traces = self._catalogue, self._catalogue.traces()
+        catalogue = self._catalogue
+        traces = self._catalogue.traces()
         tables = catalogue.look()
         self._check_publication()
         catalog = catalogue.catalog()
@@ -89,7 +91,8 @@ class TableWatch:
             table.parents or table.is_partitioned or any(it.members for it in table.columns)
             for table in catalog.tables
         )
-        self._catalog, self._traces = catalog, traces if has_some else None
+        self._catalog = catalog
+        self._traces = traces if has_some else None
         return tables
 
     def reset(self) -> None:
@@ -103,7 +106,8 @@ class TableWatch:
         """Note that the connector has published a table, which it reads next."""
         tables = self._catalogue.look()
         self._publish_only(tables)
-        have, saved = self.basis.get(name), self._publication.saved
+        have = self.basis.get(name)
+        saved = self._publication.saved
         now = tables[name].basis.stamp if name in tables else None
         if now and have and have.stamp and not have.stamp.published:
             stamp = replace(have.stamp, published=now.published, is_listed=now.is_listed)
@@ -158,7 +162,8 @@ class TableWatch:
     def look(self) -> None:
         """Compare the tables with the catalogue if it is time. The feed gets requests for snapshots
         once the stream has passed all earlier changes."""
-        output, publication = self._output, self._publication
+        output = self._output
+        publication = self._publication
         is_due = system.monotonic() >= self.look_at and output.progress.stage == DONE
         to_save = self._unsaved is not None and output.has(self._unsaved)
         if (is_due or to_save) and publication.number() != self._number:
@@ -179,14 +184,16 @@ class TableWatch:
                 break
             if name in tables:
                 self._described.pop(tables[name].basis.oid, None)
-        self.is_sure, self._look_s = bool(self.look_at), system.monotonic() - begun
+        self.is_sure = bool(self.look_at)
+        self._look_s = system.monotonic() - begun
         if self.basis != (publication.saved if self._unsaved is None else before):
             self._unsaved = output.progress.number
 
     def _compare(self, name: Name, have: Basis | None, table: CapturedTable | None) -> bool:
         """Compare one table with the feed's rows. Returns False if too many tables already wait for
         snapshots."""
-        catalogue, asked = self._catalogue, self._output.progress.asked
+        catalogue = self._catalogue
+        asked = self._output.progress.asked
         if table is None and (name in catalogue.present or not catalogue.is_wanted(name)):
             if have is not None:
                 self.basis[name] = OUTDATED  # the table exists, but is no longer captured

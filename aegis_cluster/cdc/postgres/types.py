@@ -76,7 +76,11 @@ class TypeTable:
             self._converters[array] = _array_of(convert)
 
     def add(self, oid: int, *, base: int, element: int) -> None:
-        """Add a type. base: the type under a domain, or 0. element: the type in an array, or 0."""
+        """Add a type.
+
+        base: the type under a domain, or 0.
+        element: the type in an array, or 0.
+        """
         if base:
             self._converters[oid] = self.converter(base)
         elif element:

@@ -99,8 +99,12 @@ WRITERS: Final[dict[int, tuple[Callable[[bytes], bytes | None], str | None]]] = 
 
 
 def write_column(write: Writer, values: list[Any], failed: set[int]) -> Pieces:
-    """Return what `write` gives for each value, and null for None. failed: gets the indexes of the
-    values that it cannot write. Raises `UnicodeDecodeError`."""
+    """Return what `write` gives for each value, and null for None.
+
+    failed: gets the indexes of the values that it cannot write.
+
+    Raises `UnicodeDecodeError`.
+    """
     try:
         joined = b"\0".join(values)
     except TypeError:  # some are null, or were not sent

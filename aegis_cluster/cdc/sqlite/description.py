@@ -20,7 +20,10 @@ _OTHERS: Final = {"view": IS_VIEW, "virtual": "is virtual, so it is not captured
 def described(
     connection: sqlite3.Connection, there: Sequence[TableSchema], obstacles: Mapping[str, str]
 ) -> Catalog:
-    """Return the catalog. obstacles: those of the tables that are not captured, by name."""
+    """Return the catalog.
+
+    obstacles: those of the tables that are not captured, by name.
+    """
     by_name = {without_case(table.name): table for table in there}
     tables = [
         CatalogTable("", table.name, obstacle=obstacles[table.name])

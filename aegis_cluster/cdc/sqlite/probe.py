@@ -23,20 +23,24 @@ if TYPE_CHECKING:
 
 
 class SQLiteProbe(Probe):
-    """See `Probe`."""
+    """See `Probe`.
+
+    opened: gets the connection.
+    """
 
     def __init__(self, path: Path, choice: TableChoice, opened: contextlib.ExitStack) -> None:
-        """opened: gets the connection."""
         if not path.is_file():
             raise SourceError(f"There is no database at {path}.")
-        self._name, self._choice = path.stem, choice
+        self._name = path.stem
+        self._choice = choice
         self._connection = sqlite3.connect(path, isolation_level=None)
         opened.callback(self._connection.close)
         self._connection.text_factory = text_of
 
     def tables(self) -> list[LiveTable]:
         """See `Probe`."""
-        connection, tables = self._connection, []
+        connection = self._connection
+        tables = []
         if not connection.execute(f"PRAGMA table_info({SNAPSHOTS})").fetchall():
             raise SourceError(f"No connector has captured the database {self._name} yet.")
         captured = {name for (name,) in connection.execute(f"SELECT name FROM {SNAPSHOTS}")}

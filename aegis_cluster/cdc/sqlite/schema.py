@@ -82,9 +82,9 @@ def _as_bytes(hole: str, value: str) -> tuple[str, bytes]:
 class TableSchema:
     """The columns and keys of one table.
 
-    key: the primary key's columns; empty: there is none. rowid: a name for the row's number; None:
-    rows have none. unique: the columns or expressions of each unique constraint, with their
-    collations.
+    key: the primary key's columns; empty: there is none.
+    rowid: a name for the row's number; None: rows have none.
+    unique: the columns or expressions of each unique constraint, with their collations.
     """
 
     name: str
@@ -180,7 +180,8 @@ def unique_constraints(
 def _terms(connection: sqlite3.Connection, index: str) -> list[str]:
     """Return the terms of an index as SQL. SQLite has them only in the index's statement."""
     select = "SELECT sql FROM sqlite_schema WHERE type = 'index' AND name = ?"
-    terms, depth = [""], 0
+    terms = [""]
+    depth = 0
     for token in _TOKENS.findall(connection.execute(select, (index,)).fetchone()[0]):
         depth -= token == ")"
         if depth == 1 and token == ",":
@@ -204,7 +205,8 @@ def first_name(trigger: str) -> str:
 
 def trigger_sql(table: TableSchema, schema: int) -> dict[str, str]:
     """Return the SQL of a table's triggers, by name."""
-    names, target = trigger_names(table.name), quoted(table.name)
+    names = trigger_names(table.name)
+    target = quoted(table.name)
     bodies = {
         "bi": ("BEFORE INSERT", [_forget(schema), _candidates(table, schema, update=False)]),
         "ai": ("AFTER INSERT", [*_settle(table, schema), _note(table, schema, "c")]),
@@ -230,11 +232,13 @@ def _logged(table: TableSchema, letter: str, row: str) -> tuple[list[str], list[
 
 def _note(table: TableSchema, schema: int, op: str) -> str:
     """Return the statement that logs a change."""
-    slots, values = ["schema", "op", "ts_ms"], [str(schema), text(op), _NOW_MS]
+    slots = ["schema", "op", "ts_ms"]
+    values = [str(schema), text(op), _NOW_MS]
     for letter, row in (("o", "OLD"), ("n", "NEW")):
         if (op, letter) not in (("c", "o"), ("d", "n")):
             more, known = _logged(table, letter, row)
-            slots, values = slots + more, values + known
+            slots = slots + more
+            values = values + known
     return f"INSERT INTO {LOG} ({', '.join(slots)}) VALUES ({', '.join(values)})"
 
 
@@ -272,8 +276,10 @@ def _collides(table: TableSchema, term: str) -> str:
 def _settle(table: TableSchema, schema: int) -> list[str]:
     """Return the statements that turn replaced candidates into deletes, unless a delete trigger has
     logged them."""
-    target, mine = quoted(table.name), f"op = 'x' AND schema = {schema}"
-    row, logged = _key_of(table, "t"), _logged_key(table, LOG)
+    target = quoted(table.name)
+    mine = f"op = 'x' AND schema = {schema}"
+    row = _key_of(table, "t")
+    logged = _logged_key(table, LOG)
     still_there = (
         f"SELECT 1 FROM {target} AS t WHERE {_same(row, '=', logged)}"
         f" AND NOT ({_same(row, 'IS', _key_of(table, 'NEW'))})"
@@ -375,7 +381,8 @@ def leads_back(connection: sqlite3.Connection, table: str) -> bool:
     ):
         leads_to.setdefault(without_case(parent), set()).add(without_case(child))
     start = without_case(table)
-    reached, new = set[str](), {*leads_to.get(start, ())}
+    reached = set[str]()
+    new = {*leads_to.get(start, ())}
     while new:
         reached |= new
         new = set[str]().union(*(leads_to.get(name, ()) for name in new)) - reached

@@ -62,12 +62,14 @@ class Snapshots:
     """The snapshots that the log of one file has requested."""
 
     def __init__(self, file: CapturedFile, rows_max: int) -> None:
-        self._file, self._rows_max = file, rows_max
+        self._file = file
+        self._rows_max = rows_max
         self._done = 0
         """Snapshots up to this number are complete, since they are made in order."""
         self.pending: list[tuple[int, TableSchema]] = []
         """Snapshots that are still to be made, with their tables."""
-        self._rows_of_snapshot, self._rows_done = 0, 0
+        self._rows_of_snapshot = 0
+        self._rows_done = 0
         self._rows_estimate: int | None = None
         self._chunk: _Chunk | None = None
         """The last chunk that was returned."""
@@ -110,9 +112,12 @@ class Snapshots:
     def next_chunk(self) -> SourceBatch | None:
         """Return the next rows of the table that is being read."""
         snapshot, table = self.pending[0]
-        last, again, only = self._chunk, False, None
+        last = self._chunk
+        again = False
+        only = None
         if last is not None and last.snapshot == snapshot:
-            again, only = bool(self._lacking), self._lacking or None
+            again = bool(self._lacking)
+            only = self._lacking or None
             chunk = last if again else _Chunk(snapshot, last.number + 1, last.end)
         else:
             chunk = _Chunk(snapshot, 0, None)
@@ -123,7 +128,8 @@ class Snapshots:
                 self.pending.pop(0)
                 return SourceBatch()
             try:
-                end, most = chunk.end if again else None, min(self._rows_max, CHUNK_ROWS_MAX)
+                end = chunk.end if again else None
+                most = min(self._rows_max, CHUNK_ROWS_MAX)
                 selected, more = rows_between(self._file.connection, table, chunk.after, end, most)
             except sqlite3.DatabaseError as error:
                 if isinstance(error, sqlite3.OperationalError):
@@ -146,7 +152,8 @@ class Snapshots:
         if changes:
             changes[-1] = replace(changes[-1], is_last=True)
         if self._rows_of_snapshot != snapshot:
-            self._rows_of_snapshot, self._rows_done = snapshot, 0
+            self._rows_of_snapshot = snapshot
+            self._rows_done = 0
             self._rows_estimate = estimate(self._file.connection, table)
         self._rows_done += len(rows)
         mark = chunk.mark()

@@ -81,8 +81,9 @@ log = logging.getLogger(__name__)
 class SQLiteSource(SourceThread["_Database"]):
     """A SQLite database file. Changes of all processes that write to it are captured.
 
-    tables: names or patterns; None: all. exclude: names or patterns of tables to leave out. name:
-    the feed's name; None: the file's name without its suffix.
+    tables: names or patterns; None: all.
+    exclude: names or patterns of tables to leave out.
+    name: the feed's name; None: the file's name without its suffix.
 
     The file gets tables and triggers whose names begin with `_aegis_cdc`. Only one feed at a time
     can capture it. `PRAGMA journal_mode = WAL` is not needed, but lets writers and readers work at
@@ -141,7 +142,10 @@ class SQLiteSource(SourceThread["_Database"]):
         await self._run(lambda: self._opened().read_again(table))
 
     def probe(self, opened: contextlib.ExitStack) -> SQLiteProbe:
-        """Open the database for a verification. opened: gets what has to be closed."""
+        """Open the database for a verification.
+
+        opened: gets what has to be closed.
+        """
         return SQLiteProbe(self._path, self._choice, opened)
 
     def _explained(self, error: Exception) -> AegisError | None:
@@ -304,7 +308,8 @@ class _Database:
             " ORDER BY id LIMIT ?",
             self._file.seen, self._group_end or _ID_MAX, self._rows_max,
         )  # fmt: skip
-        logged, size = [], 0
+        logged = []
+        size = 0
         with contextlib.closing(cursor):
             for row in cursor:
                 logged.append(row)
@@ -430,7 +435,8 @@ class _Database:
             self._file.run(f"DELETE FROM {LOG} WHERE id <= ?", upto)
             self._file.set_state("trimmed", upto)
             self._file.set_state(_POSITIONS, json.dumps(self._positions))
-        self._trimmed, self._untrimmed_bytes = upto, 0
+        self._trimmed = upto
+        self._untrimmed_bytes = 0
 
     def close(self) -> None:
         """Trim the log, and disconnect."""

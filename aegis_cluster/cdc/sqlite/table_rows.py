@@ -28,10 +28,13 @@ def rows_between(
     end: Sequence[Any] | None,
     rows_max: int,
 ) -> tuple[list[Any], bool]:
-    """Return the rows after one key, each with its rowid first, and whether more may follow. end:
-    the last key; None: as many rows as fit."""
+    """Return the rows after one key, each with its rowid first, and whether more may follow.
+
+    end: the last key; None: as many rows as fit.
+    """
     order = f"({', '.join(row_order(table))})"
-    where, values = [], []
+    where = []
+    values = []
     for sign, key in ((">", after), ("<=", end)):
         if key is not None:
             bound, given = holes(key)
@@ -58,7 +61,8 @@ def pieces_of(
     connection: sqlite3.Connection, table: TableSchema, rows_max: int
 ) -> Iterator[list[Any] | None]:
     """Yield all rows as `rows_between` returns them, and None while the file is locked."""
-    after, more = None, True
+    after = None
+    more = True
     while more:
         try:
             rows, more = rows_between(connection, table, after, None, rows_max)

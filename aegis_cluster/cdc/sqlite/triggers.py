@@ -62,8 +62,11 @@ class Triggers:
         self._on_tables = on_tables
 
     def reconcile(self, *, again: bool = False) -> None:
-        """Create the triggers that the current tables need. again: read all rows again. The caller
-        has a transaction, so a failure leaves the file unchanged."""
+        """Create the triggers that the current tables need.
+
+        again: read all rows again. The caller has a transaction, so a failure leaves the file
+            unchanged.
+        """
         known = self._file.known_tables()
         there = [
             describe(self._file.connection, name) for name in user_tables(self._file.connection)

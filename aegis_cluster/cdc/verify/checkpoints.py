@@ -34,9 +34,13 @@ _INTERRUPTED: Final = "The connector starts again."
 
 
 class VerifyCheckpoint(NamedTuple):
-    """A point in a feed. offsets: the end of each partition. given, passes: see `Room`.
+    """A point in a feed.
+
+    offsets: the end of each partition.
+    given, passes: see `Room`.
     copies: the full names of the tables that the connector leaves out as copies of masked ones.
-    warnings: those of the source, such as about tables that it cannot capture."""
+    warnings: those of the source, such as about tables that it cannot capture.
+    """
 
     offsets: list[int]
     given: str = ""
@@ -47,7 +51,10 @@ class VerifyCheckpoint(NamedTuple):
 
 @dataclass(eq=False)
 class Watch:
-    """Notes which keys of one table stay unchanged in the stream. table: schema and name."""
+    """Notes which keys of one table stay unchanged in the stream.
+
+    table: schema and name.
+    """
 
     table: tuple[str, str]
     unchanged: set[bytes | None]
@@ -84,8 +91,12 @@ class Checkpoints:
     async def reach(
         self, rows: Sequence[Change] = (), watch: Watch | None = None
     ) -> VerifyCheckpoint:
-        """Wait until the feed has all that is committed now. rows: are sent then, if `watch` has
-        seen no change of their keys. Raises `SourceUnavailable` if the connector starts again."""
+        """Wait until the feed has all that is committed now.
+
+        rows: are sent then, if `watch` has seen no change of their keys.
+
+        Raises `SourceUnavailable` if the connector starts again.
+        """
         if not self.is_sending:
             raise SourceUnavailable(_INTERRUPTED)
         request = _Request(asyncio.get_running_loop().create_future(), rows, watch)
@@ -133,7 +144,8 @@ class Checkpoints:
 
     async def _room_for(self, request: _Request) -> Room | None:
         if not hasattr(self._source, "log_end"):  # a source of the application's own
-            has_read, request.end = request.end, True
+            has_read = request.end
+            request.end = True
             is_idle = has_read and not self._more and not self._source.progress()
             return Room((0, 0)) if is_idle else None
         if request.end is None or request.catalog is not self.catalog:
@@ -187,7 +199,8 @@ class Checkpoints:
 
     def interrupt(self) -> None:
         """Note that the connector has stopped sending. Another one may send changes meanwhile."""
-        self.is_sending, self._own = False, None
+        self.is_sending = False
+        self._own = None
         for watch in self._watches:
             watch.unchanged.clear()
         for request in self._requests:

@@ -59,8 +59,12 @@ class Comparison:
         config: VerifyConfig,
         on_progress: Callable[[VerifyProgress], object],
     ) -> None:
-        self._engine, self.feed, self._tracker = engine, source.name, tracker
-        self.link, self.config, self.on_progress = link, config, on_progress
+        self._engine = engine
+        self.feed = source.name
+        self._tracker = tracker
+        self.link = link
+        self.config = config
+        self.on_progress = on_progress
         self.live = LiveTables(source, config.rows_per_second)
         self.worker = ProbeThread(source.name, spill.explained)
         """The thread that uses the temporary file and the mirrors."""
@@ -117,11 +121,13 @@ class Comparison:
         self, tables: Sequence[Compared], start: VerifyCheckpoint, *, is_last: bool
     ) -> tuple[dict[int, list[TableComparison]], list[Compared]]:
         """Read tables between two checkpoints. Also returns those that need another round."""
-        run, feed_rows = self.worker.run, self.feed_rows
+        run = self.worker.run
+        feed_rows = self.feed_rows
         for mirror in self.mirrors:
             mirror.tables.clear()
         await self.replay(start.offsets)
-        results, unsure = {}, {}
+        results = {}
+        unsure = {}
         for table in tables:
             sees = partial(self.live.sees, table.live, start.given, insist=is_last)
             if not self._unanswered and not await sees():
@@ -179,14 +185,16 @@ class Comparison:
 
     async def _read(self, table: Compared, start: VerifyCheckpoint) -> list[TableComparison]:
         """Read a table and its mirrors. A result has a reason if its rows were not compared."""
-        run, name = self.worker.run, table.live.source.full_name
+        run = self.worker.run
+        name = table.live.source.full_name
         results = [TableComparison(name)]
         copies: list[FeedRows | MirrorRows] = [self.feed_rows]
         for mirror in self.mirrors:
             result = await self._await_mirror(mirror, table, start)
             if result is not None:
                 results.append(result)
-                copies += [mirror] if result.reason is None else []
+                if result.reason is None:
+                    copies += [mirror]
         done = 0
         try:
             for copy in copies:
@@ -210,13 +218,15 @@ class Comparison:
         for change in self._tracker.tracked(SourceBatch(piece)).changes:
             if change.failure is not None:
                 raise Unreadable(f"A row cannot be read: {change.failure}")
-            key, envelope = change.record_key, change.record_value(self.feed, 0)
+            key = change.record_key
+            envelope = change.record_value(self.feed, 0)
             records.append((0, key.decode() if key else None, msgspec.json.decode(envelope)))
         for copy in copies:
             copy.add(table, records)
 
     async def _read_mirror(self, mirror: MirrorRows, table: Compared, total: int) -> None:
-        rate, done = self.config.rows_per_second, 0
+        rate = self.config.rows_per_second
+        done = 0
         step = f"reading {table.live.source.full_name} in {mirror.name}"
         async for piece in self.worker.paced(mirror.read(table, piece_rows(rate)), rate):
             done += len(piece)
@@ -240,7 +250,8 @@ class Comparison:
             if not behind:
                 return result
             if behind != mirror.behind:
-                mirror.behind, mirror.moved_at = behind, system.monotonic()
+                mirror.moved_at = system.monotonic()
+                mirror.behind = behind
             if system.monotonic() > min(until, mirror.moved_at + SILENT_S):
                 result.reason = f"The mirror does not run, or is slow: it lacks {behind:,} records."
                 return result
@@ -257,7 +268,8 @@ class Comparison:
         for result in results:
             copy = self.copy_of(result)
             if isinstance(copy, MirrorRows) and table.number in copy.emptied:
-                result.reason, needs_more = "The table was emptied while it was compared.", True
+                result.reason = "The table was emptied while it was compared."
+                needs_more = True
             if result.reason is None:
                 suspects = unexplained(table, copy.suspects(table))
                 judge(result, suspects, self.config.keys_max, doubt, unsure)

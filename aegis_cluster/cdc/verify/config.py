@@ -18,11 +18,14 @@ _YEAR_MS: Final = 365 * 86_400_000
 class VerifyConfig(Options):
     """The options of a verification.
 
-    repair: send the rows that differ again. rows_per_second: the most rows that are read from the
-    database, or from a mirror, in a second. keys_max: the most keys that a report names for each
-    table; all are counted and repaired. wait: how long to wait for a connector or a mirror that is
-    behind. every: the interval at which a connector verifies its feed automatically, for
-    `CDCEngine(verify=…)`. Raises `ConfigError`.
+    repair: send the rows that differ again.
+    rows_per_second: the most rows that are read from the database, or from a mirror, in a second.
+    keys_max: the most keys that a report names for each table; all are counted and repaired.
+    wait: how long to wait for a connector or a mirror that is behind.
+    every: the interval at which a connector verifies its feed automatically, for
+        `CDCEngine(verify=…)`.
+
+    Raises `ConfigError`.
     """
 
     repair: bool = option(BOOLEAN, False)

@@ -61,12 +61,14 @@ END
 
 
 class FeedRows:
-    """The rows of a feed and of its tables. Only one thread uses it."""
+    """The rows of a feed and of its tables. Only one thread uses it.
+
+    cut: the partitions whose first records were removed.
+    """
 
     def __init__(
         self, spill: sqlite3.Connection, tables: Iterable[Compared], cut: Iterable[int]
     ) -> None:
-        """cut: the partitions whose first records were removed."""
         self._spill = spill
         self._tables = {table.live.name: table for table in tables}
         self._cut = {table.number: {*cut} for table in self._tables.values()}
@@ -75,7 +77,8 @@ class FeedRows:
         """For each table that is not compared and each partition, whether it may have rows."""
         self._deleted: tuple[int, int, bytes | None] = (0, 0, None)
         """The position and the last state of the newest delete."""
-        self._statement, self._waiting = _SET, list[tuple[Any, ...]]()
+        self._statement = _SET
+        self._waiting = list[tuple[Any, ...]]()
         spill.executescript(_TABLES)
 
     # ---- the feed
@@ -116,7 +119,8 @@ class FeedRows:
         return {ChangeSource(*other) for (other, _), has_rows in self._others.items() if has_rows}
 
     def _state_after(self, table: Compared, key: str, envelope: Envelope) -> bytes | None:
-        after, source = envelope["after"], envelope["source"]
+        after = envelope["after"]
+        source = envelope["source"]
         if after is None:
             if not envelope.get("last") and source["connector"] == "postgresql":
                 self._deleted = source["lsn"], source["sequence"], self._state(table, key)
@@ -184,7 +188,10 @@ class FeedRows:
             self._spill.execute(_TRIGGER.format(event, *names) if is_on else off)
 
     def has_suspects(self, table: Compared, *, touched: bool) -> bool:
-        """Whether a table has suspects. touched: only those that the feed has changed since."""
+        """Whether a table has suspects.
+
+        touched: only those that the feed has changed since.
+        """
         select = "SELECT 1 FROM suspects WHERE tbl = ? AND is_touched >= ? LIMIT 1"
         return self._spill.execute(select, (table.number, touched)).fetchone() is not None
 
@@ -206,7 +213,8 @@ class FeedRows:
                 kind = EXTRA if live is None else UNSETTLED if is_cut and not is_known else MISSING
                 yield Suspect(kind, json.loads(key), (), key, typed)
             else:
-                ours, theirs = json.loads(live), json.loads(had)
+                ours = json.loads(live)
+                theirs = json.loads(had)
                 columns = differing(table.columns, ours, theirs)
                 is_lost = is_cut and {*columns} <= _unsent(table, theirs)
                 yield Suspect(

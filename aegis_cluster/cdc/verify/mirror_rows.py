@@ -31,7 +31,12 @@ if TYPE_CHECKING:
 
 
 class MirrorRows:
-    """The rows of one mirror and of its tables. Only one thread uses it."""
+    """The rows of one mirror and of its tables. Only one thread uses it.
+
+    target: is open.
+    number: distinguishes the mirrors in the file.
+    copied: names and patterns of the tables that it may copy.
+    """
 
     def __init__(
         self,
@@ -41,17 +46,18 @@ class MirrorRows:
         feed: str,
         copied: Sequence[str],
     ) -> None:
-        """target: is open. number: distinguishes the mirrors in the file. copied: names and
-        patterns of the tables that it may copy."""
         self.name = f"./{FEED}" if target.name == FEED else target.name
         self.target = target
         self.tables: dict[tuple[str, str], Compared] = {}
         """The tables that are being compared."""
         self.emptied: set[int] = set()
         """The tables that the feed has truncated meanwhile."""
-        self.behind, self.moved_at = 0, 0.0
+        self.behind = 0
+        self.moved_at = 0.0
         """The number of records that the mirror lacked at the last look, and since when."""
-        self._spill, self._feed, self._copied = spill, feed, copied
+        self._spill = spill
+        self._feed = feed
+        self._copied = copied
         self._rows, self._wrong, self._moved = (f"{n}{number}" for n in ("rows", "wrong", "moved"))
         self._present: dict[int, list[str]] = {}
         """The compared columns that each table has in the target."""
@@ -101,12 +107,11 @@ class MirrorRows:
         with self.target.reading():
             if other_owner(self.target, self._feed, table.live.source) is not None:
                 return  # the mirror has no row of this table
-            for piece in (
-                self.target.pieces(table.live.name[1], present, rows_max) if present else ()
-            ):
-                rows = [dict(zip(present, values, strict=True)) for values in piece or ()]
-                self._count(table, rows, -1, [None] * len(rows))
-                yield piece
+            if present:
+                for piece in self.target.pieces(table.live.name[1], present, rows_max):
+                    rows = [dict(zip(present, values, strict=True)) for values in piece or ()]
+                    self._count(table, rows, -1, [None] * len(rows))
+                    yield piece
 
     def end(self, table: Compared) -> None:
         """Find the rows that differ, once all were added."""
@@ -187,8 +192,10 @@ class MirrorRows:
         return self._differing(table, " AND live IS NULL LIMIT 1").fetchone() is not None
 
     def delete_extra(self, table: Compared, target: Target) -> None:
-        """Delete the rows that only the mirror has. target: a clone in its transaction. All
-        changes that it has were noted."""
+        """Delete the rows that only the mirror has.
+
+        target: a clone in its transaction. All changes that it has were noted.
+        """
         name = table.live.name[1]
         if table.number in self.emptied or not target.present(name, table.live.key):
             return

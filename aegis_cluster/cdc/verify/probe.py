@@ -26,8 +26,11 @@ _AGAIN: Final = Backoff(0.05, 5.0)
 
 
 class LiveTable(NamedTuple):
-    """A captured table. key: its key's columns; empty: its changes have no key. estimate: the
-    approximate number of its rows; None: unknown."""
+    """A captured table.
+
+    key: its key's columns; empty: its changes have no key.
+    estimate: the approximate number of its rows; None: unknown.
+    """
 
     source: ChangeSource
     columns: tuple[str, ...]
@@ -55,8 +58,10 @@ class Probe(Protocol):
 
     def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
         """Whether readers of a table see all transactions that the feed had at a checkpoint: a
-        server writes a commit to its log before others see it. insist: take a short lock if
-        nothing else shows that."""
+        server writes a commit to its log before others see it.
+
+        insist: take a short lock if nothing else shows that.
+        """
 
     def pieces(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
         """Yield all rows as a snapshot has them, without positions; None while the table is locked.
@@ -64,10 +69,12 @@ class Probe(Protocol):
 
 
 class ProbeThread:
-    """A thread for calls that block, and the things that it has opened."""
+    """A thread for calls that block, and the things that it has opened.
+
+    explained: returns the error to raise in the place of a driver's, or None.
+    """
 
     def __init__(self, name: str, explained: Callable[[Exception], AegisError | None]) -> None:
-        """explained: returns the error to raise in the place of a driver's, or None."""
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"cdc verify {name}")
         self._explained = explained
         self.opened = contextlib.ExitStack()
@@ -89,7 +96,8 @@ class ProbeThread:
         """Yield the pieces that the thread reads, with pauses that keep to a rate. Raises
         `Unreadable` if it gets only None for too long."""
         await self.run(self.opened.callback, pieces.close)
-        pauses, read_at = Pauses(_AGAIN), system.monotonic()
+        pauses = Pauses(_AGAIN)
+        read_at = system.monotonic()
         while (piece := await self.run(next, pieces, _END)) is not _END:
             if piece is None:
                 if system.monotonic() > read_at + BLOCKED_S:
@@ -126,7 +134,8 @@ class LiveTables:
     def __init__(self, source: Any, rows_per_second: int) -> None:
         if not hasattr(source, "probe"):
             raise Misuse(f"A {type(source).__name__} cannot be verified.")
-        self._source, self._rate = source, rows_per_second
+        self._source = source
+        self._rate = rows_per_second
         self._worker = ProbeThread(source.name, source._explained)
         self._probe: Probe
 
@@ -155,8 +164,12 @@ class LiveTables:
         return self._probe.wants(source)
 
     async def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
-        """See `Probe.sees`. insist: also try again for `BLOCKED_S`."""
-        pauses, until = Pauses(_AGAIN), system.monotonic() + BLOCKED_S
+        """See `Probe.sees`.
+
+        insist: also try again for `BLOCKED_S`.
+        """
+        pauses = Pauses(_AGAIN)
+        until = system.monotonic() + BLOCKED_S
         while not await self._worker.run(lambda: self._probe.sees(table, given, insist=insist)):
             if not insist or system.monotonic() > until:
                 return False

@@ -66,7 +66,8 @@ async def repair(
 async def _mend(
     comparison: Comparison, table: Compared, copies: Sequence[FeedRows | MirrorRows]
 ) -> None:
-    run, whole = comparison.worker.run, Snapshot(table.live.source.full_name)
+    run = comparison.worker.run
+    whole = Snapshot(table.live.source.full_name)
     config = comparison.config
     if not table.live.key:  # its snapshot begins with a truncate
         await comparison.link.ask(whole)
@@ -102,7 +103,8 @@ async def _delete_extra(comparison: Comparison, mirror: MirrorRows, table: Compa
     if EXTRA not in table.kinds or not await run(mirror.has_extra, table):
         return
     await comparison.replay(await comparison.feed_ends())
-    transaction, writer = contextlib.ExitStack(), mirror.target.clone()
+    transaction = contextlib.ExitStack()
+    writer = mirror.target.clone()
 
     def begin() -> None:
         comparison.worker.opened.push(transaction)
@@ -126,6 +128,7 @@ def _requests(suspects: Iterable[Suspect]) -> Iterator[dict[str, str | None]]:
             size += len(msgspec.json.encode([suspect.key, suspect.typed]))
             if size > REQUEST_BYTES:
                 yield keys
-                keys, size = {}, 0
+                keys = {}
+                size = 0
     if keys:
         yield keys

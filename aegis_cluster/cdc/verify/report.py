@@ -21,8 +21,9 @@ DIFFERS: Final = "differs"
 class VerifyProgress(NamedTuple):
     """The current step of a verification.
 
-    step: a few words for people. done: the rows or records that it has read. total: their
-    approximate number; None: unknown.
+    step: a few words for people.
+    done: the rows or records that it has read.
+    total: their approximate number; None: unknown.
     """
 
     step: str
@@ -35,8 +36,9 @@ class Difference:
     """A row that differs.
 
     kind: `"changed"`, `"missing"` (only the table has it), `"extra"` (only the copy has it), or
-    `"unsettled"` (it cannot be known whether the row is wrong). key: the row's key, masked as in
-    the feed; all its values if the table has no key. columns: those that differ in a changed row.
+        `"unsettled"` (it cannot be known whether the row is wrong).
+    key: the row's key, masked as in the feed; all its values if the table has no key.
+    columns: those that differ in a changed row.
     """
 
     kind: str
@@ -48,10 +50,13 @@ class Difference:
 class TableComparison:
     """The result for one table and one copy of it.
 
-    copy: `"feed"`, or a mirror's name. verdict: as in `VerifyReport`, or `"skipped"` if the table's
-    settings keep the feed from being a copy. rows: the number of rows that were read. changed,
-    missing, extra, unsettled: the numbers of such rows, before a repair. differences: the first of
-    these rows. reason: what cannot be known or was not done, and why.
+    copy: `"feed"`, or a mirror's name.
+    verdict: as in `VerifyReport`, or `"skipped"` if the table's settings keep the feed from being a
+        copy.
+    rows: the number of rows that were read.
+    changed, missing, extra, unsettled: the numbers of such rows, before a repair.
+    differences: the first of these rows.
+    reason: what cannot be known or was not done, and why.
     """
 
     table: str
@@ -73,8 +78,11 @@ class TableComparison:
 
 @dataclass(frozen=True, slots=True)
 class VerifyReport:
-    """The result of a verification. tables: one for each table and each copy of it. warnings: the
-    connector's, such as about tables that it cannot capture, which are not compared."""
+    """The result of a verification.
+
+    tables: one for each table and each copy of it.
+    warnings: the connector's, such as about tables that it cannot capture, which are not compared.
+    """
 
     feed: str
     tables: list[TableComparison]

@@ -102,8 +102,11 @@ async def _from_now(engine: StreamingEngine, topic: str) -> SubscribeConfig:
 
 @dataclass
 class ConnectorLink:
-    """The asking side. _connector: that of this process, or None. _digest: see `digest_of`; None:
-    any settings will do."""
+    """The asking side.
+
+    _connector: that of this process, or None.
+    _digest: see `digest_of`; None: any settings will do.
+    """
 
     _engine: StreamingEngine
     _feed: str
@@ -126,7 +129,9 @@ class ConnectorLink:
 
     async def ask(self, request: Request) -> Any:
         """Return the result of a request. Raises the errors of `checkpoint`."""
-        pauses, connector, self._is_silent = Pauses(_AGAIN), self._connector, False
+        pauses = Pauses(_AGAIN)
+        connector = self._connector
+        self._is_silent = False
         until = system.monotonic() + SILENT_S
         while connector is not None and connector.state.role in ("running", "starting"):
             if connector.state.role == "running":
@@ -145,12 +150,14 @@ class ConnectorLink:
         return await self._ask_elsewhere(request)
 
     async def _ask_elsewhere(self, request: Request) -> Any:
-        engine, name = self._engine, f"{self._feed}/{uuid.uuid4().hex[:12]}"
+        engine = self._engine
+        name = f"{self._feed}/{uuid.uuid4().hex[:12]}"
         self._is_silent = True
         topic = await make_topic(engine, self._feed)
         async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
             moving = engine.cluster.delays.moving
-            heard_at, repeat_at = moving(system.monotonic()), 0.0
+            heard_at = moving(system.monotonic())
+            repeat_at = 0.0
             while system.monotonic() < heard_at() + SILENT_S:
                 if system.monotonic() >= repeat_at:
                     await _publish(engine, topic, f"ask/{name}", request)
@@ -159,7 +166,8 @@ class ConnectorLink:
                     answer = message.payload
                     if message.key != f"answer/{name}" or not isinstance(answer, dict):
                         continue
-                    heard_at, self._is_silent = moving(system.monotonic()), False
+                    heard_at = moving(system.monotonic())
+                    self._is_silent = False
                     if self._digest not in (None, answer.get("settings")):
                         raise ConfigError(
                             "The connector that runs has other settings for tables (columns, masks,"
@@ -178,7 +186,9 @@ class Responder:
     def __init__(
         self, engine: StreamingEngine, source: Source, connector: Connector, digest: int
     ) -> None:
-        self._engine, self._source, self._connector = engine, source, connector
+        self._engine = engine
+        self._source = source
+        self._connector = connector
         self._digest = digest
         self._topic = ""
         self._tasks = Tasks()
@@ -200,7 +210,8 @@ class Responder:
 
     async def _listen(self) -> None:
         """Returns when the feed has another topic."""
-        engine, feed = self._engine, self._source.name
+        engine = self._engine
+        feed = self._source.name
         topic = self._topic = await make_topic(engine, feed)
         async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
             while known_topic_of(engine, feed) == topic:  # `Control` keeps that up to date

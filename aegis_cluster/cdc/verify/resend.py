@@ -39,8 +39,10 @@ async def resend(
 ) -> None:
     """Send the rows with these record keys, and a delete for each that the table does not have.
 
-    keys: each with its values and their tags as JSON, or None if it needs no tags. wait_s: the
-    longest wait for a checkpoint. Raises `SourceError`, `SourceUnavailable`.
+    keys: each with its values and their tags as JSON, or None if it needs no tags.
+    wait_s: the longest wait for a checkpoint.
+
+    Raises `SourceError`, `SourceUnavailable`.
     """
     checkpoints = connector.checkpoints
     absent: dict[bytes | None, str | None] = {key.encode(): typed for key, typed in keys.items()}
@@ -71,7 +73,8 @@ async def resend(
                             size += len(row.record_value(source.name, 0))
                     if size > CHUNK_BYTES:
                         await send(rows)
-                        rows, size = [], 0
+                        rows = []
+                        size = 0
                     if not absent:
                         break
             except Unreadable as error:

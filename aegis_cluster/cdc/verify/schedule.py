@@ -36,7 +36,8 @@ async def verify_regularly(
     every_s: float,
 ) -> None:
     """Verify whenever it is time and the connector runs, until cancelled."""
-    state, is_known = connector.state, False
+    state = connector.state
+    is_known = False
     while True:
         await asyncio.sleep(LOOK_S)
         if state.role != "running":
@@ -62,11 +63,15 @@ def _is_due(last: dict[str, Any], every_s: float) -> bool:
 async def _summary(verify: Callable[[], Awaitable[VerifyReport]]) -> dict[str, Any]:
     try:
         result = await verify()
-        verdict, wrong = result.verdict, result.wrong
+        verdict = result.verdict
+        wrong = result.wrong
         tables = [table for table in result.tables if table.verdict == verdict]
         reason = next((table.reason for table in tables if table.reason), None)
     except Exception as error:  # noqa: BLE001 - it becomes a warning, and the capture goes on
-        verdict, wrong, tables, reason = report.UNKNOWN, 0, [], str(error)
+        verdict = report.UNKNOWN
+        wrong = 0
+        tables = []
+        reason = str(error)
     names = [] if verdict == report.EQUAL else [*dict.fromkeys(table.table for table in tables)]
     return {
         "verdict": verdict, "wrong": wrong, "tables": names[:TABLES_SHOWN], "reason": reason,

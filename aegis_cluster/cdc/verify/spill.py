@@ -17,8 +17,12 @@ LONG: Final = 64
 
 
 class Compared(NamedTuple):
-    """A table that is compared. number: stands for it in the file. columns: those that the feed
-    has. kinds: the kinds of differences that its settings do not explain."""
+    """A table that is compared.
+
+    number: stands for it in the file.
+    columns: those that the feed has.
+    kinds: the kinds of differences that its settings do not explain.
+    """
 
     number: int
     live: LiveTable
@@ -27,8 +31,12 @@ class Compared(NamedTuple):
 
 
 class Suspect(NamedTuple):
-    """A row that differs. key: its record's key; None: it has none. typed: see `resend`. rows: the
-    number of such rows, which may be above one in a table without a key."""
+    """A row that differs.
+
+    key: its record's key; None: it has none.
+    typed: see `resend`.
+    rows: the number of such rows, which may be above one in a table without a key.
+    """
 
     kind: str
     shown: dict[str, Any]

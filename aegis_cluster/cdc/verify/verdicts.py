@@ -53,7 +53,11 @@ def judge(
     doubt: str | None,
     unsure: str | None,
 ) -> None:
-    """Complete a result. doubt: why nothing is known. unsure: why rows that differ may be right."""
+    """Complete a result.
+
+    doubt: why nothing is known.
+    unsure: why rows that differ may be right.
+    """
     counts = Counter[str]()
     certain: list[Difference] = []
     unsettled: list[Difference] = []
@@ -64,8 +68,10 @@ def judge(
         if len(named) < keys_max:
             named.append(Difference(kind, suspect.shown, suspect.columns))
     result.differences = [*certain, *unsettled][:keys_max]
-    result.changed, result.missing = counts[CHANGED], counts[MISSING]
-    result.extra, result.unsettled = counts[EXTRA], counts[UNSETTLED]
+    result.changed = counts[CHANGED]
+    result.missing = counts[MISSING]
+    result.extra = counts[EXTRA]
+    result.unsettled = counts[UNSETTLED]
     result.reason = doubt or ((unsure or _CUT) if result.unsettled else None)
     if result.wrong or result.reason is None:
         result.verdict = report.DIFFERS if result.wrong else report.EQUAL

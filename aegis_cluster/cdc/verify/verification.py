@@ -36,8 +36,10 @@ async def verify(
     names: Sequence[str] | None,
     targets: Sequence[tuple[Target, Sequence[str]]],
 ) -> VerifyReport:
-    """Verify the tables with these names or patterns; None: all. targets: mirrors, each with the
-    names and patterns of the tables that it may copy."""
+    """Verify the tables with these names or patterns; None: all.
+
+    targets: mirrors, each with the names and patterns of the tables that it may copy.
+    """
     async with contextlib.aclosing(comparison.worker), comparison.live as live:
         await comparison.feed_ends()  # a missing feed is not a missing connector
         start = await comparison.checkpoint()  # the connector captures new tables before this

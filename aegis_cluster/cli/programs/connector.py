@@ -32,7 +32,10 @@ LOOK_S: Final = 0.2
 
 
 class ConnectorProgram(Program):
-    """Runs the connector of a file. skip: the ids of bad changes to continue without."""
+    """Runs the connector of a file.
+
+    skip: the ids of bad changes to continue without.
+    """
 
     def __init__(self, file: Path, skip: Sequence[str]) -> None:
         super().__init__(str(file))

@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ProjectOptions:
-    """The options of the command. topic: None if it was left at its default."""
+    """The options of the command.
+
+    topic: None if it was left at its default.
+    """
 
     path: str | None
     postgres: str | None
@@ -80,7 +83,8 @@ class ProjectionsProgram(Program):
     def report(self) -> None:
         if self._is_behind:
             return
-        applied, lines = {}, []
+        applied = {}
+        lines = []
         for name, service in self._services.items():
             runner = service.runner
             applied[name] = runner.applied
@@ -121,8 +125,10 @@ class ProjectionsProgram(Program):
 
 
 class _CatchingUp(ProjectionService):
-    """Applies the stored events with a progress bar. is_first: a process that replaces another
-    does not rebuild, or accept a loss, once more."""
+    """Applies the stored events with a progress bar.
+
+    is_first: a process that replaces another does not rebuild, or accept a loss, once more.
+    """
 
     def __init__(
         self, runner: ProjectionRunner, options: ProjectOptions, progress: Any, *, is_first: bool

@@ -35,7 +35,10 @@ RETENTION: Final = "7d"
 
 
 class ViewsProgram(Program):
-    """Runs the views of a file. source, into: addresses of databases."""
+    """Runs the views of a file.
+
+    source, into: addresses of databases.
+    """
 
     def __init__(
         self,

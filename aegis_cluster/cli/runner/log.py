@@ -47,10 +47,12 @@ FORMATS: Final = {"text": Lines, "json": JsonLines}
 def prepared_logging(level: str | None, form: str = "text") -> Iterator[None]:
     """Set the defaults for a block, before the application's code can choose others."""
     make = logging.getLogRecordFactory()
-    level_before, last_resort = logging.root.level, logging.lastResort
+    level_before = logging.root.level
+    last_resort = logging.lastResort
 
     def with_job(*arguments: Any, **options: Any) -> logging.LogRecord:
-        record, job = make(*arguments, **options), JOB.get()
+        record = make(*arguments, **options)
+        job = JOB.get()
         record.aegis_job = "" if job is None or job.has_ended else str(job)
         return record
 

@@ -33,7 +33,10 @@ def probe_address(
 
 @contextmanager
 def serving_probes(address: tuple[str, int], troubles: Callable[[], list[str]]) -> Iterator[None]:
-    """Answer every GET in other threads until the block ends. troubles: the reasons for 503."""
+    """Answer every GET in other threads until the block ends.
+
+    troubles: the reasons for 503.
+    """
 
     class Answer(BaseHTTPRequestHandler):
         timeout = REQUEST_S

@@ -29,7 +29,10 @@ class Host(Protocol):
         self, engine: StreamingEngine, parts: Sequence[OnePart], helpers: Sequence[OnePart] = ()
     ) -> None:
         """Run parts until the command is stopped. Unless the program `restarts`, also until all
-        have ended or one has failed. helpers: run beside them, and always restart."""
+        have ended or one has failed.
+
+        helpers: run beside them, and always restart.
+        """
 
 
 class Program(ABC):

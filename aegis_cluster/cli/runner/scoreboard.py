@@ -35,14 +35,21 @@ _NUMBER: Final = struct.Struct("Q")
 _HEAD: Final = struct.Struct("II")
 """The size and checksum of a value, which one process may read while the other writes it."""
 _SLOT: Final = struct.Struct("Bqqqqqqqqq")
-_BEATS_AT, _USED_AT, _STATUS_AT, _ORDERS_AT, _SLOTS_AT = 0, 8, 16, 4 * MIB, 5 * MIB
+_BEATS_AT = 0
+_USED_AT = 8
+_STATUS_AT = 16
+_ORDERS_AT = 4 * MIB
+_SLOTS_AT = 5 * MIB
 _BYTES: Final = _SLOTS_AT + SLOTS_MAX * _SLOT.size
 
 T = TypeVar("T")
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What a child is told. is_first: a part that cannot start fails the command."""
+    """What a child is told.
+
+    is_first: a part that cannot start fails the command.
+    """
 
     is_probed: bool = False
     log_level: str | None = None
@@ -107,8 +114,11 @@ class Orders(msgspec.Struct, frozen=True):
 
 
 class RunningJob(NamedTuple):
-    """A job as the parent sees it. is_stuck: it goes on although the child has interrupted it.
-    queue: with the options of the job, if it is a task."""
+    """A job as the parent sees it.
+
+    is_stuck: it goes on although the child has interrupted it.
+    queue: with the options of the job, if it is a task.
+    """
 
     queue: Queue
     partition: int
@@ -212,7 +222,10 @@ class Scoreboard:
         lock: MessageLock,
         options: tuple[int, int | None, int | None] = (0, None, None),
     ) -> int:
-        """Note a job, and return its slot. options: see `JobTerms.replaced`."""
+        """Note a job, and return its slot.
+
+        options: see `JobTerms.replaced`.
+        """
         most, limit_ms, delay_ms = options
         own = most, -1 if limit_ms is None else limit_ms, -1 if delay_ms is None else delay_ms
         try:

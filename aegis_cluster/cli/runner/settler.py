@@ -61,12 +61,14 @@ class Settler:
             log.warning("Jobs that have timed out wait for their ack_timeout. %s", error)
 
     async def close(self) -> None:
-        engine, self._engine = self._engine, None
+        engine = self._engine
+        self._engine = None
         if engine is not None:
             await engine.close()
 
     async def _fail(self, job: RunningJob, trace: str) -> None:
-        queue, count = job.queue, job.lock.deliveries
+        queue = job.queue
+        count = job.lock.deliveries
         why = in_one_line(late := TimeLimitExceeded.after(queue.time_limit_s))
         if not job.is_cancelled:  # its coordinator ignores the failure
             log_failure(job, count, queue, why)

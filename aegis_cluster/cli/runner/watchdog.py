@@ -40,7 +40,8 @@ class Watchdog:
         if beats != self._beats or not (
             status.queues or status.is_ready
         ):  # a start may take any time
-            self._beats, self._heard_at = beats, now
+            self._beats = beats
+            self._heard_at = now
         # Without queues, nothing says how long its work may block it.
         if not (status.queues and all(job.is_stuck for job in jobs)):
             self._excused_at = now

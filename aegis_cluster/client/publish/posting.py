@@ -57,8 +57,10 @@ class Posting:
         The message leaves when the program awaits something.
 
         value: the payload, as in `engine.publish`. It is encoded now, so later changes of a list or
-            dict have no effect. Nothing waits for the message: `flush`, and the end of the
-            producer's block, raise the first error of a message that is not stored.
+            dict have no effect.
+
+        Nothing waits for the message: `flush`, and the end of the producer's block, raise the first
+        error of a message that is not stored.
 
         Raises `UnsupportedPayload`, `MessageTooLarge`, `KeyRequired`, and `BufferFull`, which is
         also a `BufferError`: `await drain()` now and then prevents it.

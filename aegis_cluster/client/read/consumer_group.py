@@ -110,8 +110,9 @@ class ConsumerGroup:
         """Set the group's positions while it has no members. Returns the new positions.
 
         to: `"earliest"`, `"latest"`, `Offset.at(n)` or `Offset.at_time(t)`, in every partition.
-        topics: default: all topics in which the group has positions. A transaction that is open now
-            can no longer change the positions in these partitions.
+        topics: default: all topics in which the group has positions.
+
+        A transaction that is open now can no longer change the positions in these partitions.
 
         Raises `GroupNotFound`, `GroupNotEmpty`, `TopicNotFound`, and `OffsetOutOfRange` for an
         offset that a partition does not have. After an error, all positions are unchanged.

@@ -20,7 +20,11 @@ SIZE_BYTES: Final = 4
 
 
 class Job(Struct):
-    """A query. body: that of the request, already checked. kind: the format of the result."""
+    """A query.
+
+    body: that of the request, already checked.
+    kind: the format of the result.
+    """
 
     body: bytes
     kind: str
@@ -91,7 +95,10 @@ class Done(Struct, tag=True):
 
 
 class Failed(Struct, tag=True):
-    """A failed query. error: the name of its class."""
+    """A failed query.
+
+    error: the name of its class.
+    """
 
     error: str
     message: str

@@ -41,7 +41,8 @@ FILE_TYPES: Final = {"csv": "text/csv", "parquet": "application/vnd.apache.parqu
 
 def _in_a_header(remarks: list[str]) -> str:
     """JSON in ASCII, short enough for proxies."""
-    text, kept = json.dumps(remarks), list(remarks)
+    text = json.dumps(remarks)
+    kept = list(remarks)
     while len(text) > HEADER_BYTES_MAX:
         kept.pop()
         text = json.dumps([*kept, "The answer as JSON has more remarks."])
@@ -60,7 +61,8 @@ class Queries:
     async def ask(self, call: Call) -> Response:
         accepted = [k for k, its in FILE_TYPES.items() if its == call.request.headers.get("accept")]
         kinds = dict.fromkeys([*accepted, "json", *FILE_TYPES])
-        kind, body = call.choice("format", *kinds), await call.request.body()
+        kind = call.choice("format", *kinds)
+        body = await call.request.body()
         if len(body) > BODY_BYTES_MAX:
             raise Refusal(413, f"A query and its parameters may have {BODY_BYTES_MAX} bytes.")
         await call.written(Query)
@@ -85,7 +87,8 @@ class Queries:
     @asynccontextmanager
     async def _turn_of(self, user: str) -> AsyncIterator[None]:
         """Raises `Throttled`."""
-        this_query, running = Counter([user]), self._running
+        this_query = Counter([user])
+        running = self._running
         self._waiting += this_query
         try:
             async with asyncio.timeout(WAIT_S * (self._waiting[user] <= WAITING_OF_A_USER_MAX)):

@@ -40,7 +40,8 @@ class Gateway:
     """The topics as the gateway tells them; see `query.source.Topics`."""
 
     def __init__(self, from_gateway: BinaryIO, to_gateway: BinaryIO) -> None:
-        self._input, self._output = from_gateway, to_gateway
+        self._input = from_gateway
+        self._output = to_gateway
         self._lock = threading.Lock()
         self._scans = itertools.count()
         self._decoder = Decoder(lru_cache(1_000)(self._schema), self._latest_id)

@@ -11,8 +11,10 @@ from typing import Any
 class Finding:
     """One reason, or one fact worth knowing.
 
-    code: for scripts. do: what a person can do about it; may be empty. blocks: it stops at least a
-    part of the progress. who: names of the nodes or members concerned.
+    code: for scripts.
+    do: what a person can do about it; may be empty.
+    blocks: it stops at least a part of the progress.
+    who: names of the nodes or members concerned.
     """
 
     code: str
@@ -29,7 +31,11 @@ def blocking(code: str, what: str, do: str = "", who: tuple[str, ...] = ()) -> F
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """An explanation. kind, name: what is explained. findings: those that block come first."""
+    """An explanation.
+
+    kind, name: what is explained.
+    findings: those that block come first.
+    """
 
     kind: str
     name: str

@@ -140,8 +140,12 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
 
 
 async def partition(look: Look, name: str) -> Explanation:
-    """Explain a partition. name: a topic, for all of its partitions, or topic/partition. Raises
-    `Misuse` and `Unavailable`."""
+    """Explain a partition.
+
+    name: a topic, for all of its partitions, or topic/partition.
+
+    Raises `Misuse` and `Unavailable`.
+    """
     partitions = partitions_of(await look())
     topic, _, number = name.rpartition("/")
     wanted = [key for key in partitions if key.topic == name]
@@ -183,7 +187,8 @@ async def _groups_of(
     engine: StreamingEngine, partitions: Partitions, topic: str, queues: set[str]
 ) -> list[ReaderFacts]:
     """The groups that read this topic, without the share groups of these queues."""
-    readers, bounds = [], _bounds(partitions)
+    readers = []
+    bounds = _bounds(partitions)
     for listing in await engine.list_groups(timeout=ANSWER_S):
         with suppress(GroupNotFound):  # it was deleted a moment ago
             group = await engine.group(listing.name).describe(timeout=ANSWER_S)
@@ -217,8 +222,12 @@ async def _subscriptions_of(engine: StreamingEngine, topic: str) -> list[ReaderF
 
 
 async def group(engine: StreamingEngine, look: Look, name: str, watch: float) -> Explanation:
-    """Explain a consumer group. watch: seconds between the two looks. Raises `Unavailable` and
-    `GroupNotFound`."""
+    """Explain a consumer group.
+
+    watch: seconds between the two looks.
+
+    Raises `Unavailable` and `GroupNotFound`.
+    """
     before = partitions_of(await look())
     try:
         first = await engine.group(name).describe(timeout=ANSWER_S)
@@ -243,7 +252,8 @@ async def _share_group(
     engine: StreamingEngine, look: Look, group: GroupDescription, watch: float
 ) -> list[Finding]:
     """Explain its queues; to a user who may describe only the group, tell the lag."""
-    bounds, names = _bounds(partitions_of(await look())), group.share_topics
+    bounds = _bounds(partitions_of(await look()))
+    names = group.share_topics
     lag = await ask_lag(engine.cluster, group, bounds, engine.deadline(ANSWER_S))
     try:
         parts = await together(
@@ -282,7 +292,8 @@ def _progress(
     )
     ends = [facts.high_watermark for facts in (before, after) if facts is not None]
     grew = ends[1] - ends[0] if len(ends) == 2 and None not in ends else 0  # type: ignore[operator]
-    moved, age = 0, None
+    moved = 0
+    age = None
     if position is not None:
         moved = 1 if earlier is None else position - earlier  # 1: it committed for the first time
         committed_ms = looks[1].committed_ms.get(partition)
@@ -309,8 +320,13 @@ def _coordinator(
 
 
 async def subscription(engine: StreamingEngine, look: Look, name: str, watch: float) -> Explanation:
-    """Explain a persistent subscription. name: topic/name, or a name that only one topic has.
-    watch: see `group`. Raises `SubscriptionNotFound`, `Misuse` and `Unavailable`."""
+    """Explain a persistent subscription.
+
+    name: topic/name, or a name that only one topic has.
+    watch: see `group`.
+
+    Raises `SubscriptionNotFound`, `Misuse` and `Unavailable`.
+    """
     known = partitions_of(await look())
     topic, short = await _subscription(engine, name)
     handle = engine.persistent_subscription(topic, short)

@@ -29,9 +29,10 @@ HOW_TO_ACKNOWLEDGE: Final = (
 class ProgressFacts:
     """One partition that the group reads, or has read.
 
-    position: the committed offset; None before the first commit. committed_ms_ago: by our clock.
+    position: the committed offset; None before the first commit.
+    committed_ms_ago: by our clock.
     moved, grew: how far position and high watermark went between the two looks. Each look asks for
-    the high watermarks first, so a position may be ahead of them.
+        the high watermarks first, so a position may be ahead of them.
     """
 
     source: TopicPartition
@@ -62,7 +63,11 @@ class ProgressFacts:
 
 @dataclass(frozen=True, slots=True)
 class GroupFacts:
-    """A group at the second look. topics: all that exist. unknown: see `GroupLag`."""
+    """A group at the second look.
+
+    topics: all that exist.
+    unknown: see `GroupLag`.
+    """
 
     group: GroupDescription
     progress: tuple[ProgressFacts, ...]
@@ -169,11 +174,14 @@ def _lost_positions(facts: GroupFacts) -> Iterator[Finding]:
     for read in facts.progress:
         if read.position is None or read.partition is None:
             continue
-        start, end = read.partition.log_start, read.partition.high_watermark
+        start = read.partition.log_start
+        end = read.partition.high_watermark
         if start is not None and read.position < start:
-            code, where = "position_lost", f"before its first offset, {start}"
+            code = "position_lost"
+            where = f"before its first offset, {start}"
         elif end is not None and read.position - read.moved > end:
-            code, where = "position_beyond", f"beyond its end, {end}"
+            code = "position_beyond"
+            where = f"beyond its end, {end}"
         else:
             continue
         yield blocking(

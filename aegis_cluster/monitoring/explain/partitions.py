@@ -27,8 +27,12 @@ LIMITS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ReplicaFacts:
-    """One copy. damage: why it is not used, in its node's words. disk: what its node reports about
-    a disk that is full or lost. out_of_reach: only other nodes reach it, and this machine not."""
+    """One copy.
+
+    damage: why it is not used, in its node's words.
+    disk: what its node reports about a disk that is full or lost.
+    out_of_reach: only other nodes reach it, and this machine not.
+    """
 
     node: str
     alive: bool
@@ -40,9 +44,12 @@ class ReplicaFacts:
 
 @dataclass(frozen=True, slots=True)
 class PartitionFacts:
-    """A partition, such as orders/0. The numbers are its leader's, and None without one. lost: why
-    there can never be a leader again, in a node's words. limits: those that its leader has reached.
-    no_majority: what the nodes say if the cluster as a whole lacks one."""
+    """A partition, such as orders/0. The numbers are its leader's, and None without one.
+
+    lost: why there can never be a leader again, in a node's words.
+    limits: those that its leader has reached.
+    no_majority: what the nodes say if the cluster as a whole lacks one.
+    """
 
     name: str
     replicas: tuple[ReplicaFacts, ...]
@@ -57,7 +64,8 @@ class PartitionFacts:
 
     @property
     def bounds(self) -> Bounds | None:
-        start, end = self.log_start, self.high_watermark
+        start = self.log_start
+        end = self.high_watermark
         return None if start is None or end is None else Bounds(start, end, self.records_end)
 
     @property
@@ -117,7 +125,8 @@ def _no_quorum(
     reasons = []
     do = "Damaged copies are rebuilt; see `aegis cluster status`."
     if dead:
-        names, verb = listed(replica.node for replica in dead), "does" if len(dead) == 1 else "do"
+        names = listed(replica.node for replica in dead)
+        verb = "does" if len(dead) == 1 else "do"
         reasons.append(f"{names} {verb} not answer")
         is_own = facts.no_majority or is_internal_topic(facts.name.partition("/")[0])
         command = "cluster recover" if is_own else f"partition recover {facts.name}"
@@ -188,8 +197,10 @@ def _about(missing: list[ReplicaFacts]) -> str:
 
 
 def _weak(facts: PartitionFacts, replica: ReplicaFacts, *, spare: int) -> Iterator[Finding]:
-    """Explain why a follower does not count. spare: the number of further failures before writes
-    stop."""
+    """Explain why a follower does not count.
+
+    spare: the number of further failures before writes stop.
+    """
     risk = "writes go on" if spare else "one more failure would stop writes"
     if not replica.alive:
         yield Finding(
@@ -222,7 +233,8 @@ def behind_transaction(facts: PartitionFacts) -> Iterator[Finding]:
 
 
 def _open_transaction(facts: PartitionFacts) -> Iterator[Finding]:
-    stable, end = facts.last_stable, facts.high_watermark
+    stable = facts.last_stable
+    end = facts.high_watermark
     if stable is not None and end is not None and stable < end:
         yield Finding(
             "open_transaction",

@@ -20,7 +20,10 @@ TOPIC_KIND = "topic"
 
 @dataclass(frozen=True, slots=True)
 class ReaderFacts:
-    """A consumer group or a persistent subscription. kind: `"group"` or `"subscription"`."""
+    """A consumer group or a persistent subscription.
+
+    kind: `"group"` or `"subscription"`.
+    """
 
     kind: str
     name: str
@@ -38,8 +41,11 @@ class ReaderFacts:
 
 @dataclass(frozen=True, slots=True)
 class TopicFacts:
-    """A topic. settings: those that are not defaults, as `aegis topic alter` takes them. readers:
-    None if a coordinator did not answer."""
+    """A topic.
+
+    settings: those that are not defaults, as `aegis topic alter` takes them.
+    readers: None if a coordinator did not answer.
+    """
 
     name: str
     partitions: tuple[PartitionFacts, ...]
@@ -118,7 +124,8 @@ def _readers(facts: TopicFacts) -> Iterator[Finding]:
 
 def settings_in_words(settings: TopicSettings) -> dict[str, str]:
     """All settings in force, as `aegis topic alter` takes them."""
-    retention, most = settings.retention_ms, settings.retention_bytes
+    retention = settings.retention_ms
+    most = settings.retention_bytes
     words = {
         "kind": None if settings.kind == TOPIC_KIND else settings.kind,
         "retention": "unlimited" if retention is None else duration_text(retention),

@@ -17,8 +17,10 @@ if TYPE_CHECKING:
 def explain_transaction(
     state: TransactionDescription, partitions: Mapping[TopicPartition, PartitionFacts]
 ) -> list[Finding]:
-    """Find who has the transaction open, and what delays its end. partitions: all that are
-    known."""
+    """Find who has the transaction open, and what delays its end.
+
+    partitions: all that are known.
+    """
     if state.state == "idle":
         return [_idle(state)]
     if state.state == "open":

@@ -33,8 +33,12 @@ async def adopted(
     positions: Positions,
     sinks: tuple[str, ...],
 ) -> Deployment:
-    """Add to a deployment without steps what the cluster tells. sinks: those that may have had
-    results. Raises `TopologyChanged` if the group's offsets do not belong to the state."""
+    """Add to a deployment without steps what the cluster tells.
+
+    sinks: those that may have had results.
+
+    Raises `TopologyChanged` if the group's offsets do not belong to the state.
+    """
     read = sorted({partition.topic for partition in positions})
     repartitions, changelogs = await app.topics([*read, *topology.task_topics])
     saved = {topic: await _saved_steps(app, topic) for topic in changelogs}
@@ -70,7 +74,10 @@ async def _saved_steps(app: Application, topic: str) -> list[StoredStep]:
 def _steps_in_use(
     app: Application, topology: Topology, saved: Mapping[str, list[StoredStep]]
 ) -> dict[str, StoredStep]:
-    """saved: the steps in each changelog, by the topic of its tasks."""
+    """Return the saved steps that the application still uses.
+
+    saved: the steps in each changelog, by the topic of its tasks.
+    """
     new = stored_steps(topology)
     topics = {step.topic for step in new}
     steps = {s.name: s for topic in sorted(saved, key=topics.__contains__) for s in saved[topic]}

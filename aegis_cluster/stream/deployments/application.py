@@ -39,8 +39,10 @@ if TYPE_CHECKING:
 
 
 class Application:
-    """A stored application. names: a topology without steps, which knows the names of the internal
-    topics."""
+    """A stored application.
+
+    names: a topology without steps, which knows the names of the internal topics.
+    """
 
     def __init__(self, engine: StreamingEngine, application_id: str) -> None:
         self.engine = engine
@@ -51,7 +53,8 @@ class Application:
 
     async def deployment(self) -> Deployment:
         """Return the stored deployment; one with the number 0 if there is none."""
-        last, partition = Deployment(0), TopicPartition(self.names.topology_topic, 0)
+        last = Deployment(0)
+        partition = TopicPartition(self.names.topology_topic, 0)
         try:
             await self.engine.describe_topic(partition.topic)
             left = await stored_offsets(self.engine, partition)
@@ -106,7 +109,8 @@ class Application:
         return len(group.members)
 
     async def positions(self) -> dict[TopicPartition, GroupPosition]:
-        cluster, deadline = self.engine.cluster, self.engine.deadline(None)
+        cluster = self.engine.cluster
+        deadline = self.engine.deadline(None)
         if not await coordinators.exists(cluster, deadline, GROUPS_TOPIC):
             return {}
         return await coordinators.positions_of(cluster, self.id, None, deadline, noted=True)
@@ -125,7 +129,10 @@ class Application:
 
     async def topics(self, read: Iterable[str]) -> tuple[list[str], dict[str, str]]:
         """Return the repartition topics that exist, and the changelogs by the topics of their
-        tasks. read: topics that tasks have read, since shortened names do not tell them."""
+        tasks.
+
+        read: topics that tasks have read, since shortened names do not tell them.
+        """
         names = [name for name in await self.engine.list_topics() if self.is_internal(name)]
         repartitions = sorted(self.names.possible_repartitions.keys() & names)
         pattern = re.compile(rf"{re.escape(self.id)}\.(.+)\.changelog(-\d+)?")
@@ -157,7 +164,8 @@ class Application:
         return info is not None and PROCESSOR in (info.role, guessed_role(topic, info.settings))
 
     async def continuity(self, partition: TopicPartition, point: Point) -> Continuity:
-        cluster, deadline = self.engine.cluster, self.engine.deadline(None)
+        cluster = self.engine.cluster
+        deadline = self.engine.deadline(None)
         info = await cluster.topic(partition.topic, deadline)
         status = await check(cluster, info, Checkpoint({partition.partition: point}), deadline)
         return status.continuity

@@ -88,7 +88,9 @@ async def deployed(
 ) -> Layout:
     """Check a topology against the stored one, create its topics, and store it. Raises
     `TopologyChanged`, and the errors of `laid_out`."""
-    name, sources, sinks = topology.application_id, topology.source_topics, topology.sink_topics
+    name = topology.application_id
+    sources = topology.source_topics
+    sinks = topology.sink_topics
     dead = [settings.dead_letter_topic(name)] if settings.on_error == "dead_letter" else []
     needs = [Need(Operation.READ, Kind.TOPIC, topic) for topic in sources]
     needs += [
@@ -134,7 +136,8 @@ async def _deploy(
     if refusals := comparison.plan.refusals:
         if await app.deployment() != stored:
             return None
-        text, reset = " ".join(refusals), f"`aegis stream reset {app.id}`"
+        text = " ".join(refusals)
+        reset = f"`aegis stream reset {app.id}`"
         if comparison.is_about_state:
             text += " A reset" if reset in text else f" Or begin without any state: {reset}"
             text += (
@@ -165,8 +168,11 @@ class _Survey:
     def __init__(
         self, app: Application, topology: Topology, settings: ProcessorSettings, stored: Deployment
     ) -> None:
-        self._app, self._engine = app, app.engine
-        self._topology, self._settings, self._stored = topology, settings, stored
+        self._app = app
+        self._engine = app.engine
+        self._topology = topology
+        self._settings = settings
+        self._stored = stored
         self._given = topology
         self._positions: dict[TopicPartition, GroupPosition] = {}
 
@@ -177,7 +183,8 @@ class _Survey:
         A start looks at the databases only if it would replace a deployment. Otherwise it has
         nothing to lose, and its workers find the same faults.
         """
-        comparison, stored = await self._compare(), self._stored
+        comparison = await self._compare()
+        stored = self._stored
         is_change = stored.is_deployed and comparison.deployment != stored
         if is_preview or is_change:
             report = await checked_sinks(comparison.topology, stored)
@@ -188,7 +195,9 @@ class _Survey:
 
     async def _compare(self, blank: frozenset[str] = frozenset()) -> Comparison:
         self._require_turn()
-        stored, cluster, deadline = self._stored, self._engine.cluster, self._engine.deadline(None)
+        stored = self._stored
+        cluster = self._engine.cluster
+        deadline = self._engine.deadline(None)
         has_feeds = any(
             n.spec.reader and n.spec.reader.is_feed for n in self._topology.nodes if not n.inputs
         )
@@ -242,7 +251,8 @@ class _Survey:
         return Comparison(self._topology, self._settings, stored, facts)
 
     def _require_turn(self) -> None:
-        stored, revision = self._stored, self._settings.revision
+        stored = self._stored
+        revision = self._settings.revision
         if stored.unfinished:
             raise TopologyChanged(self._app.unfinished(stored))
         if revision < stored.revision:
@@ -254,7 +264,8 @@ class _Survey:
 
     async def _require_topics(self, comparison: Comparison) -> None:
         """A topic that was deleted would be created again, without its state or records."""
-        stored, cluster = self._stored, self._engine.cluster
+        stored = self._stored
+        cluster = self._engine.cluster
         names = {step.name for step in comparison.deployment.steps}
         topics = {step.topic for step in stored.steps if step.name in names}
         needed = {*map(self._topology.changelog_topic, topics)} | (topics & {*stored.repartitions})
@@ -309,9 +320,10 @@ class _Survey:
             return frozenset(topics)
         joins = {step.topic for step in stored.steps if step.shape in ("TableLookup", "TableJoin")}
         busy = set()
-        for topic in sorted(topics) if joins else ():
-            if any(map(holds_records, await self._app.saved(topic, RANKS))):
-                busy.add(topic)
+        if joins:
+            for topic in sorted(topics):
+                if any(map(holds_records, await self._app.saved(topic, RANKS))):
+                    busy.add(topic)
         for partition, kept in (await self._offsets(topics - busy)).items():
             at = self._positions.get(partition)
             left = range(max(kept.start, at.offset if at and not at.is_reset else 0), kept.stop)

@@ -42,9 +42,11 @@ _MESSAGE_KEY = "the message's key"
 class StoredStep(Struct, frozen=True):
     """A step with state.
 
-    topic: the one whose tasks run it. behind: the steps with state and the sinks that it feeds.
-    inputs: the `origins` of each input; empty if they are not known. fields: what its keys
-    and aggregates read, in words, unless a function does that. is_automatic: see `TableSpec`.
+    topic: the one whose tasks run it.
+    behind: the steps with state and the sinks that it feeds.
+    inputs: the `origins` of each input; empty if they are not known.
+    fields: what its keys and aggregates read, in words, unless a function does that.
+    is_automatic: see `TableSpec`.
     digest: of a live table's functions, or of the address of a table sink; empty if not known.
     """
 
@@ -73,7 +75,8 @@ class StoredStep(Struct, frozen=True):
 class Fill(Struct, frozen=True):
     """New steps that get the records which the application had read before them.
 
-    topics: the sources that are read again. sinks: those that get the results of these records.
+    topics: the sources that are read again.
+    sinks: those that get the results of these records.
     outputs: those of live tables, which send all their rows instead.
     """
 
@@ -86,14 +89,18 @@ class Fill(Struct, frozen=True):
 class Deployment(Struct, frozen=True):
     """One record of an application's topology topic.
 
-    number: counts these records. generation: rises whenever the steps with state change.
-    unfinished: "reset" or "delete" while that command works. is_deployed: False if no worker has
-    stored its topology since the beginning, or since a reset. tables: the sources that only feed
-    the tables of joins. sinks, repartitions: also those of earlier versions. dropped: the
-    generation that has dropped each step. floors: by log, an offset before which nothing is left to
-    process. histories: for each table sink, the generation in which its state began. rebuilt: the
-    generation in which the live tables were last computed again. reset: that of the last reset
-    which has left the state of outputs. resent: the generation in which each output sends all rows.
+    number: counts these records.
+    generation: rises whenever the steps with state change.
+    unfinished: "reset" or "delete" while that command works.
+    is_deployed: False if no worker has stored its topology since the beginning, or since a reset.
+    tables: the sources that only feed the tables of joins.
+    sinks, repartitions: also those of earlier versions.
+    dropped: the generation that has dropped each step.
+    floors: by log, an offset before which nothing is left to process.
+    histories: for each table sink, the generation in which its state began.
+    rebuilt: the generation in which the live tables were last computed again.
+    reset: that of the last reset which has left the state of outputs.
+    resent: the generation in which each output sends all rows.
     is_guarded: some task may have yet to rebuild its tables, which release 0.4 would not do.
     """
 

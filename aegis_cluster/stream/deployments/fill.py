@@ -34,15 +34,18 @@ _TIMES: Final = prefix_of(COPIES[-1], b"t")
 class FillTask(Task):
     """Takes the place of a source's task, and runs only the paths to the new steps.
 
-    left: the offsets that it still has to process. is_done: whether the next commit ends the fill.
+    left: the offsets that it still has to process.
+    is_done: whether the next commit ends the fill.
     """
 
     def __init__(
         self, left: range, topology: Topology, *args: Any, deployment: Deployment, **options: Any
     ) -> None:
-        self.left, self.is_done = left, False
+        self.left = left
+        self.is_done = False
         fill = deployment.fill
-        self._edges, self._paused = paths_of(topology, fill), (0, NO_TIME, 0)
+        self._edges = paths_of(topology, fill)
+        self._paused = (0, NO_TIME, 0)
         super().__init__(topology, *args, deployment=deployment, **options)
         self._paused = super()._progress()
         self.time.watermark, self.time.stored_ms = unpack(
@@ -51,7 +54,8 @@ class FillTask(Task):
         kept = [node for node in topology.nodes if node.is_stateful and node.name not in fill.steps]
         self._closed = {n.number: self.state.closed_until(n.number, self._paused[1]) for n in kept}
         self.state.numbers = {**self.state.numbers, **{n.number: COPIES[n.number] for n in kept}}
-        self.context.consistency.filling, self.rebuild.is_suspended = fill.steps, True
+        self.context.consistency.filling = fill.steps
+        self.rebuild.is_suspended = True
         self._build()
         sinks = [node for node in topology.nodes if sink_name(node) not in ("", *fill.sinks)]
         repeating = self.context.repeating = {node.number for node in kept + sinks}
@@ -62,7 +66,10 @@ class FillTask(Task):
                 repeating.update(port.node for port in node.inputs)
 
     async def fill(self, stored: list[RecordColumns], left: range, cycle: Cycle) -> None:
-        """Process the next records. left: the offsets after them."""
+        """Process the next records.
+
+        left: the offsets after them.
+        """
         for columns in stored:
             for batch in decodable(Block(self.source, columns)):
                 await self.process(batch, columns.appended_ms or 0, columns.appended_ms)
@@ -70,7 +77,8 @@ class FillTask(Task):
                 cycle.records += len(batch)
         if not left:
             await self._catch_up()
-        self.left, self.is_done = left, not left
+        self.left = left
+        self.is_done = not left
         cycle.add(self)
 
     async def _catch_up(self) -> None:
@@ -97,7 +105,8 @@ class FillTask(Task):
         self.state.changes = super().save()
         if self.is_done:
             delete_steps(self.state, COPIES)
-        changes, self.state.changes = self.state.changes, {}
+        changes = self.state.changes
+        self.state.changes = {}
         return changes
 
     def _progress(self) -> tuple[int, int, int]:

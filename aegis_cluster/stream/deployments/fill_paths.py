@@ -29,8 +29,10 @@ class Edge(NamedTuple):
 def paths_to(
     topology: Topology, step: Node, topics: Collection[str], outputs: Collection[str] = ()
 ) -> set[Edge]:
-    """Return the edges on which the records of these topics come to the state of a step. outputs:
-    those of live tables that send all their rows by themselves."""
+    """Return the edges on which the records of these topics come to the state of a step.
+
+    outputs: those of live tables that send all their rows by themselves.
+    """
     sides = [1] if isinstance(step.spec, TableLookup) else range(len(step.inputs))
     edges = {Edge(step.number, side) for side in sides}
     for node in reversed(topology.nodes):

@@ -51,7 +51,8 @@ def _is_ours(value: Any) -> bool:
 def _is_near(value: Any, function: FunctionType) -> bool:
     """Whether a module, or a function or class, is of the same application as a function."""
     name = value.__name__ if isinstance(value, ModuleType) else str(value.__module__)
-    package, own = name.partition(".")[0], str(function.__module__).partition(".")[0]
+    package = name.partition(".")[0]
+    own = str(function.__module__).partition(".")[0]
     file = str(getattr(sys.modules.get(name), "__file__", None) or _STANDARD)
     is_library = file.startswith(_STANDARD) or "-packages" in file or package == "aegis_cluster"
     return package == own or not is_library
@@ -62,15 +63,19 @@ class _Reader:
         self._seen: set[int] = set()
 
     def words(self, value: Any, *, is_constant: bool = False) -> Iterator[str]:
-        """is_constant: whether a list, set or dict is not expected to change."""
+        """Yield the words that describe a value for a digest.
+
+        is_constant: whether a list, set or dict is not expected to change.
+        """
         if isinstance(value, _PLAIN):
             yield repr(value)
         elif isinstance(value, frozenset) or (is_constant and isinstance(value, set)):
             yield from sorted(" ".join(self.words(item)) for item in value)
         elif isinstance(value, tuple) or (is_constant and isinstance(value, list | dict)):
             items = value.items() if isinstance(value, dict) else value
-            for item in items if isinstance(value, tuple) or self._is_new(value) else ():
-                yield from self.words(item, is_constant=is_constant)
+            if isinstance(value, tuple) or self._is_new(value):
+                for item in items:
+                    yield from self.words(item, is_constant=is_constant)
         elif isinstance(value, CodeType):
             yield value.co_code.hex()
             yield from self.words((value.co_names, value.co_consts))
@@ -105,9 +110,12 @@ class _Reader:
     def _named(
         self, function: FunctionType, names: Mapping[str, Any], *within: Any
     ) -> Iterator[str]:
-        """Yield the words of what a function reads of a module or a class. within: those that have
-        led there."""
-        code, kind = function.__code__, "ATTR" if within else "GLOBAL"
+        """Yield the words of what a function reads of a module or a class.
+
+        within: those that have led there.
+        """
+        code = function.__code__
+        kind = "ATTR" if within else "GLOBAL"
         written = {*_names_in(code, f"STORE_{kind}")}
         for name in _names_in(code, f"LOAD_{kind}", *["LOAD_METHOD"] * bool(within)):
             if name in written or name not in names:

@@ -36,10 +36,15 @@ _PROGRESS: Final = TopicConfig(retention="1h")
 
 @dataclass(frozen=True)
 class Layout:
-    """The topics of an application. partitions: the number of partitions of each topic that tasks
-    read. message_bytes: the largest message that each topic accepts to which tasks write results,
-    records or dead letters. ordered: `Topology.ordered`, or nothing while the cluster may go back
-    to a release that cannot hold records for a join. deployment: the topology as it is stored."""
+    """The topics of an application.
+
+    partitions: the number of partitions of each topic that tasks read.
+    message_bytes: the largest message that each topic accepts to which tasks write results, records
+        or dead letters.
+    ordered: `Topology.ordered`, or nothing while the cluster may go back to a release that cannot
+        hold records for a join.
+    deployment: the topology as it is stored.
+    """
 
     topology: Topology
     partitions: dict[str, int]
@@ -91,7 +96,8 @@ async def laid_out(
     when its state began."""
     await _require_release(engine, topology)
     partitions = await sources_of(engine, topology)
-    message_bytes, keyed = {}, set()
+    message_bytes = {}
+    keyed = set()
     for topic in topology.sink_topics:
         sink = await _existing(engine, topic, "writes to")
         message_bytes[topic] = sink.settings.max_message_bytes
@@ -115,7 +121,8 @@ async def laid_out(
             changelog = topology.changelog_topic(topic)
             await create_internal(engine, changelog, compacted(count))
             await _check_partitions(engine, topology, topic, count)
-    ordered, deadline = topology.ordered, engine.cluster.deadline(engine.request_timeout)
+    ordered = topology.ordered
+    deadline = engine.cluster.deadline(engine.request_timeout)
     if ordered and not await engine.cluster.may_write(versions.HELD_RECORDS, deadline):
         ordered = {}
     layout = Layout(topology, partitions, message_bytes, dead, ordered, compacted=frozenset(keyed))
@@ -161,7 +168,8 @@ async def make_progress_topic(engine: StreamingEngine, topology: Topology) -> No
 
 
 async def _require_release(engine: StreamingEngine, topology: Topology) -> None:
-    cluster, deadline = engine.cluster, engine.deadline(None)
+    cluster = engine.cluster
+    deadline = engine.deadline(None)
     is_needed = any(n.number in topology.with_metadata for n in topology.repartitions.values())
     if is_needed and not await cluster.may_write(versions.RECORD_METADATA, deadline):
         what = "Headers and windows in repartition topics"

@@ -69,12 +69,16 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     if generation == deployment.generation or not (topology.stateful(topic) or has_tables):
         return
     delete_steps(state, COPIES)
-    progress, saved = Progress.of(state), state.get(SAVED)
+    progress = Progress.of(state)
+    saved = state.get(SAVED)
     position, watermark, writers, labels, *more = unpack(saved or pack([0, NO_TIME, {}, {}]))
     labels = {number: label for number, label in labels.items() if number not in GUARD}
     if is_reset := deployment.reset > generation:  # it has left the state of outputs
         delete_steps(state, range(COPIES.stop, 0x10000))
-        position, watermark, writers, more = 0, NO_TIME, {}, []
+        position = 0
+        watermark = NO_TIME
+        writers = {}
+        more = []
         progress = Progress(progress.epoch, stale=progress.numbers)
     is_rebuilt = has_tables and deployment.rebuilt > progress.epoch
     steps = {node.name: node for node in topology.stateful(topic)}
@@ -138,7 +142,10 @@ def _is_rebuilt(topology: Topology, label: str, node: Node | None) -> bool:
 def _begun(
     before: Progress, topology: Topology, topic: str, deployment: Deployment, kept: set[str]
 ) -> Progress:
-    """Return the beginning of a task's rebuild. kept: the steps that have state."""
+    """Return the beginning of a task's rebuild.
+
+    kept: the steps that have state.
+    """
     sides: dict[str, int] = {}
     for node in filter(lambda node: is_derived(node.spec), topology.stateful(topic)):
         for side, port in enumerate(node.inputs):
@@ -190,7 +197,10 @@ def _retime(state: TaskState, nodes: list[Node], labels: dict[str, str], waterma
 
 
 def _delays(nodes: list[Node], graces: Mapping[int, int]) -> dict[int, int]:
-    """Return by how much each node's event time was behind the task's. graces: by kept node."""
+    """Return by how much each node's event time was behind the task's.
+
+    graces: by kept node.
+    """
     delays: dict[int, int] = {}
     added: dict[tuple[int, int], int] = {}
     for node in nodes:
@@ -203,10 +213,14 @@ def _delays(nodes: list[Node], graces: Mapping[int, int]) -> dict[int, int]:
 
 
 def _change_ttl(state: TaskState, number: int, old_ms: int, new_ms: int) -> None:
-    """new_ms: 0 if keys no longer expire."""
+    """Move the due times of a step's keys to a changed `ttl`.
+
+    new_ms: 0 if keys no longer expire.
+    """
     if old_ms == new_ms:
         return
-    dues, agenda = prefix_of(number, b"d"), prefix_of(number, b"x")
+    dues = prefix_of(number, b"d")
+    agenda = prefix_of(number, b"x")
     if new_ms:
         _shift(state, agenda, new_ms - old_ms)
         rows = state.scan(dues, after(dues))

@@ -44,8 +44,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """What a reset does. positions: the offsets at which the application continues. topics: the
-    internal topics whose contents it gives up."""
+    """What a reset does.
+
+    positions: the offsets at which the application continues.
+    topics: the internal topics whose contents it gives up.
+    """
 
     positions: dict[TopicPartition, int]
     topics: tuple[str, ...]
@@ -64,11 +67,14 @@ async def reset_application(
     of live tables get the difference once the tables are rebuilt.
 
     keep_state: only skip the records before `to`, by default those that are deleted already. No
-    offset moves back then, and captured tables that would miss changes are read again.
-    dry_run: change nothing. Raises `GroupNotFound`, `GroupNotEmpty`,
-    `OffsetOutOfRange`. After any other error, call it again.
+        offset moves back then, and captured tables that would miss changes are read again.
+    dry_run: change nothing.
+
+    Raises `GroupNotFound`, `GroupNotEmpty`, `OffsetOutOfRange`. After any other error, call it
+    again.
     """
-    start, app = Offset.of(to), await _Stopped.of(engine, application_id)
+    start = Offset.of(to)
+    app = await _Stopped.of(engine, application_id)
     if not (app.stored.number or app.committed or app.state_topics):
         raise GroupNotFound(f"There is no stream processor {app.id!r}.", group=app.id)
     tables = [topic for topic in app.sources if topic in app.stored.tables]
@@ -82,9 +88,11 @@ async def reset_application(
         outputs = app.outputs()
         spared = {app.names.changelog_topic(step.topic) for step in outputs}
         for topic in app.state_topics:
-            ends |= {} if topic in spared else await app.discard(topic)
+            if topic not in spared:
+                ends |= await app.discard(topic)
         await app.commit(positions | ends)
-        stored, names = app.stored, {step.name for step in outputs}
+        stored = app.stored
+        names = {step.name for step in outputs}
         generation = stored.next_generation(now_ms())
         others = (step.name for step in stored.steps if step.name not in names)
         await app.note(
@@ -133,11 +141,14 @@ async def delete_application(
     """Delete the offsets, state and internal topics of a stopped application. Its sources, sinks
     and dead letters stay. Returns the deleted topics; none if there is no such application.
 
-    dry_run: change nothing. Raises `GroupNotEmpty`, and `Misuse` for a group of another kind. After
-    any other error, call it again.
+    dry_run: change nothing.
+
+    Raises `GroupNotEmpty`, and `Misuse` for a group of another kind. After any other error, call it
+    again.
     """
     app = await _Stopped.of(engine, application_id)
-    names, before = app.names, app.stored
+    names = app.names
+    before = app.stored
     others = names.progress_topic, names.questions_topic, names.shown_topic, names.topology_topic
     topics = [
         *app.state_topics,
@@ -179,7 +190,8 @@ class _Stopped(Application):
         return app
 
     async def _look(self) -> None:
-        self.stored, self.committed = await self.deployment(), await self.positions()
+        self.stored = await self.deployment()
+        self.committed = await self.positions()
         read = sorted({*self.stored.sources, *(partition.topic for partition in self.committed)})
         self.repartitions, changelogs = await self.topics([*read, *self.stored.repartitions])
         known = self.engine.cluster.metadata.topics
@@ -250,7 +262,8 @@ class _Stopped(Application):
         }
 
     async def commit(self, positions: dict[TopicPartition, int]) -> None:
-        cluster, deadline = self.engine.cluster, self.engine.deadline(None)
+        cluster = self.engine.cluster
+        deadline = self.engine.deadline(None)
         if positions:
             logs = cluster.metadata.logs_of(positions)
             await commit_positions(cluster, self.id, positions, logs, deadline)

@@ -21,8 +21,11 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class SinkReport:
-    """blank: for each sink whose database lacks its rows, a sentence that says so. lost: those of
-    them whose table was dropped."""
+    """What the databases of the table sinks have shown.
+
+    blank: for each sink whose database lacks its rows, a sentence that says so.
+    lost: those of them whose table was dropped.
+    """
 
     refusals: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -45,7 +48,8 @@ async def checked_sinks(topology: Topology, stored: Deployment) -> SinkReport:
 def _check(topology: Topology, node: Node, stored: Deployment, report: SinkReport) -> None:
     from aegis_cluster.stream.sinks import table_writer  # it imports all of CDC
 
-    sink, app = node.spec.target, topology.application_id
+    sink = node.spec.target
+    app = topology.application_id
     blank = f"The database of {node.name} lacks the rows that {app} has written to {sink.table}."
     if not sink.address.is_postgres and not os.path.exists(path := sink.address.place):
         if not os.path.isdir(directory := os.path.dirname(path) or "."):
@@ -87,7 +91,8 @@ def _check_key(node: Node, target: Any) -> None:
 
 def _check_columns(topology: Topology, node: Node, target: Any) -> None:
     """A sink adds columns to its own tables only. Those of an aggregate are known beforehand."""
-    sink, output = node.spec.target, topology.nodes[node.inputs[0].node]
+    sink = node.spec.target
+    output = topology.nodes[node.inputs[0].node]
     if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
         return
     table = topology.nodes[output.inputs[0].node].spec

@@ -29,7 +29,8 @@ def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
     """Give each repartition the topic behind which its steps have their state, or an unused one.
     The builder numbers repartitions in order, so a new one would rename those after it."""
     homes = {step.name: step.topic for step in stored.steps}
-    nodes, free = list(topology.nodes), topology.possible_repartitions
+    nodes = list(topology.nodes)
+    free = topology.possible_repartitions
 
     def claim(step: Node) -> int:
         """Streams need their state most. Of a rebuilt table, only its output has any."""
@@ -59,7 +60,8 @@ def _with_stored_outputs(topology: Topology, stored: Deployment) -> Topology:
     gets such a name too, for a rollback."""
     left = {step.name: step.behind for step in stored.steps if step.is_output}
     later = {node.number for topic in topology.repartitions for node in topology.stateful(topic)}
-    nodes, new = list(topology.nodes), []
+    nodes = list(topology.nodes)
+    new = []
     for node in (node for node in topology.nodes if isinstance(node.spec, TableOutput)):
         if found := [name for name in left if node.name in (name, name.rpartition("/")[0])]:
             del left[found[0]]

@@ -41,8 +41,10 @@ class Sent(NamedTuple):
 
 
 class Marked(NamedTuple):
-    """A new watermark for a repartition topic. `NO_TIME`: only the stamp is new. ready: the epoch
-    of a rebuild for which the task is ready, in the place of a watermark."""
+    """A new watermark for a repartition topic. `NO_TIME`: only the stamp is new.
+
+    ready: the epoch of a rebuild for which the task is ready, in the place of a watermark.
+    """
 
     node: Node
     mark: int
@@ -69,10 +71,13 @@ class Dead(NamedTuple):
 
 @dataclass(slots=True)
 class Output:
-    """The results of a task since the last `take`. dropped: the number of records that came too
-    late and were dropped, by step. ahead: the number of records that are dated too far ahead to
-    move event time. counts: by field of `Totals`. states: how often a window's state was
-    taken up to be changed."""
+    """The results of a task since the last `take`.
+
+    dropped: the number of records that came too late and were dropped, by step.
+    ahead: the number of records that are dated too far ahead to move event time.
+    counts: by field of `Totals`.
+    states: how often a window's state was taken up to be changed.
+    """
 
     sent: list[Sent | Marked | Published] = field(default_factory=list)
     dead: list[Dead] = field(default_factory=list)
@@ -185,8 +190,9 @@ class Context:
 
     def close_until(self, node: Node, mark: int, dues: list[int], length_ms: int) -> int:
         """Note that a step has sent the results with these due times early, and return its new
-        watermark. Later records must not give them again. length_ms: the longest time from a
-        record to its due time.
+        watermark. Later records must not give them again.
+
+        length_ms: the longest time from a record to its due time.
 
         Windows of processing time and of wrongly dated records do not count, since sound records
         would be late until they end.

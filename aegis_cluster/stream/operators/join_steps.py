@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.topology import Node
 
-_LEFT, _RIGHT = 0, 1
+_LEFT = 0
+_RIGHT = 1
 _POSITION_BYTES = 20
 """The size in bytes of a value's name within its key: event time, origin, number."""
 
@@ -52,7 +53,8 @@ class Expiry:
         if self._ttl_ms is None:
             return
         latest = self._context.time.latest + self._ttl_ms
-        due, before = min(time + self._ttl_ms, latest), self._dues.get(name)
+        due = min(time + self._ttl_ms, latest)
+        before = self._dues.get(name)
         if before is None or before < due or before > latest:
             if before is not None:
                 self._agenda.delete(before, name)
@@ -182,7 +184,8 @@ class RunningAggregateStep(Step):
     def _added_together(self, batch: Columns) -> Columns | None:
         """Read and write each key's state once. Returns None, and changes nothing, if any record
         may fail."""
-        aggregate, folding = self.node.spec.aggregate, self._folding
+        aggregate = self.node.spec.aggregate
+        folding = self._folding
         if folding is None or None in folding.terms(batch.values):
             return None
         results = []
@@ -200,7 +203,8 @@ class RunningAggregateStep(Step):
         return batch.with_values(results)
 
     def _added_singly(self, batch: Columns) -> Columns:
-        aggregate, states = self.node.spec.aggregate, self._states
+        aggregate = self.node.spec.aggregate
+        states = self._states
         results: list[Any] = []
         indexes: list[int] = []
         for row, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
@@ -248,7 +252,10 @@ class _PairingStep(GatheringStep):
         self._out = Columns.empty()
 
     async def finish(self, mark: int) -> None:
-        """Process the collected batch. mark: this step's watermark."""
+        """Process the collected batch.
+
+        mark: this step's watermark.
+        """
         batch, sides = self.take()
         for index, side in enumerate(sides):
             origin = batch.origins[index]
@@ -258,7 +265,8 @@ class _PairingStep(GatheringStep):
             except Exception as error:  # noqa: BLE001 - joining functions and keys are the user's
                 self.context.failed(self.node, origin, error)
         await self._advance(mark, self.context.origin)
-        out, self._out = self._out, Columns.empty()
+        out = self._out
+        self._out = Columns.empty()
         await self.emit(out)
 
     async def _take(self, batch: Columns, index: int, side: int) -> None:
@@ -268,7 +276,9 @@ class _PairingStep(GatheringStep):
         self._mark = max(self._mark, mark)
 
     def _send(self, batch: Columns, index: int, result: Any) -> None:
-        time, mark, origin = batch.times[index], batch.marks[index], batch.origins[index]
+        time = batch.times[index]
+        mark = batch.marks[index]
+        origin = batch.origins[index]
         self._out.add(batch.keys[index], result, time, mark, origin, *self.metadata(batch, index))
 
     async def _paired(self, left: Any, right: Any) -> Any:
@@ -285,7 +295,8 @@ class TableLookupStep(_PairingStep):
         self.kept = [self._table]
 
     async def _take(self, batch: Columns, index: int, side: int) -> None:
-        key, value = batch.keys[index], batch.values[index]
+        key = batch.keys[index]
+        value = batch.values[index]
         name = key_bytes(key)
         if side == _RIGHT:
             self._table.put(name, value)
@@ -314,7 +325,8 @@ class TableJoinStep(_PairingStep):
         self._how = node.spec.how
 
     async def _take(self, batch: Columns, index: int, side: int) -> None:
-        key, value = batch.keys[index], batch.values[index]
+        key = batch.keys[index]
+        value = batch.values[index]
         name = key_bytes(key)
         before = [table.get(name) for table in self._sides]
         now = list(before)
@@ -328,7 +340,8 @@ class TableJoinStep(_PairingStep):
         pages = (page_of(self.context.state, side.prefix, low, count) for side in self._sides)
         rows = []
         for name in sorted({name for page in pages for name, _ in page})[:count]:
-            pair, row = [side.get(name) for side in self._sides], None
+            pair = [side.get(name) for side in self._sides]
+            row = None
             try:
                 row = await self._paired(*pair) if self._has_row(pair) else None
             except Exception as error:  # noqa: BLE001 - joining functions are the user's
@@ -363,9 +376,13 @@ class StreamJoinStep(_PairingStep):
         self._late = Columns.empty()
 
     async def finish(self, mark: int) -> None:
-        """Process the collected batch. mark: this step's watermark."""
+        """Process the collected batch.
+
+        mark: this step's watermark.
+        """
         await super().finish(mark)
-        late, self._late = self._late, Columns.empty()
+        late = self._late
+        self._late = Columns.empty()
         if len(late):
             self.context.came_late(self.node, len(late))
             await self.emit(late, 1)
@@ -377,15 +394,19 @@ class StreamJoinStep(_PairingStep):
             self._mark = mark
 
     async def _take(self, batch: Columns, index: int, side: int) -> None:
-        key, value = batch.keys[index], batch.values[index]
-        time, mark, origin = batch.times[index], batch.marks[index], batch.origins[index]
+        key = batch.keys[index]
+        value = batch.values[index]
+        time = batch.times[index]
+        mark = batch.marks[index]
+        origin = batch.origins[index]
         due = time + self._wait
         if due <= self._mark:
             self._late.add(key, value, time, mark, origin)
             return
         name = key_bytes(key)
         other = self._sides[1 - side]
-        first, last = time - self._within, time + self._within
+        first = time - self._within
+        last = time + self._within
         partners = other.between(name, first, last, self._limit + 1)
         if len(partners) > self._limit:
             raise WindowTooLarge(
@@ -393,7 +414,8 @@ class StreamJoinStep(_PairingStep):
                 " joined. Use a larger limit= for join().",
                 limit=self._limit,
             )
-        results, metadata = [], self.metadata(batch, index)
+        results = []
+        metadata = self.metadata(batch, index)
         for _, (theirs, _has_met) in partners:
             pair = (value, theirs) if side == _LEFT else (theirs, value)
             # The function gets copies, because both values are kept for other pairs.
@@ -411,12 +433,15 @@ class StreamJoinStep(_PairingStep):
         if mark <= self._mark:
             return
         for due, rest, _ in self._ends.take_until(mark):
-            side, name, own = rest[0], rest[1:-_POSITION_BYTES], rest[-_POSITION_BYTES:]
+            side = rest[0]
+            name = rest[1:-_POSITION_BYTES]
+            own = rest[-_POSITION_BYTES:]
             kept = self._sides[side].get(name, own)
             self._sides[side].delete(name, own)
             if kept is None or kept[1] or not self._sends_unpaired[side]:
                 continue
-            key, time = split_key(name)[0], due - self._wait
+            key = split_key(name)[0]
+            time = due - self._wait
             pair = (kept[0], None) if side == _LEFT else (None, kept[0])
             try:
                 result = await self._paired(*pair)

@@ -65,7 +65,8 @@ class ProcessStep(Step):
         await self._hand_on()
 
     async def _hand_on(self) -> None:
-        out, self._out = self._out, Columns.empty()
+        out = self._out
+        self._out = Columns.empty()
         await self.emit(out)
 
     async def _advance(self, mark: int, origin: int) -> None:
@@ -77,7 +78,8 @@ class ProcessStep(Step):
 
     async def _fire(self, due: int, entry: bytes, origin: int) -> None:
         key, name = split_key(entry)
-        timer, stored = Timer(key, name.decode(), moment_of(due)), key_bytes(key)
+        timer = Timer(key, name.decode(), moment_of(due))
+        stored = key_bytes(key)
         value, dues = self._get(stored)
         if dues.pop(timer.name, None) != due:  # the previous timer has moved it
             return
@@ -92,7 +94,9 @@ class ProcessStep(Step):
 
     async def _call(self, event: Record | Timer, time: int) -> list[Any]:
         """Call the function for a record or a timer, store the state, and return the results."""
-        spec, is_timer, key = self.node.spec, isinstance(event, Timer), key_bytes(event.key)
+        spec = self.node.spec
+        is_timer = isinstance(event, Timer)
+        key = key_bytes(event.key)
         if (function := spec.on_timer if is_timer else spec.function) is None:
             raise Misuse(_NO_FUNCTION)
         value, before = self._get(key)

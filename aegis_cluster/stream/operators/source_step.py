@@ -55,7 +55,8 @@ class SourceStep(Step):
 
     def __init__(self, node: Node, context: Context, schemas: Schemas | None) -> None:
         super().__init__(node, context)
-        self._schemas, self._time_of = schemas, time_reader(node.spec.timestamp)
+        self._schemas = schemas
+        self._time_of = time_reader(node.spec.timestamp)
         self.reader: SpecialTopic | None = node.spec.reader
         roots = context.topology.roots(context.source.topic)
         is_table = node.spec.timestamp is None and any(root.spec.timestamp for root in roots)
@@ -64,13 +65,18 @@ class SourceStep(Step):
         """Whether the other sources of its topic decide on event time alone."""
 
     async def read(self, records: Records, before: int, now_ms: int) -> Columns:
-        """Return the source's records, and move event time. before: the watermark before them."""
-        source, time_of = self.node.spec, self._time_of
+        """Return the source's records, and move event time.
+
+        before: the watermark before them.
+        """
+        source = self.node.spec
+        time_of = self._time_of
         is_special = source.reader is not None and records.columns is not None
         if is_special:
             batch = self._converted(records)
         else:
-            keys, times = list(records.keys), [] if time_of else list(records.timestamps)
+            keys = list(records.keys)
+            times = [] if time_of else list(records.timestamps)
             batch = Columns(keys, records.values, times, [], records.offsets)
             if self.has_metadata:
                 batch.headers = [decoded_headers(stored) for _, stored in _encoded(records)]
@@ -111,11 +117,13 @@ class SourceStep(Step):
 
     async def _typed(self, batch: Columns, records: Records) -> Columns:
         """Return the records that fit the source's type, as values of it."""
-        model, values = self.node.spec.model, self._plainly_typed(records.columns)
+        model = self.node.spec.model
+        values = self._plainly_typed(records.columns)
         if len(values) == len(batch):
             return batch.with_values(values)
         fitting = [True] * (done := len(values))
-        encoded, decode = _encoded(records), model.decode
+        encoded = _encoded(records)
+        decode = model.decode
         if self._schemas is not None:
             self._schemas.note(self.context.source.topic, [value for value, _ in encoded])
             await self._schemas.load()
@@ -157,8 +165,10 @@ class SourceStep(Step):
         return Columns(keys, converted, times, [0] * len(keys), offsets)
 
     def _timed(self, reader: Callable[[Any], int], given: list[Any], batch: Columns) -> Columns:
-        """Return the records with their event times. given: for each record, the reader's
-        argument."""
+        """Return the records with their event times.
+
+        given: for each record, the reader's argument.
+        """
         times: list[Any] = []
         for value in given:
             try:

@@ -59,7 +59,10 @@ class Step:
         raise NotImplementedError
 
     async def finish(self, mark: int) -> None:
-        """End a batch. mark: this step's watermark."""
+        """End a batch.
+
+        mark: this step's watermark.
+        """
 
     async def close(self) -> None:
         """Send the results that wait for event time, because the input has ended."""
@@ -102,7 +105,8 @@ class Caller:
     def __init__(self, step: Step, function: Callable[..., Any], *, with_key: bool = False) -> None:
         self._step = step
         self._function: Callable[[Any], Any] = function
-        self._with_key, self._with_record = with_key, getattr(step.node.spec, "with_record", False)
+        self._with_key = with_key
+        self._with_record = getattr(step.node.spec, "with_record", False)
         self._is_async: bool | None = True if iscoroutinefunction(function) else None
         if with_key:
             self._function = lambda pair: function(*pair)
@@ -134,7 +138,8 @@ class Caller:
 
     async def _go_on(self, items: Sequence[Any], results: list[Any]) -> None:
         """Add results until the last record, or until the function raises an error."""
-        add, function = results.append, self._function
+        add = results.append
+        function = self._function
         at = len(results)
         if self._is_async is None:
             first = function(items[at])

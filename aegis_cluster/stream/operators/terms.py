@@ -38,8 +38,10 @@ _SUM_MAX: Final = 1e100
 class Folding(NamedTuple):
     """An aggregate's way with terms.
 
-    fields: those that it reads; None: the whole value. terms: returns a term or None for each
-    value. takes: whether terms can be added to a state. add: returns a state after some terms.
+    fields: those that it reads; None: the whole value.
+    terms: returns a term or None for each value.
+    takes: whether terms can be added to a state.
+    add: returns a state after some terms.
     """
 
     fields: frozenset[str] | None
@@ -122,8 +124,11 @@ class Collected(dict[bytes, list[Any]]):
     key up raises `KeyError` if its state takes no terms."""
 
     def __init__(self, context: Context, states: Agenda, due: int, folding: Folding) -> None:
-        self._states, self._due, self._slot = states, due, states.at(due)
-        self._context, self._folding = context, folding
+        self._states = states
+        self._due = due
+        self._slot = states.at(due)
+        self._context = context
+        self._folding = folding
 
     def __missing__(self, name: bytes) -> list[Any]:
         state = self._states.get_from(self._slot, self._due, name, UNKNOWN)

@@ -103,7 +103,8 @@ class Values:
         self, key: bytes, first: int, last: int, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
         before = self._prefix + key
-        low, high = before + time_bytes(first), before + time_bytes(last + 1)
+        low = before + time_bytes(first)
+        high = before + time_bytes(last + 1)
         return self._context.state.scan(low, high, limit)
 
 
@@ -129,8 +130,11 @@ class WindowingStep(Step):
 
     async def process(self, batch: Columns, index: int) -> None:
         for row in self._single_rows(batch):
-            key, value, time = batch.keys[row], batch.values[row], batch.times[row]
-            mark, origin = batch.marks[row], batch.origins[row]
+            key = batch.keys[row]
+            value = batch.values[row]
+            time = batch.times[row]
+            mark = batch.marks[row]
+            origin = batch.origins[row]
             if mark > self._mark:
                 if mark >= self._next_due():
                     await self._advance(mark, origin)
@@ -169,7 +173,8 @@ class WindowingStep(Step):
 
     def _add_early(self, mark: int, origin: int) -> None:
         """Add preliminary results of all changed keys, at multiples of the interval."""
-        every, touched = self._early_ms or 1, self._touched or {}
+        every = self._early_ms or 1
+        touched = self._touched or {}
         self._early_at = mark - mark % every + every
         for _, key in sorted(touched.items()):
             try:
@@ -190,8 +195,11 @@ class WindowingStep(Step):
         return {start: result for start, _, result in self._open_of(key)}
 
     async def _hand_on(self) -> None:
-        out, late, early = self._out, self._late, self._early
-        self._out, self._late = Columns.empty(), Columns.empty()
+        out = self._out
+        late = self._late
+        early = self._early
+        self._out = Columns.empty()
+        self._late = Columns.empty()
         if len(early):
             self._early = Columns.empty()
             await self.emit(early, 2)
@@ -299,7 +307,8 @@ class AlignedStep(WindowingStep):
 
     def _collect_all(self, batch: Columns, names: list[bytes], terms: list[Any]) -> bool:
         """Collect a batch at once if it lies in one pane and `_collect` would yield nothing."""
-        mark, pane = max(batch.marks), max(batch.times) // self._pane_ms
+        mark = max(batch.marks)
+        pane = max(batch.times) // self._pane_ms
         if mark >= self._open.next_due or min(batch.times) // self._pane_ms != pane:
             return False
         if not self._panes.get(pane) or self._touched is not None or None in terms:
@@ -313,7 +322,10 @@ class AlignedStep(WindowingStep):
 
     def _collect(self, batch: Columns, names: list[bytes], terms: list[Any]) -> Iterator[int]:
         """Collect terms. Yields the records that have none, are late, or make results due."""
-        opened, panes, pane_ms, touched = self._open, self._panes, self._pane_ms, self._touched
+        opened = self._open
+        panes = self._panes
+        pane_ms = self._pane_ms
+        touched = self._touched
         rows = zip(range(len(batch)), names, terms, batch.times, batch.marks, strict=True)
         held = 0
         for row, name, term, time, mark in rows:
@@ -537,7 +549,8 @@ class SessionStep(WindowingStep):
 
     async def _advance(self, mark: int, origin: int) -> None:
         for due, rest, _ in self._ends.take_until(mark):
-            name, first = rest[:-TIME_BYTES], time_of(rest[-TIME_BYTES:])
+            name = rest[:-TIME_BYTES]
+            first = time_of(rest[-TIME_BYTES:])
             key, _ = split_key(name)
             last = due - self._gap - 1 - self._grace
             values = [value for _, value in self._values.between(name, first, last)]

@@ -28,13 +28,17 @@ PAGE_BYTES: Final = 256 * KIB
 
 
 class NeedsAllTasks(Exception):
-    """A table would be emptied, and then lack the rows of other workers. args: one of its steps."""
+    """A table would be emptied, and then lack the rows of other workers.
+
+    args: one of its steps.
+    """
 
 
 class WriteTableStep(Step):
     """The log of one task's changes for one table.
 
-    first, end: the numbers of its pages. written: the number that the database is known to have.
+    first, end: the numbers of its pages.
+    written: the number that the database is known to have.
     """
 
     def __init__(self, node: Node, context: Context) -> None:
@@ -54,7 +58,8 @@ class WriteTableStep(Step):
 
     def expected(self, key_names: Sequence[str]) -> dict[str, Field]:
         """Return the fields that its columns are expected to have."""
-        key, value = self.shape.key or (), self.shape.value
+        key = self.shape.key or ()
+        value = self.shape.value
         fields = dict(zip(key_names, key, strict=True)) if len(key) == len(key_names) else {}
         return {
             **fields,
@@ -103,7 +108,9 @@ class WriteTableStep(Step):
         if self._changes:
             state.put(self._prefix + time_bytes(self.end), pack([*self._changes.values()]))
             self.end += 1
-        self.first, self._changes, self._size = max(self.first, self.written), {}, 0
+        self.first = max(self.first, self.written)
+        self._changes = {}
+        self._size = 0
         state.put(self._prefix, pack([self.first, self.end, self._nulls]))
 
     def page(self, number: int) -> bytes:

@@ -44,8 +44,10 @@ class ActiveTasks(dict[TopicPartition, Task]):
     member: Member
 
     def __init__(self, files: StateFiles, settings: ProcessorSettings) -> None:
-        self.engine, self.layout = files.engine, files.layout
-        self.files, self.settings = files, settings
+        self.engine = files.engine
+        self.layout = files.layout
+        self.files = files
+        self.settings = settings
         self.application_id = self.layout.topology.application_id
         self.stores: dict[TopicPartition, SqliteStore] = {}
         self._app = Application(self.engine, self.application_id)
@@ -80,7 +82,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
             self.touch(partition)
             async with self.lock:
                 self[partition] = task
-                self.stores |= {} if store is None else {partition: store}
+                if store is not None:
+                    self.stores |= {partition: store}
         except BaseException:  # also if it is cancelled, so that the file is closed
             self.files.in_use.discard(partition)
             if store is not None:
@@ -105,7 +108,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
         )
         written = self.offsets.written.get(partition, {})
         writer = FencedWriter(self.database_sinks, self.member, partition, written)
-        self._writers[partition], task.context.write_rows = writer, writer.write
+        self._writers[partition] = writer
+        task.context.write_rows = writer.write
         if partition in self.offsets.gaps:
             task.reload()
         task.context.spill = partial(self._spill, partition)
@@ -172,14 +176,17 @@ class ActiveTasks(dict[TopicPartition, Task]):
     async def have_rebuilt(self, sources: Iterable[TopicPartition]) -> bool:
         """Whether these tasks, of any worker, have committed the end of the last rebuild."""
         epoch = self.layout.deployment.rebuilt
-        for source in sources if epoch else ():
-            if source in self and source not in self.cycle.changed:
-                has_ended = self[source].rebuild.progress.has_ended(epoch)
-            else:
-                has_ended = source in self._rebuilt or await self._app.has_rebuilt(source, epoch)
-            if not has_ended:
-                return False
-            self._rebuilt.add(source)
+        if epoch:
+            for source in sources:
+                if source in self and source not in self.cycle.changed:
+                    has_ended = self[source].rebuild.progress.has_ended(epoch)
+                else:
+                    has_ended = source in self._rebuilt or await self._app.has_rebuilt(
+                        source, epoch
+                    )
+                if not has_ended:
+                    return False
+                self._rebuilt.add(source)
         return True
 
     # ---- their work
@@ -222,7 +229,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     def _require_all_partitions(self, topic: str) -> None:
         """Raise `ConfigError` if keys have left the partitions that have their state."""
-        info, kept = self.engine.cluster.metadata.topics.get(topic), self.layout.partitions[topic]
+        info = self.engine.cluster.metadata.topics.get(topic)
+        kept = self.layout.partitions[topic]
         if info is not None and len(info.partitions) < kept:
             raise keys_have_moved(self.layout.topology, topic, kept, len(info.partitions))
 

@@ -22,14 +22,18 @@ class Backlog:
     """The records that the tasks before one task still have to process, topic after topic."""
 
     def __init__(self, tasks: ActiveTasks, source: TopicPartition) -> None:
-        self._tasks, self._source = tasks, source
+        self._tasks = tasks
+        self._source = source
         self._app = Application(tasks.engine, tasks.application_id)
         self._topics = [*dict.fromkeys(_topics_before(tasks.layout.topology, source.topic))]
         self._left: dict[TopicPartition, range] = {}
 
     async def end(self, finished: Collection[str]) -> int | None:
         """Return the offset, or None while earlier tasks are behind. Call it when the worker has
-        committed everything. finished: the tasks that will read no further."""
+        committed everything.
+
+        finished: the tasks that will read no further.
+        """
         engine = self._tasks.engine
         while self._topics:
             partitions = self._app.logs(self._topics[:1])

@@ -44,7 +44,8 @@ MIGRATION_S: Final = 15.0
 
 async def check_catalogs(engine: StreamingEngine, topology: Topology) -> Catalogs:
     """Return the catalogs of a topology. Raises `ConfigError` if it does not fit them."""
-    catalogs, begun = Catalogs(engine, topology), engine.cluster.now()
+    catalogs = Catalogs(engine, topology)
+    begun = engine.cluster.now()
     while True:
         with suppress(TopicNotFound):  # which `laid_out` explains
             await catalogs.look()
@@ -64,7 +65,9 @@ class Catalogs:
     """The newest catalogs of a topology's feeds, and what follows from them."""
 
     def __init__(self, engine: StreamingEngine, topology: Topology) -> None:
-        self._engine, self._cluster, self._topology = engine, engine.cluster, topology
+        self._engine = engine
+        self._cluster = engine.cluster
+        self._topology = topology
         readers = (node.spec.reader for node in topology.nodes if not node.inputs)
         self._sources = [reader for reader in readers if reader and reader.is_feed]
         feeds = sorted({source.topic for source in self._sources})
@@ -155,7 +158,8 @@ class Catalogs:
         return NEVER if found.since is None else found.since
 
     async def _derive(self, deadline: float) -> None:
-        topics, nodes = self._cluster.metadata.topics, self._topology.nodes
+        topics = self._cluster.metadata.topics
+        nodes = self._topology.nodes
         partitions = {feed: len(topics[feed].partitions) for feed in self._catalogs.keys() & topics}
         derive = partial(Shapes, self._topology, self._catalogs, partitions)
         # Each view takes DuckDB a moment.
@@ -170,12 +174,15 @@ class Catalogs:
         self._is_finalized = self._is_released
         if not self._is_finalized and any(map(_needs_release, self._readings.values())):
             self._is_finalized = await self._cluster.may_write(versions.DECLARED_TABLES, deadline)
-        for number, reading in () if self._is_finalized else self._readings.items():
-            if reading.is_indirect:
-                name = nodes[number].spec.table
-                what = f"Live tables with partitions, heirs or a replica identity, such as {name},"
-                raise versions.not_finalized(what, self._cluster.metadata.release)
-            self._readings[number] = reading._replace(types={})
+        if not self._is_finalized:
+            for number, reading in self._readings.items():
+                if reading.is_indirect:
+                    name = nodes[number].spec.table
+                    what = (
+                        f"Live tables with partitions, heirs or a replica identity, such as {name},"
+                    )
+                    raise versions.not_finalized(what, self._cluster.metadata.release)
+                self._readings[number] = reading._replace(types={})
 
     # ---- in a worker
 
@@ -188,7 +195,9 @@ class Catalogs:
         `ConfigError` once the topology has not fitted its catalogs for some time."""
         if not self._readers:
             return []
-        now, tasks, changed = self._cluster.now(), [*tasks], []
+        now = self._cluster.now()
+        tasks = [*tasks]
+        changed = []
         if is_time := now >= self._ask_at:
             self._ask_at = now + ASK_EVERY_S
             for feed in sorted(self._readers.keys() - {task.source.topic for task in tasks}):
@@ -205,9 +214,11 @@ class Catalogs:
         return changed
 
     def _judge(self, now: float) -> None:
-        name, warnings = self._topology.application_id, self.warnings
-        for warning in () if self._told is None else sorted({*warnings} - self._told):
-            LOG.warning("%s: %s", name, warning)  # the start has told the first ones
+        name = self._topology.application_id
+        warnings = self.warnings
+        if self._told is not None:
+            for warning in sorted({*warnings} - self._told):
+                LOG.warning("%s: %s", name, warning)  # the start has told the first ones
         self._told = {*warnings}
         if not (refusals := self.refusals):
             self._refused_at = None
@@ -219,7 +230,9 @@ class Catalogs:
 
     async def give_for(self, task: Task, end: int, fetched: int) -> None:
         """As `give`, for records up to `end`, unless they were fetched before the last call.
-        fetched: the offset up to which the worker has records now."""
+
+        fetched: the offset up to which the worker has records now.
+        """
         if end > self._covered.get(task, 0):
             await self.give(task)
             self._covered[task] = fetched
@@ -227,7 +240,8 @@ class Catalogs:
     async def give(self, task: Task, timeout_s: float | None = None) -> bool:
         """Bring a task up to date; call it between the reading and the processing of records.
         Returns whether the task has changed."""
-        feed, since = task.source.topic, None
+        feed = task.source.topic
+        since = None
         if feed in self._readers:
             since = await self._read(feed, task.source.partition, self._engine.deadline(timeout_s))
         for other in sorted({it for view in task.views for it in view.node.spec.feeds}):

@@ -60,10 +60,13 @@ def own_copy(value: Any) -> Any:
 class Columns:
     """Records of one task. All lists have the same length.
 
-    times: event times, in milliseconds since 1970. marks: the task's event-time watermark after
-    each record was read. origins: for each record, the offset in the task's source of the record
-    that it was made from, in rising order. windows: (start, end) of the window whose result the
-    record is; None if it is not the result of a window. headers: None if no step needs them.
+    times: event times, in milliseconds since 1970.
+    marks: the task's event-time watermark after each record was read.
+    origins: for each record, the offset in the task's source of the record that it was made from,
+        in rising order.
+    windows: (start, end) of the window whose result the record is; None if it is not the result of
+        a window.
+    headers: None if no step needs them.
     """
 
     __slots__ = ("headers", "keys", "marks", "origins", "times", "values", "windows")

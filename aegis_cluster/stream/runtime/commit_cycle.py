@@ -65,7 +65,10 @@ _TIME_MS_LEAST: Final = 0
 
 
 class Outgoing(NamedTuple):
-    """Messages or encoded records for one topic. partition: None: the keys determine it."""
+    """Messages or encoded records for one topic.
+
+    partition: None: the keys determine it.
+    """
 
     topic: str
     partition: int | None
@@ -74,10 +77,12 @@ class Outgoing(NamedTuple):
 
 
 class Cycle:
-    """Collects the results between two commits, in the order in which they have to be sent."""
+    """Collects the results between two commits, in the order in which they have to be sent.
+
+    original: finds the record at which a step failed; by default in the task's input.
+    """
 
     def __init__(self, layout: Layout, original: Original | None = None) -> None:
-        """original: finds the record at which a step failed; by default in the task's input."""
         self._layout = layout
         self._original = original or _original
         self._spill = Spill()
@@ -117,7 +122,9 @@ class Cycle:
         self._keyless: defaultdict[str, list[Message]] = defaultdict(list)
 
     def add(self, task: Task, records: Records | None = None) -> None:
-        """Add the new results of a task. records: its input, for dead letters.
+        """Add the new results of a task.
+
+        records: its input, for dead letters.
 
         Raises `ProcessingFailed` if a result cannot be sent.
         """
@@ -152,7 +159,8 @@ class Cycle:
     def spill(self, task: Task, directory: Path) -> None:
         """Move all messages to a file, with those of a task that is in the middle of a batch."""
         output = task.context.output
-        sent, output.sent = output.sent, []
+        sent = output.sent
+        output.sent = []
         self._encode(task, sent)
         self._log(task, self._layout.topology.changelog_topic(task.source.topic))
         self._spill.add(self._in_memory(), directory)
@@ -324,7 +332,8 @@ def _original(task: Task, dead: Dead, records: Records | None) -> Message:
     index = records.offsets.index(dead.offset)
     # The payload is decoded again, since functions may have changed their values.
     stored = records.columns.part(index, index + 1)
-    key, payload = records.keys[index], decode_payload(stored.values[0], stored.headers[0])
+    key = records.keys[index]
+    payload = decode_payload(stored.values[0], stored.headers[0])
     if task.is_behind_repartition:
         key, payload = unpacked_record(records.values[index]) or (None, None)
     return Message(key, payload, timestamp=moment_of(max(0, records.timestamps[index])))
@@ -345,7 +354,8 @@ def result_columns(batch: Batch) -> Columns | None:
     windows = batch.windows
     if windows is not None and windows.count(windows[0]) != len(windows):
         return None
-    keys, values = encode_keys(batch.keys), encode_payloads(batch.values)
+    keys = encode_keys(batch.keys)
+    values = encode_payloads(batch.values)
     if keys is None and batch.keys.count(None) < len(batch):
         return None
     if values is None:
@@ -372,8 +382,8 @@ def dead_message(dead: Dead, task: Task, original: Message, limit: int) -> Messa
     """Return a dead letter: a record that failed, with the reason in its headers.
 
     original: the record as it was read; an empty one if a window failed. A payload that no message
-    can carry is sent as text, and one that would exceed the `limit` is left out, because a dead
-    letter that is refused would stop the processor for good.
+        can carry is sent as text, and one that would exceed the `limit` is left out, because a dead
+        letter that is refused would stop the processor for good.
     """
     headers: dict[str, str | bytes] = {
         "error": readable(f"{type(dead.error).__name__}: {dead.error}"),
@@ -385,7 +395,8 @@ def dead_message(dead: Dead, task: Task, original: Message, limit: int) -> Messa
     if dead.window is not None:
         key, start, end = dead.window
         return Message(readable_key(key), None, headers | _headers((start, end)))
-    key, payload = readable_key(original.key), original.payload
+    key = readable_key(original.key)
+    payload = original.payload
     try:
         encode_payload(payload)
     except UnsupportedPayload:

@@ -42,17 +42,22 @@ CHECKPOINT_S: Final = 10.0
 
 
 class Committer:
-    """Decides when a worker commits, and does it. count: the number of its commits."""
+    """Decides when a worker commits, and does it.
+
+    count: the number of its commits.
+    """
 
     def __init__(self, tasks: ActiveTasks) -> None:
-        self._tasks, self._engine = tasks, tasks.engine
+        self._tasks = tasks
+        self._engine = tasks.engine
         self._interval_s = arguments.seconds(tasks.settings.commit_interval)
         self._transaction_s = TRANSACTION_S
         self._commit_at = self._checkpoint_at = 0.0
         self._took_s = 0.0
         self.count = 0
         self.notices = Notices(tasks.application_id, tasks.settings.max_ahead)
-        self.zones, release = Zones(), self._engine.cluster.metadata.release
+        self.zones = Zones()
+        release = self._engine.cluster.metadata.release
         self.zones.are_kept = versions.may_write(versions.LOCAL_TIMES, release)
         self.zones.keeps_unset = versions.may_write(versions.STORED_TYPES, release)
 
@@ -69,8 +74,12 @@ class Committer:
 
     def is_due(self, now: float, *, is_behind: bool) -> bool:
         """Whether it is time to commit. Under load transactions are larger and rarer, because a key
-        that changes often is written only once in each. is_behind: whether fetched records wait."""
-        cycle, late_s = self._tasks.cycle, self._interval_s * (BUSY_INTERVALS - 1)
+        that changes often is written only once in each.
+
+        is_behind: whether fetched records wait.
+        """
+        cycle = self._tasks.cycle
+        late_s = self._interval_s * (BUSY_INTERVALS - 1)
         if cycle.records < BUSY_RECORDS:
             wanted_s = WORK_PER_COMMIT * self._took_s - self._interval_s if is_behind else 0.0
             late_s = min(late_s, max(0.0, wanted_s))
@@ -93,7 +102,9 @@ class Committer:
 
     async def commit(self, *, is_last: bool = False) -> None:
         """Commit everything since the last commit."""
-        tasks, cycle, now = self._tasks, self._tasks.cycle, asyncio.get_running_loop().time()
+        tasks = self._tasks
+        cycle = self._tasks.cycle
+        now = asyncio.get_running_loop().time()
         is_due = is_last or now >= self._checkpoint_at
         if not cycle.changed:
             return
@@ -114,7 +125,8 @@ class Committer:
         # The interval begins when the commit ends. Otherwise, after a slow commit, the next one
         # would follow the first record.
         ended = asyncio.get_running_loop().time()
-        self._commit_at, self._took_s = ended + self._interval_s, ended - now
+        self._commit_at = ended + self._interval_s
+        self._took_s = ended - now
         if is_due:
             self._checkpoint_at = now + CHECKPOINT_S
         if is_settled_late:
@@ -124,7 +136,8 @@ class Committer:
         """Start to store time zones once the cluster's release allows it, since the previous
         release cannot read them. The current transaction is then aborted, and its records are
         processed again with zones. Raises `UnsupportedVersion` for models that it cannot read."""
-        cluster, zones = self._engine.cluster, self.zones
+        cluster = self._engine.cluster
+        zones = self.zones
         deadline = cluster.deadline(self._engine.request_timeout)
         if zones.has_models and not await cluster.may_write(versions.STORED_MODELS, deadline):
             raise versions.not_finalized("Models in a processor's state", cluster.metadata.release)
@@ -133,13 +146,15 @@ class Committer:
             raise versions.not_finalized(what, cluster.metadata.release)
         zones.keeps_unset = versions.may_write(versions.STORED_TYPES, cluster.metadata.release)
         if zones.wanted and await cluster.may_write(versions.LOCAL_TIMES, deadline):
-            zones.are_kept, zones.wanted = True, False
+            zones.are_kept = True
+            zones.wanted = False
             raise TransactionAborted("Times are stored with their zones from now on.")
 
     async def _transact(self) -> tuple[dict[TopicPartition, Point], bool]:
         """Run the transaction, or raise the error for which it was refused. Returns the checkpoints
         of the files, and whether the subscriber has missed the outcome and has to join again."""
-        transaction, written = self._producer.transaction(self._subscriber), {}
+        transaction = self._producer.transaction(self._subscriber)
+        written = {}
         try:
             async with transaction:
                 await self._allow_zones()
@@ -152,7 +167,9 @@ class Committer:
 
     async def _send(self, transaction: Transaction) -> dict[TopicPartition, Point]:
         """Send results, state and positions. Returns where the changes of state end."""
-        tasks, sent, points = self._tasks, {}, {}
+        tasks = self._tasks
+        sent = {}
+        points = {}
         for topic, number, messages, rows in tasks.cycle.outgoing():
             if rows is None:
                 await transaction.send_many(topic, messages, partition=number)

@@ -27,16 +27,23 @@ LOG = logging.getLogger(__name__)
 
 
 class EndOfInput:
-    """Finishes the tasks of one worker. closes: whether they close their windows."""
+    """Finishes the tasks of one worker.
+
+    closes: whether they close their windows.
+    """
 
     def __init__(self, tasks: ActiveTasks, board: Board, time: EventTime, *, closes: bool) -> None:
-        self._time, self._closes = time, closes
-        self._tasks, self._finished, self._cluster = tasks, board.finished, tasks.engine.cluster
+        self._time = time
+        self._closes = closes
+        self._tasks = tasks
+        self._finished = board.finished
+        self._cluster = tasks.engine.cluster
         self._ends: dict[TopicPartition, int] = {}
         self._closed: dict[TopicPartition, Task] = {}
         """Closed tasks. A refused commit replaces them, so that they are closed again."""
         self._busy_at = self._cluster.now()
-        topology, counts = tasks.layout.topology, tasks.layout.partitions
+        topology = tasks.layout.topology
+        counts = tasks.layout.partitions
         inner = [TopicPartition(t, n) for t in topology.repartitions for n in range(counts[t])]
         self._sources = sorted(tasks.sources())
         everything = [*self._sources, *inner]
@@ -64,11 +71,10 @@ class EndOfInput:
             is_at_end = position >= self._ends[source] and not task.has_more_to_do
             # Later records stay for the next run, where most of them are not late.
             if is_at_end != (source in subscriber.consumer.buffer.paused):
-                (
-                    subscriber.consumer.buffer.pause
-                    if is_at_end
-                    else subscriber.consumer.buffer.resume
-                )(source)
+                if is_at_end:
+                    subscriber.consumer.buffer.pause(source)
+                else:
+                    subscriber.consumer.buffer.resume(source)
             if is_at_end:
                 await self._finish(task, now_ms)
         left = [str(task) for task in self._writers if str(task) not in self._finished]

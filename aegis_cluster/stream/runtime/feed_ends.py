@@ -35,7 +35,9 @@ class FeedEnds:
     """Lets the live tables of a worker show their changes when no further record does."""
 
     def __init__(self, tasks: ActiveTasks, finished: Collection[str]) -> None:
-        self._tasks, self._cluster, self._finished = tasks, tasks.engine.cluster, finished
+        self._tasks = tasks
+        self._cluster = tasks.engine.cluster
+        self._finished = finished
         self._backlogs: dict[Task, Backlog] = {}
         self._ask_at = self._backlogs_at = 0.0
         self._warn_at: dict[TopicPartition, float] = {}
@@ -78,12 +80,16 @@ class FeedEnds:
                     del self._backlogs[task]
 
     async def _settle(self, task: Task, read: int) -> None:
-        """Settle a task if it can be. read: the offset up to which its partition was read."""
+        """Settle a task if it can be.
+
+        read: the offset up to which its partition was read.
+        """
         consistency = task.context.consistency
         was_reading = consistency.is_reading
         consistency.is_merging = False
         if read >= (consistency.end or 0):
-            consistency.end, consistency.is_postponed = 0, False
+            consistency.end = 0
+            consistency.is_postponed = False
         if not consistency.is_at_point and (consistency.captured or was_reading):
             with suppress(AegisError):  # the next round retries
                 await self._ask(task, read)
@@ -95,8 +101,10 @@ class FeedEnds:
                 self._tasks.cycle.add(task)
 
     async def _ask(self, task: Task, read: int) -> None:
-        cluster, (topic, number) = self._cluster, task.source
-        deadline, noted = cluster.deadline(ASK_TIMEOUT_S), None
+        cluster = self._cluster
+        (topic, number) = task.source
+        deadline = cluster.deadline(ASK_TIMEOUT_S)
+        noted = None
         info = await cluster.topic(topic, deadline)
         with suppress(InvalidTopic, IndexError):  # a copy of a feed has no writer
             request = ReadFeed(info.partitions[number].log_id)

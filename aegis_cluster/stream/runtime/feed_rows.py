@@ -35,16 +35,20 @@ HISTORY_SHARE: Final = 0.25
 """The share of the work that may be spent on history."""
 OTHER_COST: Final = 0.1
 """What it costs to pass over a record of another table, if one of these tables costs 1."""
-PROBES, PROBE_RECORDS = 8, 200
+PROBES = 8
+PROBE_RECORDS = 200
 ASK_AGAIN_S: Final = 5.0
 PATIENCE_S: Final = 10.0
 """The longest wait for a snapshot to begin, if the feed has the rows without it."""
 
 
 class FeedRows:
-    """The rows of some tables in one partition. tables: for each, a function that returns its full
-    name if that is known. parts: their partitions and heirs. may_skip: whether nothing needs the
-    history."""
+    """The rows of some tables in one partition.
+
+    tables: for each, a function that returns its full name if that is known.
+    parts: their partitions and heirs.
+    may_skip: whether nothing needs the history.
+    """
 
     def __init__(
         self,
@@ -56,20 +60,26 @@ class FeedRows:
         *,
         may_skip: bool,
     ) -> None:
-        self._engine, self._app, self._source = engine, application_id, source
-        self._tables, self._may_skip, self._now = tables, may_skip, engine.cluster.now
+        self._engine = engine
+        self._app = application_id
+        self._source = source
+        self._tables = tables
+        self._may_skip = may_skip
+        self._now = engine.cluster.now
         self._names = [*tables, *parts]
         self._control: control_topic.ControlTopic | None = None
         self._errors: set[str] | None = None
         """The notes with an error that were there before it has asked."""
         self._fallback: tuple[int, float] | None = None
         """The beginning of a part that is mostly history, and the time at which that will do."""
-        self._ask_at, self._warn_at = 0.0, self._now() + ASK_AGAIN_S
+        self._warn_at = self._now() + ASK_AGAIN_S
+        self._ask_at = 0.0
 
     async def begin(self) -> tuple[int, int | None] | None:
         """Return the offset from which to read, and that at which the rows are whole if it is
         known. None: call it again later. Raises `SourceError`, `Forbidden`."""
-        engine, (feed, number) = self._engine, self._source
+        engine = self._engine
+        (feed, number) = self._source
         kept = await stored_offsets(engine, self._source)
         info = await engine.cluster.topic(feed, engine.deadline(None))
         is_whole = not await has_lost_records(engine.cluster, info, [number], engine.deadline(None))
@@ -90,7 +100,8 @@ class FeedRows:
 
     async def end(self, since: int) -> int | None:
         """Return the offset at which the rows from `since` on are whole. None: call it again."""
-        notes, number = await self._notes(), self._source.partition
+        notes = await self._notes()
+        number = self._source.partition
         ends = {
             table: note.end[number]
             for table, note in notes.items()
@@ -106,7 +117,8 @@ class FeedRows:
     async def has_shortcut(self, unread: range) -> bool | None:
         """Whether a snapshot replaces these changes; it asks for one if they are mostly history.
         None: call it again later."""
-        notes, number = await self._notes(), self._source.partition
+        notes = await self._notes()
+        number = self._source.partition
         begins = {t: notes[t].begins_at(number) if t in notes else -1 for t in self._tables}
         since = max(unread.start, min(begins.values()))
         if await self._awaits_shorter(range(since, unread.stop), begins, notes):
@@ -161,7 +173,8 @@ class FeedRows:
 
     async def _notes(self) -> dict[str, Note]:
         """Return the note of each table that has one; none if the control topic is hidden."""
-        engine, feed = self._engine, self._source.topic
+        engine = self._engine
+        feed = self._source.topic
         topic = await control_topic.topic_of(engine, feed)
         if self._control is None or self._control.topic != topic:
             self._control = control_topic.ControlTopic(topic)

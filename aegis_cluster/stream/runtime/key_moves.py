@@ -30,7 +30,8 @@ class KeyMoves:
     """Lets the waiting outputs of one worker go on."""
 
     def __init__(self, tasks: ActiveTasks) -> None:
-        self._tasks, self._app = tasks, Application(tasks.engine, tasks.application_id)
+        self._tasks = tasks
+        self._app = Application(tasks.engine, tasks.application_id)
         self._ask_at = 0.0
 
     async def tend(self, subscriber: Subscriber) -> None:
@@ -57,7 +58,10 @@ class KeyMoves:
 
     async def _committed(self, task: TopicPartition, step: str) -> Keys:
         saved = await self._app.last_value(task, SAVED)
-        for number, label in unpack(saved)[3].items() if saved else ():
-            if name_in(label) == step:
-                return Keys.decoded(await self._app.last_value(task, prefix_of(int(number), KEYS)))
+        if saved:
+            for number, label in unpack(saved)[3].items():
+                if name_in(label) == step:
+                    return Keys.decoded(
+                        await self._app.last_value(task, prefix_of(int(number), KEYS))
+                    )
         return Keys()

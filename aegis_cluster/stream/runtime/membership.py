@@ -55,9 +55,11 @@ class Membership:
     """Joins the group, and joins it again after each error that passes, until it is stopped."""
 
     def __init__(self, tasks: ActiveTasks, committer: Committer) -> None:
-        self._tasks, self._committer = tasks, committer
+        self._tasks = tasks
+        self._committer = committer
         tasks.member = self
-        self._engine, self._group = tasks.engine, tasks.application_id
+        self._engine = tasks.engine
+        self._group = tasks.application_id
         self.subscriber: Subscriber | None = None
         self._patience: asyncio.Timeout | None = None
         """The timeout of the current wait, which `stop` ends early."""
@@ -86,7 +88,8 @@ class Membership:
 
     def stop(self) -> None:
         self.is_stopping = True
-        patience, self._patience = self._patience, None
+        patience = self._patience
+        self._patience = None
         if patience is not None:
             patience.reschedule(asyncio.get_running_loop().time())
 
@@ -117,7 +120,8 @@ class Membership:
 
     async def _join(self, work: Callable[[Subscriber], Awaitable[None]]) -> None:
         """Join the group and work, until the worker is stopped or an error occurs."""
-        tasks, topology = self._tasks, self._tasks.layout.topology
+        tasks = self._tasks
+        topology = self._tasks.layout.topology
         if self._may_order():
             tasks.layout = replace(tasks.layout, ordered=topology.ordered)
             tasks.begin_cycle()
@@ -133,8 +137,10 @@ class Membership:
             f"The consumer of {self._group}", LOG
         )  # `run` handles it
         subscriber.consumer.buffer.fields = needed_fields(topology)
-        subscriber.on_assigned, subscriber.on_revoked = self._assigned, self._revoked
-        self.subscriber, producer = subscriber, self._committer.connect(subscriber)
+        subscriber.on_assigned = self._assigned
+        subscriber.on_revoked = self._revoked
+        producer = self._committer.connect(subscriber)
+        self.subscriber = subscriber
         try:
             await self.until_stopped(producer.__aenter__())
             await self.until_stopped(subscriber.__aenter__())
@@ -164,7 +170,8 @@ class Membership:
 
     async def order_once_finalized(self) -> None:
         """Wait until the cluster allows held records, and then have all tasks made again."""
-        cluster, topics = self._engine.cluster, self._tasks.layout.topology.source_topics
+        cluster = self._engine.cluster
+        topics = self._tasks.layout.topology.source_topics
         LOG.warning(
             "%s joins records with the rows that it has read so far, and may miss older ones, until"
             " the cluster is finalized: run `aegis cluster finalize`.",

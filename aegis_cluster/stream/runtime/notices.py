@@ -18,9 +18,14 @@ WARN_EVERY_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """The numbers of records in all commits of one process. read: from sources. written: to sinks.
-    late: too late for their window or join. skipped: a step failed, and `on_error` went on.
-    unmatched: dropped by an inner join with a table, which had no row for them."""
+    """The numbers of records in all commits of one process.
+
+    read: from sources.
+    written: to sinks.
+    late: too late for their window or join.
+    skipped: a step failed, and `on_error` went on.
+    unmatched: dropped by an inner join with a table, which had no row for them.
+    """
 
     read: int = 0
     written: int = 0
@@ -56,8 +61,10 @@ class Notices:
         self._unmatched += cycle.counts["unmatched"]
 
     def tell(self, now: float) -> None:
-        """Log the counted records, unless the last warning was recent. now: the loop's time in
-        seconds."""
+        """Log the counted records, unless the last warning was recent.
+
+        now: the loop's time in seconds.
+        """
         if now >= self._quiet_until and (self._late or self._ahead or self._unmatched):
             self._quiet_until = now + WARN_EVERY_S
             self.tell_all()
@@ -91,8 +98,10 @@ class Notices:
         self._ahead.clear()
 
     def tell_of_waits(self, awaited: Mapping[str, tuple[str, int]], now: float) -> None:
-        """Warn of writers that have held a join up for a minute. awaited: by task, the slowest
-        writer and its rank."""
+        """Warn of writers that have held a join up for a minute.
+
+        awaited: by task, the slowest writer and its rank.
+        """
         self._awaited = {wait: self._awaited.get(wait, now) for wait in awaited.items()}
         long = [wait for wait, since in self._awaited.items() if now - since >= WARN_EVERY_S]
         if long:

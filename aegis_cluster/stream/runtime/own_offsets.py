@@ -41,9 +41,13 @@ LOG = logging.getLogger(__name__)
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The progress of a source's task. offset: the next one to process; None: not known.
-    generation: of the deployment that has committed it. filled: the next offset of an unfinished
-    fill. last: the checkpoint after the last record that was processed."""
+    """The progress of a source's task.
+
+    offset: the next one to process; None: not known.
+    generation: of the deployment that has committed it.
+    filled: the next offset of an unfinished fill.
+    last: the checkpoint after the last record that was processed.
+    """
 
     log: int
     offset: int | None = None
@@ -89,11 +93,14 @@ def loss(
     *,
     may_go_on: bool = False,
 ) -> OffsetOutOfRange:
-    """Return the error for a task whose partition does not continue at its offset. may_go_on: all
-    new records of another history lie after that offset."""
+    """Return the error for a task whose partition does not continue at its offset.
+
+    may_go_on: all new records of another history lie after that offset.
+    """
     if offset < kept.start:
         what = f"Offsets {offset} to {kept.start - 1} of {partition} were deleted before {app} had"
-        what, keep = f"{what} processed them.", "continues without these records"
+        what = f"{what} processed them."
+        keep = "continues without these records"
     else:
         what = f"{partition} has lost records that {app} has processed, as in a recovery."
         keep = "leaves them in its state" if may_go_on else ""
@@ -119,12 +126,14 @@ def with_advice(topology: Topology, error: OffsetOutOfRange) -> AegisError:
 
 async def losses(app: Application, topology: Topology, deployment: Deployment) -> list[str]:
     """Return the error of each task whose partition does not continue where it has stopped."""
-    positions, errors = await app.positions(), []
+    positions = await app.positions()
+    errors = []
     entries = await read_entries(
         app, app.logs(filter(topology.feeds_state, topology.source_topics))
     )
     for partition, log in app.logs(topology.task_topics).items():
-        entry, group = entries.get(partition, Entry(log)), positions.get(partition)
+        entry = entries.get(partition, Entry(log))
+        group = positions.get(partition)
         offset = entry.offset if group is None else group.offset
         try:
             await _require_history(app, partition, entry, group, deployment)
@@ -163,7 +172,8 @@ class OwnOffsets:
 
     def __init__(self, app: Application, layout: Layout) -> None:
         self._app = app
-        self._topology, self._deployment = layout.topology, layout.deployment
+        self._topology = layout.topology
+        self._deployment = layout.deployment
         self._sources = self._topology.source_topics if layout.stateful_tasks else []
         self._coming: list[TopicPartition] = []
         self._group: dict[TopicPartition, GroupPosition] = {}
@@ -202,7 +212,8 @@ class OwnOffsets:
     async def place(self, subscriber: Subscriber, task: Task) -> None:
         """Let a new task begin where its state ends. Raises `OffsetOutOfRange`, `MemberFenced`."""
         partition = task.source
-        group, entry = self._group.get(partition), self._entries.get(partition)
+        group = self._group.get(partition)
+        entry = self._entries.get(partition)
         self.gaps.discard(partition)
         if has_gap := bool(task.captured) and await self._has_gap(task):
             self.gaps.add(partition)
@@ -234,7 +245,8 @@ class OwnOffsets:
 
     async def _has_gap(self, task: Task) -> bool:
         """Whether a task's feed does not continue its state, whatever a reset has accepted."""
-        partition, entry = task.source, self._entries.get(task.source) or Entry(-1)
+        partition = task.source
+        entry = self._entries.get(task.source) or Entry(-1)
         point = entry.last if entry.last and entry.last.offset == task.position else None
         continuity = await self._app.continuity(partition, point or Point(task.position))
         is_skipped = task.position < self._deployment.floors.get(entry.log, 0)
@@ -306,7 +318,8 @@ class OwnOffsets:
                 filled = (
                     task.left.start if isinstance(task, FillTask) and not task.is_done else None
                 )
-                generation, last = self._deployment.generation, task.last or entry.last
+                generation = self._deployment.generation
+                last = task.last or entry.last
                 self._sent[partition] = Entry(
                     entry.log, positions[partition], generation, filled, last
                 )

@@ -73,8 +73,10 @@ def check_program() -> None:
 
 
 def _would_begin_again(module: dict[str, Any]) -> bool:
-    """Whether a new process would run this module again. module: the variables of a module that is
-    being run."""
+    """Whether a new process would run this module again.
+
+    module: the variables of a module that is being run.
+    """
     if module.get("__name__") == "__mp_main__":  # this is such a process
         return True
     if module.get("__name__") != "__main__" or not _is_main_importable():

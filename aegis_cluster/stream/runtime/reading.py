@@ -40,10 +40,12 @@ async def read_some(
 ) -> tuple[list[RecordColumns], range]:
     """Return batches with about so many of the first committed records at these offsets, and the
     offsets that are left. This waits for open transactions."""
-    cluster, ranges = engine.cluster, {partition.partition: offsets}
+    cluster = engine.cluster
+    ranges = {partition.partition: offsets}
     info = await cluster.topic(partition.topic, engine.deadline(None))
     pieces = scan(cluster, info, ranges, lambda: engine.deadline(None), Fetcher.next_batches)
-    batches, size = [], 0
+    batches = []
+    size = 0
     async with aclosing(pieces):
         async for piece in pieces:
             for batch in piece.batches:
@@ -63,10 +65,14 @@ async def last_values(
 ) -> dict[bytes, bytes]:
     """Return the last committed values of those keys that have one. The search begins at the end,
     where the keys of every commit are."""
-    wanted, found = set(keys), dict[bytes, bytes | None]()
-    unread, width = await stored_offsets(engine, partition), _TAIL
+    wanted = set(keys)
+    found = dict[bytes, bytes | None]()
+    unread = await stored_offsets(engine, partition)
+    width = _TAIL
     while unread and wanted:
-        unread, tail, width = unread[:-width], unread[-width:], 4 * width
+        tail = unread[-width:]
+        unread = unread[:-width]
+        width = 4 * width
         while tail:
             batches, tail = await read_some(engine, partition, tail)
             for batch in batches:

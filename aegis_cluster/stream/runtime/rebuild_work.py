@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 def delete_stale(task: Task) -> int:
     """Delete a page of the state that was given up. Returns the number of its entries."""
-    stale, former = task.rebuild.progress.stale, task.rebuild.progress.former
+    stale = task.rebuild.progress.stale
+    former = task.rebuild.progress.former
     prefix = prefix_of(stale[-1], b"")
     end = prefix + RESULTS if stale[-1] in former.values() else after(prefix)
     page = task.state.scan(prefix, end, STREAM_PAGE_ROWS)
@@ -34,7 +35,8 @@ def delete_stale(task: Task) -> int:
 
 async def send_rows(task: Task) -> int:
     """Send the next page of a base's rows to the live tables that read it. Returns their number."""
-    progress, context = task.rebuild.progress, task.context
+    progress = task.rebuild.progress
+    context = task.context
     base = task.step(progress.bases[0])
     base.flush()
     is_read = bool(base.next)  # views load its rows by themselves
@@ -51,7 +53,8 @@ async def send_rows(task: Task) -> int:
     if len(page) == STREAM_PAGE_ROWS:
         progress.cursor = page[-1][0] + b"\0"
     else:
-        progress.bases, progress.cursor = progress.bases[1:], b""
+        progress.bases = progress.bases[1:]
+        progress.cursor = b""
     return len(page)
 
 
@@ -75,11 +78,16 @@ def loading(task: Task, load: Load) -> list[CapturedStep]:
 
 
 async def begin_load(task: Task, load: Load, since: int, position: int) -> None:
-    """Empty the tables, to read them from `since` on. position: where the task goes on."""
+    """Empty the tables, to read them from `since` on.
+
+    position: where the task goes on.
+    """
     task.rebuild.progress.intact.clear()
     if position != task.position:
         task.context.consistency.forget()
-    task.position, load.since, load.behind = position, since, (min(since, position), position)
+    load.behind = (min(since, position), position)
+    task.position = position
+    load.since = since
     for step in loading(task, load):
         await step.truncate()
     await task.settle()
@@ -125,11 +133,14 @@ async def become_ready(task: Task) -> None:
 async def end_rebuild(task: Task) -> None:
     """Let the outputs send how their tables differ from what they have sent."""
     progress = task.rebuild.progress
-    progress.is_active, progress.writers = False, []
+    progress.is_active = False
+    progress.writers = []
     await task.settle()
     progress.is_active = not is_at_point(task)
     if not progress.is_active:
-        progress.stale, progress.former, progress.intact = progress.numbers, {}, []
+        progress.stale = progress.numbers
+        progress.former = {}
+        progress.intact = []
         while progress.stale:
             delete_stale(task)
             await task.context.spill()

@@ -41,8 +41,11 @@ CHANGES_PER_ROW: Final = 2
 
 @dataclass(slots=True)
 class _Known:
-    """What the cluster has told about a task's source. end: the offset at which it is caught up.
-    unread: the changes that a snapshot may replace; None: not looked for yet."""
+    """What the cluster has told about a task's source.
+
+    end: the offset at which it is caught up.
+    unread: the changes that a snapshot may replace; None: not looked for yet.
+    """
 
     rows: FeedRows | None = None
     end: int | None = None
@@ -58,13 +61,16 @@ class Rebuilds:
     """The rebuilds of one worker."""
 
     def __init__(self, tasks: ActiveTasks) -> None:
-        self._tasks, self._engine = tasks, tasks.engine
+        self._tasks = tasks
+        self._engine = tasks.engine
         self._app = Application(tasks.engine, tasks.application_id)
         self._table_feeds = table_feeds(tasks.layout.topology)
         self._known: dict[Task, _Known] = {}
-        self._look_at, self._is_time = 0.0, True
+        self._look_at = 0.0
+        self._is_time = True
         """When to ask the cluster for snapshots again; and whether this round does."""
-        self._is_guarded, self._guard_at = tasks.layout.deployment.is_guarded, 0.0
+        self._is_guarded = tasks.layout.deployment.is_guarded
+        self._guard_at = 0.0
 
     async def advance(self, subscriber: Subscriber) -> bool:
         """Do the next piece of each rebuild. Returns whether there is more to do at once."""
@@ -75,7 +81,8 @@ class Rebuilds:
         # If the subscriber has to go back, the next poll does that first.
         if not active or subscriber.consumer.transactional.must_go_back:
             return False
-        is_busy, buffer = False, subscriber.consumer.buffer
+        is_busy = False
+        buffer = subscriber.consumer.buffer
         self._is_time = self._engine.cluster.now() >= self._look_at
         for task in active:
             position = None if task.source in buffer.coming else buffer.position(task.source)
@@ -88,7 +95,8 @@ class Rebuilds:
         return is_busy
 
     async def _advance(self, task: Task, subscriber: Subscriber, position: int) -> bool:
-        progress, cycle = task.rebuild.progress, self._tasks.cycle
+        progress = task.rebuild.progress
+        cycle = self._tasks.cycle
         is_judging = self._may_pass_unread(task) and await self._pass_unread(task, position) is None
         load = progress.load
         if load is not None and load.until is None and self._is_time:
@@ -124,7 +132,8 @@ class Rebuilds:
         return FeedRows(self._engine, self._app.id, task.source, tables, parts, may_skip=may_skip)
 
     def _may_pass_unread(self, task: Task) -> bool:
-        rebuild, is_free = task.rebuild, task.source.topic in self._table_feeds
+        rebuild = task.rebuild
+        is_free = task.source.topic in self._table_feeds
         is_reading = rebuild.progress.load is not None or not rebuild.progress.bases
         return is_free and rebuild.may_lag and not is_reading
 
@@ -149,7 +158,8 @@ class Rebuilds:
     async def _find_rows(
         self, task: Task, load: Load, subscriber: Subscriber, position: int
     ) -> None:
-        known, is_alone = self._known[task], len(load.steps) == len(task.captured)
+        known = self._known[task]
+        is_alone = len(load.steps) == len(task.captured)
         may_jump = is_alone and task.source.topic in self._table_feeds
         if known.rows is None:
             may_skip = task.rebuild.may_lag and (may_jump or not is_alone)
@@ -167,7 +177,8 @@ class Rebuilds:
                 LOG.info(text, self._app.id, load.since, task.source)
 
     async def _read_behind(self, task: Task, load: Load) -> None:
-        offsets, cycle = range(*load.behind), self._tasks.cycle
+        offsets = range(*load.behind)
+        cycle = self._tasks.cycle
         stored, left = await read_some(self._engine, task.source, offsets)
         if await self._app.continuity(task.source, Point(offsets.start)) is Continuity.HOLE:
             task.rebuild.progress.reload([])
@@ -183,7 +194,8 @@ class Rebuilds:
     # ---- the end
 
     async def _catch_up(self, task: Task, subscriber: Subscriber, position: int) -> None:
-        progress, known = task.rebuild.progress, self._known[task]
+        progress = task.rebuild.progress
+        known = self._known[task]
         if task.source in subscriber.consumer.buffer.paused:
             # After a refused commit, the task would have earlier work to do again.
             if task.source in self._tasks.cycle.changed:
@@ -220,7 +232,8 @@ class Rebuilds:
         tasks = self._tasks
         if not self._is_guarded or tasks.cycle.changed:
             return
-        self._guard_at, topology = self._engine.cluster.now() + GUARD_EVERY_S, tasks.layout.topology
+        self._guard_at = self._engine.cluster.now() + GUARD_EVERY_S
+        topology = tasks.layout.topology
         rebuilding = [it for it in tasks.layout.stateful_tasks if topology.has_tables(it.topic)]
         with suppress(AegisError):  # the next round retries, or the next worker
             stored = await self._app.deployment()

@@ -49,8 +49,12 @@ def packed_record(
     headers: Any = None,
     epoch: int = 0,
 ) -> bytes:
-    """Encode a record for a repartition topic. epoch: of the rebuild that has computed it.
-    Raises `UnsupportedPayload`."""
+    """Encode a record for a repartition topic.
+
+    epoch: of the rebuild that has computed it.
+
+    Raises `UnsupportedPayload`.
+    """
     if not (window or headers or epoch):
         return pack_record([output, key, value, time])
     record = [output, key, value, time, window, to_row(b"", 0, None, headers)[3] if headers else []]
@@ -64,8 +68,11 @@ def unpacked_record(data: bytes) -> tuple[Any, Any] | None:
 
 
 class Repartitions:
-    """The steps of one task that write to repartition topics. ordered: those before a join with a
-    table. timed: those of them whose watermarks have to keep their place among the records."""
+    """The steps of one task that write to repartition topics.
+
+    ordered: those before a join with a table.
+    timed: those of them whose watermarks have to keep their place among the records.
+    """
 
     def __init__(self, context: Context, steps: list[Step], ordered: Mapping[str, bool]) -> None:
         topics = {step: context.topology.repartition_topic(step.node) for step in steps}
@@ -80,7 +87,8 @@ class Repartitions:
 
     def new_marks(self, steps: list[Step]) -> list[Marked]:
         """Return the watermarks that these steps have not sent yet."""
-        watermark, stamp = self._context.watermark, self._context.stamp
+        watermark = self._context.watermark
+        stamp = self._context.stamp
         times = (max(watermark - s.delay, self.followed.get(s.node.number, NO_TIME)) for s in steps)
         marks = (Marked(step.node, time, stamp) for step, time in zip(steps, times, strict=True))
         return [new for new in marks if new.mark > self._marks.get(new.node.number, NO_TIME)]

@@ -22,7 +22,8 @@ def subject_of(topology: Topology) -> Subject:
 
 def report_of(topology: Topology, settings: ProcessorSettings) -> Report:
     """Return what a processor reads and writes. One with a live table is a view."""
-    specs, writes = [node.spec for node in topology.nodes], topology.sink_topics
+    specs = [node.spec for node in topology.nodes]
+    writes = topology.sink_topics
     if settings.on_error == "dead_letter":
         writes = [*writes, settings.dead_letter_topic(topology.application_id)]
     sinks = {name_of(spec.target.address) for spec in specs if isinstance(spec, WriteTable)}

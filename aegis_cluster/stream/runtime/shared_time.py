@@ -52,8 +52,10 @@ class Board:
         self.finished: set[str] = set()
         """The tasks that have come to the end of their input, here or elsewhere."""
         self.is_finishing = False
-        self._tasks, self._engine = tasks, tasks.engine
-        self._topic, self._name = tasks.layout.topology.progress_topic, tasks.files.folder.identity
+        self._tasks = tasks
+        self._engine = tasks.engine
+        self._topic = tasks.layout.topology.progress_topic
+        self._name = tasks.files.folder.identity
         self._heard: dict[TopicPartition, tuple[float, Standing]] = {}
 
     def of_others(self, now: float) -> dict[TopicPartition, Standing]:
@@ -61,8 +63,11 @@ class Board:
         return {p: standing for p, (at, standing) in self._heard.items() if now - at <= FRESH_S}
 
     async def share(self, mine: Callable[[], Mapping[TopicPartition, Standing]]) -> None:
-        """Exchange standings until cancelled. mine: returns the current standings of this worker;
-        if there are none and no record waits, nothing is sent."""
+        """Exchange standings until cancelled.
+
+        mine: returns the current standings of this worker; if there are none and no record waits,
+            nothing is sent.
+        """
         await listen(self._engine, self._topic, partial(self._share, mine))
 
     async def _share(
@@ -73,7 +78,8 @@ class Board:
             wanted = max((task.wanted for task in self._tasks.values() if task.held), default=0)
             if standings or wanted or self.finished:
                 news = {"worker": self._name, "standings": standings, "wanted": wanted}
-                news |= {"finished": sorted(self.finished)} if self.finished else {}
+                if self.finished:
+                    news |= {"finished": sorted(self.finished)}
                 await self._engine.publish(self._topic, Message(payload=news))
             for message in await subscriber.poll(timeout=TELL_S):
                 self._hear(message.payload)
@@ -95,8 +101,8 @@ def followed(watermarks: Mapping[Source, int], idle: Collection[Source]) -> dict
     """Return new watermarks for idle partitions, so that a partition without records does not hold
     event time back.
 
-    watermarks: those of the partitions that share their time. Idle partitions follow the
-    slowest active one; if there is none, the fastest of all.
+    watermarks: those of the partitions that share their time. Idle partitions follow the slowest
+        active one; if there is none, the fastest of all.
     """
     if not watermarks:
         return {}
@@ -115,7 +121,8 @@ class EventTime:
     """Moves the event time of a worker's idle partitions forward with all others."""
 
     def __init__(self, tasks: ActiveTasks, board: Board) -> None:
-        self._tasks, self._board = tasks, board
+        self._tasks = tasks
+        self._board = board
         topology = tasks.layout.topology
         self._followed = {t: followed_topics(topology, t) for t in topology.source_topics}
         self.newest_ms = 0
@@ -135,7 +142,8 @@ class EventTime:
     async def advance(self, subscriber: Subscriber, *, is_paused: bool, was_blocked: bool) -> None:
         """Move the partitions that are idle, or go by the clock."""
         await self._forget_deleted_partitions()
-        now, sources = asyncio.get_running_loop().time(), self._tasks.sources()
+        now = asyncio.get_running_loop().time()
+        sources = self._tasks.sources()
         mine = {source: task for source, task in self._tasks.items() if source in sources}
         for source, task in mine.items():
             if was_blocked or is_paused:
@@ -190,7 +198,10 @@ class EventTime:
     def _written_marks(self, end: int | None) -> dict[str, int]:
         """Return the last known watermark of each task, by name, from the tasks that read its
         repartition topic. A task without state does not know it after a restart, and others would
-        not follow it. end: the only node whose own watermarks count."""
+        not follow it.
+
+        end: the only node whose own watermarks count.
+        """
         marks: dict[str, int] = {}
         for task in self._tasks.values():
             node = task.roots[0].node.number

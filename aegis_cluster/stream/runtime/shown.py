@@ -81,7 +81,10 @@ class ShownOffsets:
             self._has_news.set()
 
     def _shown(self, task: Task, read: int | None) -> Shown | None:
-        """read: the offset up to which its partition was read, with the ends of transactions."""
+        """Return how far a task's results have come.
+
+        read: the offset up to which its partition was read, with the ends of transactions.
+        """
         is_pending = task.source in self._tasks.cycle.changed or Databases.unwritten([task])
         if task.shown is None or task.log is None or read is None or is_pending:
             return None

@@ -29,7 +29,9 @@ class JoinOrder:
     """Keeps the held records of a worker's joins moving."""
 
     def __init__(self, tasks: ActiveTasks, board: Board, notices: Notices) -> None:
-        self._tasks, self._board, self._notices = tasks, board, notices
+        self._tasks = tasks
+        self._board = board
+        self._notices = notices
         self._ends: SourceEnds[TopicPartition] = SourceEnds()
         self._ask_at = 0.0
 

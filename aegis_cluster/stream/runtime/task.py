@@ -103,7 +103,16 @@ _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
 
 
 class Task:
-    """Processes one partition, for one caller at a time."""
+    """Processes one partition, for one caller at a time.
+
+    writers: the names of the tasks that write to this repartition topic.
+    log: the Raft log of the partition, if known; it changes when the topic is deleted and created
+        again.
+    max_ahead_ms: None: every record moves event time.
+    ordered, deployment: see `Layout`.
+
+    Raises `TopologyChanged` if the state in the store is from another topology.
+    """
 
     def __init__(
         self,
@@ -120,12 +129,6 @@ class Task:
         deployment: Deployment | None = None,
         schemas: Schemas | None = None,
     ) -> None:
-        """writers: the names of the tasks that write to this repartition topic. log: the Raft log
-        of the partition, if known; it changes when the topic is deleted and created again.
-        max_ahead_ms: None: every record moves event time. ordered, deployment: see `Layout`.
-
-        Raises `TopologyChanged` if the state in the store is from another topology.
-        """
         self.source = TopicPartition(topic, partition)
         self.position = 0
         """The offset of the next record to process."""
@@ -139,8 +142,11 @@ class Task:
         self._reads_changes = topology.is_read_as_changes(topic)
         self.state = state = TaskState(store)
         self.time = TaskTime(writers, max_ahead_ms, by_clock=topic in topology.by_clock)
-        self.log, self._schemas, self._ordered = log, schemas, ordered or {}
-        self._wanted, self._generation = 0, deployment.generation if deployment else 0
+        self.log = log
+        self._schemas = schemas
+        self._ordered = ordered or {}
+        self._wanted = 0
+        self._generation = deployment.generation if deployment else 0
         self._readers: dict[int, SpecialTopic | None] = {}
         """Those of the sources, once they follow a catalog."""
         if deployment is not None:
@@ -163,10 +169,15 @@ class Task:
     async def process(
         self, records: Records, now_ms: int = 0, appended_ms: int | None = None
     ) -> None:
-        """Process the next records of the partition. now_ms: the current time, for sources that use
-        the time of processing. appended_ms: the time at which the cluster stored the records; None:
-        unknown, and event time has no limit. Raises `ProcessingFailed` to stop the processor. Then
-        everything since the last commit is void."""
+        """Process the next records of the partition.
+
+        now_ms: the current time, for sources that use the time of processing.
+        appended_ms: the time at which the cluster stored the records; None: unknown, and event time
+            has no limit.
+
+        Raises `ProcessingFailed` to stop the processor. Then everything since the last commit is
+        void.
+        """
         self.rebuild.progress.intact.clear()
         if appended_ms is not None:
             self.time.stored_ms = max(self.time.stored_ms, appended_ms)
@@ -190,9 +201,12 @@ class Task:
 
     async def _process_feed(self, records: Records, now_ms: int, appended_ms: int) -> None:
         """Process changes, and stop on the way at their last consistent point."""
-        consistency, parts, count = self.context.consistency, [records], len(records.offsets)
+        consistency = self.context.consistency
+        parts = [records]
+        count = len(records.offsets)
         if records.offsets[0] == 0 and not consistency.filling:  # it may have been created again
-            consistency.noted, consistency.is_settled = 0, False
+            consistency.noted = 0
+            consistency.is_settled = False
             for table in self.captured:
                 await table.truncate()
         if records.columns is None:  # in the test driver, each batch is a transaction
@@ -214,15 +228,20 @@ class Task:
         has_types: bool = True,
         is_shared: bool = False,
     ) -> None:
-        """Follow the catalog of the task's feed. readings: of its live tables, by node. since: the
-        offset from which the feed fits it. has_types: whether texts may get their types.
-        is_shared: whether the feed has other partitions."""
+        """Follow the catalog of the task's feed.
+
+        readings: of its live tables, by node.
+        since: the offset from which the feed fits it.
+        has_types: whether texts may get their types.
+        is_shared: whether the feed has other partitions.
+        """
         for step in self.captured:
             if (reading := readings.get(step.node.number)) is not None:
                 await step.adopt(reading, since)
-                for later, _ in step.next.get(0, ()) if is_shared and reading.key else ():
-                    if isinstance(later, OutputStep):
-                        later.follow([*reading.key])
+                if is_shared and reading.key:
+                    for later, _ in step.next.get(0, ()):
+                        if isinstance(later, OutputStep):
+                            later.follow([*reading.key])
         parts = {step.node.inputs[0].node: step.parts for step in self.captured}
         for root in self.roots:
             assert isinstance(root, SourceStep)
@@ -243,7 +262,8 @@ class Task:
         await self._finish()
 
     async def _process_sources(self, records: Records, now_ms: int, appended_ms: int) -> None:
-        self.context.origin, before = records.offsets[-1], self.time.watermark
+        self.context.origin = records.offsets[-1]
+        before = self.time.watermark
         self.context.count("read", len(records.offsets))
         if self.ends.ordered:
             self.reach(appended_ms)
@@ -260,13 +280,15 @@ class Task:
         (root,) = self.roots
         self.context.origin = offsets[-1]
         parts = [Columns.empty() for _ in root.node.inputs]
-        progress, has_rows = self.rebuild.progress, self.context.topology.carries_rows(root.node)
+        progress = self.rebuild.progress
+        has_rows = self.context.topology.carries_rows(root.node)
         for value, origin in zip(values, offsets, strict=True):
             row = unpack(value)
             if row[0] == MARK:
                 self.time.note(*row[1:])
-                if (ready := ready_in(row[1])) and self._is_current(ready[1]):
-                    progress.writers += [ready[0]] if progress.is_active else []
+                ready = ready_in(row[1])
+                if ready and self._is_current(ready[1]) and progress.is_active:
+                    progress.writers += [ready[0]]
             elif has_rows and not self._is_current(row[6] if len(row) > 6 else 0):
                 continue
             elif len(row) == 4 or not (row[4] or row[5]):
@@ -316,13 +338,17 @@ class Task:
 
     def reload(self) -> None:
         """Get all rows of the captured tables again, since changes of theirs are missing."""
-        nodes, progress = self.context.topology.stateful(self.source.topic), self.rebuild.progress
+        nodes = self.context.topology.stateful(self.source.topic)
+        progress = self.rebuild.progress
         if not progress.is_active and was_at_point(self.state):
             progress.intact = [node.name for node in nodes]
         progress.reload([node.name for node in nodes if type(node.spec) is specs.CapturedTable])
 
     def has_old_result(self, step: str | None) -> bool:
-        """Whether a query can be answered during a rebuild. step: None: all."""
+        """Whether a query can be answered during a rebuild.
+
+        step: None: all.
+        """
         queried = (it for it in self._steps.values() if isinstance(it, QueriedStep))
         return all(it.has_old_result for it in queried if step in (None, it.node.name))
 
@@ -334,8 +360,10 @@ class Task:
         return any(_reads_clock(root.node) for root in self.roots)
 
     async def follow(self, watermark: int, now_ms: int | None = None) -> None:
-        """Move event time forward to `watermark`, which other partitions have reached. now_ms: the
-        current time, if it limits event time."""
+        """Move event time forward to `watermark`, which other partitions have reached.
+
+        now_ms: the current time, if it limits event time.
+        """
         if now_ms is not None:
             self._bound(now_ms, now_ms)
         if watermark > self.time.watermark:
@@ -413,7 +441,8 @@ class Task:
     def take(self) -> Output:
         """Return the results since the last `take`."""
         self.ends.send_progress()
-        output, self.context.output = self.context.output, Output()
+        output = self.context.output
+        self.context.output = Output()
         return output
 
     def absorbed(self, records: int) -> int:
@@ -435,7 +464,8 @@ class Task:
     @property
     def has_done_something(self) -> bool:
         """Whether there is anything to take or to save."""
-        output, ends = self.context.output, self.ends
+        output = self.context.output
+        ends = self.ends
         return bool(output.sent or output.dead or self.state.changes or ends.new_marks(ends.steps))
 
     def save(self) -> dict[bytes, bytes | None]:
@@ -453,7 +483,8 @@ class Task:
         if self._labels:
             self.state.put(SAVED, pack(saved))
             self.state.put(STORED, pack(stored_ms))
-        changes, self.state.changes = self.state.changes, {}
+        changes = self.state.changes
+        self.state.changes = {}
         return changes
 
     def _progress(self) -> tuple[int, int, int]:
@@ -484,7 +515,8 @@ class Task:
     # ---- building
 
     def _load(self) -> None:
-        data, topology = self.state.get(SAVED), self.context.topology
+        data = self.state.get(SAVED)
+        topology = self.context.topology
         position, watermark, writers, labels, *more = unpack(data or pack([0, NO_TIME, {}, {}]))
         labels = {number: label for number, label in labels.items() if number not in GUARD}
         progress = self.rebuild.progress
@@ -494,7 +526,8 @@ class Task:
         is_new_log = self.log is not None and more not in ([], [None], [self.log])
         if is_new_log:
             self.reload()
-        self.position, self.time.watermark = 0 if is_new_log else position, watermark
+        self.position = 0 if is_new_log else position
+        self.time.watermark = watermark
         self.time.stored_ms = unpack(self.state.get(STORED) or pack(0))
         self.time.writers |= {name: at for name, at in writers.items() if self.time.is_writer(name)}
 
@@ -520,7 +553,8 @@ class Task:
         self._limit_time()
 
     def _wired(self) -> dict[int, Step]:
-        context, topology = self.context, self.context.topology
+        context = self.context
+        topology = self.context.topology
         steps: dict[int, Step] = {}
         for node in topology.steps(self.source.topic):
             inputs = [(i, port) for i, port in enumerate(node.inputs) if port.node in steps]

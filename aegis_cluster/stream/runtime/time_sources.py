@@ -44,7 +44,8 @@ def moves_time(topology: Topology, source: Node, roots: Iterable[Node]) -> bool:
 
 def _sources(topology: Topology, nodes: Iterable[Node]) -> set[int]:
     """Return the source nodes whose event times the results of these nodes have."""
-    ports, sources = {(node.number, 0) for node in nodes}, set()
+    ports = {(node.number, 0) for node in nodes}
+    sources = set()
     for node in reversed(topology.nodes):
         for output in [output for number, output in ports if number == node.number]:
             if isinstance(node.spec, Source):

@@ -30,7 +30,8 @@ class TaskTime:
         self.writers = dict.fromkeys(writers, NO_TIME)
         """The watermarks of the tasks that write to this repartition topic, by name."""
         self._topics = {writer.rpartition("/")[0] for writer in self.writers}
-        self._max_ahead_ms, self.by_clock = max_ahead_ms, by_clock
+        self._max_ahead_ms = max_ahead_ms
+        self.by_clock = by_clock
 
     def bound(self, now_ms: int, stored_ms: int) -> bool:
         """Limit event time by the present. Returns whether the watermark was reset: one beyond the

@@ -63,9 +63,13 @@ STALL_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class WorkerStats:
-    """Figures of one process. tasks: the names of its tasks. processed, late, failed: the numbers
-    of such records since the tasks started here. commits: the number of commits of this process.
-    watermarks: event time by task, in milliseconds since 1970, if known."""
+    """Figures of one process.
+
+    tasks: the names of its tasks.
+    processed, late, failed: the numbers of such records since the tasks started here.
+    commits: the number of commits of this process.
+    watermarks: event time by task, in milliseconds since 1970, if known.
+    """
 
     tasks: tuple[str, ...]
     processed: int
@@ -94,15 +98,14 @@ class StreamWorker(Work):
         self._time = EventTime(tasks, board)
         self._joins = JoinOrder(tasks, board, self._committer.notices)
         self._feeds = FeedEnds(tasks, board.finished)
-        self._rebuilds, self._key_moves = Rebuilds(tasks), KeyMoves(tasks)
+        self._rebuilds = Rebuilds(tasks)
+        self._key_moves = KeyMoves(tasks)
         self._desk = Desk(engine, layout.topology.questions_topic, folder.identity, self._answer)
         self._table_sinks = TableSinks(tasks)
         self._shown = ShownOffsets(tasks)
         self._end: EndOfInput | None = None
-        self._subject, self._links = (
-            subject_of(layout.topology),
-            report_of(layout.topology, settings),
-        )
+        self._subject = subject_of(layout.topology)
+        self._links = report_of(layout.topology, settings)
         self._paused = self._is_filling = False
         self._ticks = 0
         self._background = Tasks(self._member.fail)
@@ -142,7 +145,7 @@ class StreamWorker(Work):
         stop. Every worker of the application has to do this. Raises the errors of `wait`.
 
         close_windows=False: windows and timers that event time has not reached stay in the state,
-        and the next run continues them.
+            and the next run continues them.
         """
         self._end = self._end or EndOfInput(
             self._tasks, self._board, self._time, closes=close_windows
@@ -316,8 +319,11 @@ class StreamWorker(Work):
             yield self._member.order_once_finalized()
 
     async def _loop(self, subscriber: Subscriber) -> None:
-        now, member, committer = asyncio.get_running_loop().time, self._member, self._committer
-        last_round, tick_at = now(), now() + TICK_S
+        now = asyncio.get_running_loop().time
+        member = self._member
+        committer = self._committer
+        last_round = now()
+        tick_at = now() + TICK_S
         while not member.is_stopping:
             # Records count for the next commit once they are read, so the lock covers their poll.
             async with self._tasks.lock:
@@ -334,7 +340,8 @@ class StreamWorker(Work):
                     stall = now() - last_round > STALL_S
                     await self._time.advance(subscriber, is_paused=is_paused, was_blocked=stall)
                     committer.notices.tell(now())
-                    tick_at, self._ticks = now() + TICK_S, self._ticks + 1
+                    tick_at = now() + TICK_S
+                    self._ticks = self._ticks + 1
                 is_behind = not is_paused and subscriber.consumer.buffer.has_more
                 is_due = partial(committer.is_due, is_behind=is_behind)
                 # A stop may have interrupted the subscriber on its way back to the last commit.
@@ -348,7 +355,8 @@ class StreamWorker(Work):
 
     async def _process(self, subscriber: Subscriber) -> None:
         """Process a piece of a fill or a rebuild, a batch, and the held records that are due."""
-        tasks, due = self._tasks, self._joins.due() if self._tasks.layout.ordered else []
+        tasks = self._tasks
+        due = self._joins.due() if self._tasks.layout.ordered else []
         fill = tasks.next_fill(subscriber)
         await self._feeds.tend(subscriber)
         await self._key_moves.tend(subscriber)
@@ -363,10 +371,8 @@ class StreamWorker(Work):
             self._member.stop()
         elif batch := await self._poll(subscriber, 0 if due or fill or is_rebuilding else POLL_S):
             self._time.newest_ms = max(self._time.newest_ms, batch.columns.appended_ms or 0)
-            fetcher, source = (
-                subscriber.consumer.buffer.reader(),
-                TopicPartition(batch.topic, batch.partition),
-            )
+            fetcher = subscriber.consumer.buffer.reader()
+            source = TopicPartition(batch.topic, batch.partition)
             fetched = fetcher.position(source) if fetcher.reads(source) else 0
             await tasks.process(batch, fetched, has_more=subscriber.consumer.buffer.has_more)
         for task in due:

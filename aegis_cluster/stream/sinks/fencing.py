@@ -53,7 +53,10 @@ class Member(Protocol):
 
 
 class Written(NamedTuple):
-    """A task's count of rows for one sink. database: the `Connector.identity` of the last."""
+    """A task's count of rows for one sink.
+
+    database: the `Connector.identity` of the last.
+    """
 
     rows: int = 0
     database: str = ""
@@ -68,14 +71,18 @@ class _Behind(Exception):
 
 
 class _Fenced(Batch):
-    """The transactions of one batch."""
+    """The transactions of one batch.
+
+    rows: the keys of the task's row and of its count.
+    before: the count before the batch.
+    """
 
     def __init__(
         self, connector: Connector, rows: tuple[str, str], token: str, before: Written
     ) -> None:
-        """rows: the keys of the task's row and of its count. before: the count before the batch."""
         super().__init__(connector)
-        (self._task, self._count), self._token = rows, token
+        (self._task, self._count) = rows
+        self._token = token
         self.first, self.database = before
         self.has_moved = False
         """Whether the last claim has found another database than the one before."""
@@ -86,7 +93,8 @@ class _Fenced(Batch):
         super().begin()
         try:
             rows = self._locked_rows()
-            token, written = rows[self._task][0], rows[self._count][1]
+            token = rows[self._task][0]
+            written = rows[self._count][1]
         except Exception as error:
             if is_unavailable(error):
                 raise
@@ -96,7 +104,8 @@ class _Fenced(Batch):
         if written < self.first:
             raise _Behind(written)
         if self.is_first:
-            self.first, self.is_first = written, False
+            self.first = written
+            self.is_first = False
         self.done = written - self.first
         while self.done in self.refused:
             self.done += 1
@@ -199,7 +208,8 @@ class DatabaseSinks:
 
     async def look(self, writers: list[FencedWriter], now: float, *, is_last: bool = False) -> None:
         """Notice lost rows also in tasks that write no more. Raises the errors of their `write`."""
-        is_urgent, self.has_lost = is_last or self.has_lost, False
+        is_urgent = is_last or self.has_lost
+        self.has_lost = False
         is_due = is_urgent or now >= self._look_at
         self._look_at = now + positions.LOOK_S if is_due else self._look_at
         for name, sink in self.by_name.items():
@@ -230,7 +240,10 @@ class DatabaseSinks:
             raise self.lost(sum(rows), "; ".join(sql)) from losses[0].__cause__
 
     def lost(self, rows: int, sql: str) -> ProcessingFailed:
-        """Return the error for rows that cannot be written again. sql: gives them up."""
+        """Return the error for rows that cannot be written again.
+
+        sql: gives them up.
+        """
         app = self.application_id
         return ProcessingFailed(
             f"The database of a DatabaseSink lacks the last {rows:,} rows of {app}: it was restored"
@@ -241,7 +254,8 @@ class DatabaseSinks:
         )
 
     async def _behind(self, sink: DatabaseSink, writers: list[FencedWriter]) -> list[FencedWriter]:
-        connector, name = self.connectors[id(sink)], self.names[id(sink)]
+        connector = self.connectors[id(sink)]
+        name = self.names[id(sink)]
         by_key = {writer.key_of(name): writer for writer in writers}
 
         def read() -> dict[str, tuple[str | None, int]]:
@@ -278,7 +292,9 @@ class FencedWriter:
         source: TopicPartition,
         written: Mapping[str, Written],
     ) -> None:
-        self._sinks, self._member, self._source = sinks, member, source
+        self._sinks = sinks
+        self._member = member
+        self._source = source
         self._task = made(
             re.sub(r"[^\w./-]", "_", f"{sinks.application_id}/{source}"), bytes_max=190
         )
@@ -300,7 +316,8 @@ class FencedWriter:
         """Do what `DatabaseSink.write` does, and wait while the database is unavailable. Raises
         `MemberFenced`, `ProcessingFailed` if the database has lost rows for good, and
         `TransactionAborted` if the worker is stopped meanwhile."""
-        self._token, name = self._token or uuid.uuid4().hex, self._sinks.names[id(sink)]
+        self._token = self._token or uuid.uuid4().hex
+        name = self._sinks.names[id(sink)]
         batch = self._batch(sink, self.written.get(name, Written()))
         batch.is_first = id(sink) not in self._begun
         while True:
@@ -335,7 +352,8 @@ class FencedWriter:
 
     async def _write_again(self, sink: DatabaseSink, lost: range, then: _Fenced) -> None:
         await self._member.confirm(self._source)  # a successor's claim may be lost, too
-        name, self._sinks.has_lost = self._sinks.names[id(sink)], True
+        name = self._sinks.names[id(sink)]
+        self._sinks.has_lost = True
         if (batches := self._sinks.recent.covering((self._token, name), lost)) is None:
             raise self._lost(sink, lost)
         LOG.warning(

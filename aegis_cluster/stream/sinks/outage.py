@@ -18,7 +18,8 @@ class Outage:
 
     def __init__(self, application_id: str) -> None:
         self._application = application_id
-        self._pauses, self._warning = Pauses(BACKOFF), RepeatedWarning(LOG)
+        self._pauses = Pauses(BACKOFF)
+        self._warning = RepeatedWarning(LOG)
         self.why = ""
 
     def pause_s(self, error: BaseException) -> float:

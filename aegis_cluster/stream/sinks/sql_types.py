@@ -61,9 +61,13 @@ def fitted(
     more: Sequence[str] = (),
 ) -> list[dict[str, Any]]:
     """Make sure that a table can store these rows, and return them in forms that it takes.
-    expected: the captured columns that its own come from. more: columns that no row may have."""
+
+    expected: the captured columns that its own come from.
+    more: columns that no row may have.
+    """
     names = [*dict.fromkeys(name for row in (*rows, more, sink.columns) for name in row)]
-    types, documents = {}, {name for name, it in expected.items() if widest(it) == "jsonb"}
+    types = {}
+    documents = {name for name, it in expected.items() if widest(it) == "jsonb"}
     if isinstance(target, PostgresTarget):
         _Table(target, sink, rows).fit(names, key, expected)
         types = target.types_of(sink.table)
@@ -80,13 +84,16 @@ class _Table:
     """A table in PostgreSQL, and the rows that it has to store."""
 
     def __init__(self, target: PostgresTarget, sink: TableSink, rows: list[dict[str, Any]]) -> None:
-        self._target, self._sink, self._rows = target, sink, rows
+        self._target = target
+        self._sink = sink
+        self._rows = rows
         self._name = target.named(sink.table)
         self._is_marked = True
         """Whether its columns have comments. Releases up to 0.4 have written none."""
 
     def fit(self, names: Sequence[str], key: Sequence[str], expected: Mapping[str, Field]) -> None:
-        target, table = self._target, self._sink.table
+        target = self._target
+        table = self._sink.table
         kinds = {n: _kinds([row.get(n) for row in self._rows], expected.get(n)) for n in names}
         if not (types := target.types_of(table, is_fresh=True)):
             self._create(kinds, key)
@@ -153,10 +160,12 @@ class _Table:
 
     def _change_type(self, column: str, old: str, new: str) -> None:
         """PostgreSQL alters no column that a view reads, so views are created again as they are."""
-        catalog, name = Catalog(self._target._database.execute, "pg_catalog"), quoted(column)
+        catalog = Catalog(self._target._database.execute, "pg_catalog")
+        name = quoted(column)
         ((table,),) = self._target.ask(f"SELECT to_regclass({PLACEHOLDER})::oid", self._name)
         views = catalog.views_on([(RELATIONS, table)], column)
-        names, parts = ", ".join(catalog.named(views)), catalog.parts(views)
+        names = ", ".join(catalog.named(views))
+        parts = catalog.parts(views)
         try:
             self._run(_BRIEFLY)
             catalog.drop(views)
@@ -202,7 +211,10 @@ def _kinds(values: list[Any], field: Field | None) -> set[str]:
 
 
 def _fits(value: Any, declared: str, is_certain: bool) -> bool:
-    """is_certain: no function has made the value."""
+    """Whether a value can have the declared type of its column.
+
+    is_certain: no function has made the value.
+    """
     if type(value) is int and declared in _NUMBERS - {"bigint"}:
         return declared == "numeric" or abs(value) < 2**53
     if declared.endswith("[]") or declared == "jsonb":
@@ -223,7 +235,11 @@ def _type_of(value: Any) -> str:
 
 
 def _converted(name: str, value: Any, kind: str, is_document: bool) -> Any:
-    """kind: the column's type in PostgreSQL; empty in SQLite. is_document: see `as_json`."""
+    """Return a value as the database's driver takes it.
+
+    kind: the column's type in PostgreSQL; empty in SQLite.
+    is_document: see `as_json`.
+    """
     value = str(value) if type(value) is TypedText else value
     if value is None or (kind.endswith("[]") and isinstance(value, list)):
         return value

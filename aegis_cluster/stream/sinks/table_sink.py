@@ -34,21 +34,15 @@ class TableSink:
     is one transaction of the database. A missing table is created.
 
     database: the path of a SQLite file, a PostgreSQL URL, or a target of a mirror or projection.
-
     table: its name. The sink owns it, and replaces its rows after a reset.
-
     key: the key's column, or those of a tuple; by default the fields of `group_by`, the target
-    table's primary key, or `key`. Results of windows also get `window_start` and `window_end`.
-
+        table's primary key, or `key`. Results of windows also get `window_start` and `window_end`.
     value: the column for values without fields.
-
     schema: PostgreSQL's; by default the connection's `search_path` decides.
-
     columns: SQL types for the columns that the sink creates, such as `{"total": "numeric(12, 2)"}`.
-    Other columns get the types of the captured columns that they come from, or of their values.
-
+        Other columns get the types of the captured columns that they come from, or of their values.
     keep_rows: begin in a table that has other rows, instead of refusing it. They stay until their
-    keys come, or until a reset.
+        keys come, or until a reset.
 
     Raises `ConfigError`.
     """
@@ -113,8 +107,12 @@ def check_name(what: str, name: object) -> None:
 def row_of(
     sink: TableSink, key: Any, value: Any, window: Mapping[str, Any] = {}
 ) -> dict[str, Any] | None:
-    """Return the columns of a value; None deletes its row. window: the columns of its window.
-    Raises what is wrong with it."""
+    """Return the columns of a value; None deletes its row.
+
+    window: the columns of its window.
+
+    Raises what is wrong with it.
+    """
     value = fields_of(value) if is_model(type(value)) else value
     row = value if isinstance(value, dict | None) else {sink.value: value}
     if window:
@@ -142,8 +140,12 @@ def _check_values(sink: TableSink, values: Iterable[Any]) -> None:
 
 
 def as_json(value: Any, *, is_document: bool = False) -> str:
-    """Return a nested value as JSON. is_document: it was JSON before, so its decimals are numbers.
-    Raises `TypeError`, `ValueError`."""
+    """Return a nested value as JSON.
+
+    is_document: it was JSON before, so its decimals are numbers.
+
+    Raises `TypeError`, `ValueError`.
+    """
     if is_document:
         return _DOCUMENTS.encode(value).decode()
 

@@ -29,10 +29,14 @@ GATHER_EVERY_S: Final = 1.0
 
 
 class Databases:
-    """The connections to an application's databases. histories: see `Deployment`."""
+    """The connections to an application's databases.
+
+    histories: see `Deployment`.
+    """
 
     def __init__(self, application_id: str, histories: Mapping[str, int]) -> None:
-        self._application, self._histories = application_id, histories
+        self._application = application_id
+        self._histories = histories
         self._writers: dict[Address, TableWriter] = {}
         self._recent: positions.Recent[bytes] = positions.Recent()
 
@@ -73,7 +77,8 @@ class TableSinks:
     """The table sinks of one worker. It processes nothing while their databases are behind."""
 
     def __init__(self, tasks: ActiveTasks) -> None:
-        self._tasks, self._now = tasks, tasks.engine.cluster.now
+        self._tasks = tasks
+        self._now = tasks.engine.cluster.now
         self._databases = Databases(tasks.application_id, tasks.layout.deployment.histories)
         self.outage: Outage | None = None
         self._retry_at = self._look_at = 0.0
@@ -125,14 +130,16 @@ class TableSinks:
             return await self._databases.write(steps, self._tasks.member.confirm)
         except NeedsAllTasks as signal:
             (first,) = signal.args
-        own, absent = [it for it in steps if it.node is first.node], self._absent(first, steps)
+        own = [it for it in steps if it.node is first.node]
+        absent = self._absent(first, steps)
         if not (await self._tasks.have_rebuilt(absent) and await self._gather(own, absent)):
             self._gather_at[first.node.name] = self._now() + GATHER_EVERY_S
         return await self._write([step for step in steps if step.node is not first.node])
 
     def _absent(self, step: WriteTableStep, steps: list[WriteTableStep]) -> list[TopicPartition]:
         """Return the tasks of a sink that none of these steps belongs to."""
-        topic, here = step.context.source.topic, [it for it in steps if it.node is step.node]
+        topic = step.context.source.topic
+        here = [it for it in steps if it.node is step.node]
         every = (TopicPartition(topic, n) for n in range(self._tasks.layout.partitions[topic]))
         return sorted({*every} - {it.context.source for it in here})
 
@@ -152,7 +159,8 @@ class TableSinks:
                 others += [step for step in task.table_sinks if step.node is own[0].node]
             for steps in ([*own, *others], own):
                 for step in steps:
-                    step.shape, step.may_empty = own[0].shape, steps is not own
+                    step.shape = own[0].shape
+                    step.may_empty = steps is not own
                 with suppress(NeedsAllTasks):
                     await self._databases.write(steps, confirm)
                     return True

@@ -50,7 +50,10 @@ class _Lost(SourceError):
 
 
 class TableWriter:
-    """One connection to a database. recent: the pages that the worker has written last."""
+    """One connection to a database.
+
+    recent: the pages that the worker has written last.
+    """
 
     def __init__(
         self,
@@ -59,7 +62,9 @@ class TableWriter:
         histories: Mapping[str, int],
         recent: Recent[bytes],
     ) -> None:
-        self._application, self._histories, self._recent = application_id, histories, recent
+        self._application = application_id
+        self._histories = histories
+        self._recent = recent
         self._target = target_of(place)
         self._rows = RowWriter(self._target)
         self._is_open = False
@@ -88,7 +93,8 @@ class TableWriter:
             raise ProcessingFailed(text, step=steps[0].node.name) from error
         for step in steps:
             step.written = step.end
-        again, self._again = self._again, {}
+        again = self._again
+        self._again = {}
         return bool(again)
 
     def _after_failure(self, error: Exception) -> str:
@@ -101,7 +107,8 @@ class TableWriter:
                         error.details["key"], HISTORY, error.details["history"]
                     )
             elif self._at is not None:
-                (table, key, row), column = self._at, None
+                (table, key, row) = self._at
+                column = None
                 if isinstance(self._target, PostgresTarget):
                     column = self._target.unfit_column(table, row)
                 place = f"the column {column} of " if column else ""
@@ -109,8 +116,11 @@ class TableWriter:
         return ""
 
     async def _write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> None:
-        in_any_order, self._confirmed, self._again = False, {}, {}
-        self._one_by_one, self._at = False, None
+        in_any_order = False
+        self._confirmed = {}
+        self._again = {}
+        self._one_by_one = False
+        self._at = None
         while True:
             try:
                 return await self._transact(steps, in_any_order)
@@ -158,7 +168,8 @@ class TableWriter:
                         calls.append(partial(self._apply, step, number, page))
                         if (size := size + len(page)) >= MIB:
                             await in_thread_to_end(partial(_call_all, calls, transaction))
-                            calls, size = [], 0
+                            calls = []
+                            size = 0
                 await in_thread_to_end(partial(_call_all, [*calls, transaction.close], transaction))
         except BaseException:
             self.close()
@@ -189,7 +200,9 @@ class TableWriter:
             self._begin_history(step, before, history)
 
     def _begin_history(self, step: WriteTableStep, before: int | None, history: int) -> None:
-        target, table, self._next = self._target, step.sink.table, 0
+        target = self._target
+        table = step.sink.table
+        self._next = 0
         is_foreign = before is None and has_rows(target, table)
         if self._first_of(step) or before == history or (is_foreign and step in self._again):
             raise _Lost(
@@ -213,7 +226,8 @@ class TableWriter:
 
     def _create_if_known(self, step: WriteTableStep) -> None:
         """Create the table before its first row, which may never come."""
-        sink, shape = step.sink, step.shape
+        sink = step.sink
+        shape = step.shape
         names = sink.key or self._target.key_of(sink.table) or _default_names(len(shape.key or ()))
         expected = step.expected(names)
         is_described = shape.is_whole or shape.value is not None
@@ -227,7 +241,8 @@ class TableWriter:
             sql_types.fitted(self._target, sink, [], sink.key, expected)
 
     def _key_names(self, step: WriteTableStep, key: Any) -> Sequence[str]:
-        sink, more = step.sink, WINDOW_COLUMNS if step.is_windowed else ()
+        sink = step.sink
+        more = WINDOW_COLUMNS if step.is_windowed else ()
         there = self._target.key_of(sink.table)
         if step.is_windowed:
             require_windows(self._target, sink.table, self._application)
@@ -237,7 +252,9 @@ class TableWriter:
     def _apply(self, step: WriteTableStep, number: int, data: bytes) -> None:
         if number < self._next:
             return
-        target, table, page = self._target, step.sink.table, step.changes_in(data)
+        target = self._target
+        table = step.sink.table
+        page = step.changes_in(data)
         names = self._key_names(step, page[0][0])
         own = [name for name in names if not (step.is_windowed and name in WINDOW_COLUMNS)]
         rows = []

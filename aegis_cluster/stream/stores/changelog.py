@@ -70,7 +70,8 @@ async def restore(
 
     Raises `TopicNotFound`, `RequestTimeout`, `StorageFailed`.
     """
-    deadline, now = cluster.deadline(timeout_s), now_ms()
+    deadline = cluster.deadline(timeout_s)
+    now = now_ms()
     info = await cluster.topic(changelog.topic, deadline)
     is_unsaved = not (store.checkpoint or store.is_empty)  # as the file of an idle task is
     if is_unsaved or abs(now - store.known_ms) > info.settings.tombstone_retention_ms // 2:
@@ -96,9 +97,10 @@ async def restore(
         while (at := fetcher.positions[changelog]) < end:
             on_progress(Progress(at - begin, end - begin))
             batches = await fetcher.next_batches(cluster.now() + WAIT_S)
-            for columns in batches[1] if batches is not None else ():
-                rows.update(zip(map(to_bytes, columns.keys), columns.values, strict=True))
-                last = Point(columns.last_offset + 1, columns.fingerprint)
+            if batches is not None:
+                for columns in batches[1]:
+                    rows.update(zip(map(to_bytes, columns.keys), columns.values, strict=True))
+                    last = Point(columns.last_offset + 1, columns.fingerprint)
             if len(rows) >= STREAM_RESTORE_ROWS:
                 await loading  # one part is written while the next one is read
                 load = partial(store.load, rows, last.offset, None, last.fingerprint)
@@ -156,8 +158,8 @@ def copied_here(
     """Return the names of the tasks of which the member `me` keeps a copy.
 
     owners: the member that runs each task, if known. A task's owner keeps no copy of it. All
-    members get the same result without communication (rendezvous hashing), and a member that joins
-    or leaves moves few copies.
+        members get the same result without communication (rendezvous hashing), and a member that
+        joins or leaves moves few copies.
     """
     everyone = sorted(set(members))
     copies = []

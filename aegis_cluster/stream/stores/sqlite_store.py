@@ -87,9 +87,10 @@ class SqliteStore:
     """The file of one task, used by one task at a time.
 
     identity: names the changelog that the file copies; a file with another identity is replaced.
-    checkpoint: the file contains all of the changelog before this offset. known_ms: a time at which
-    the file had seen all deletions in the changelog. fingerprint: of the record before the
-    checkpoint; 0 in a file that a release up to 0.3 has written last.
+    checkpoint: the file contains all of the changelog before this offset.
+    known_ms: a time at which the file had seen all deletions in the changelog.
+    fingerprint: of the record before the checkpoint; 0 in a file that a release up to 0.3 has
+        written last.
     behind_bytes: how much memory committed rows may take before they are written.
     """
 
@@ -211,7 +212,10 @@ class SqliteStore:
             self._write()
 
     def scan(self, low: bytes, high: bytes, limit: int | None = None) -> list[tuple[bytes, bytes]]:
-        """Return (key, value) from `low` up to but not `high`, in order. limit: the most rows."""
+        """Return (key, value) from `low` up to but not `high`, in order.
+
+        limit: the most rows.
+        """
         self._write()
         bounds = low, high, -1 if limit is None else limit
         try:
@@ -222,7 +226,8 @@ class SqliteStore:
     def _catch_up(self) -> None:
         """Write the commits that the file lacks."""
         if self._committed:
-            rows, self._committed = self._committed, {}
+            rows = self._committed
+            self._committed = {}
             self._committed_bytes = 0
             self._store(rows)
             self._note_checkpoint()
@@ -231,7 +236,8 @@ class SqliteStore:
     def _write(self) -> None:
         self._catch_up()
         if self._waiting:
-            rows, self._waiting = self._waiting, {}
+            rows = self._waiting
+            self._waiting = {}
             self._store(rows)
 
     def _store(self, rows: Mapping[bytes, bytes | None]) -> None:
@@ -297,7 +303,10 @@ class SqliteStore:
     def commit(
         self, checkpoint: int | None = None, known_ms: int | None = None, fingerprint: int = 0
     ) -> None:
-        """Commit all changes. checkpoint, known_ms: None leaves them unchanged."""
+        """Commit all changes.
+
+        checkpoint, known_ms: None leaves them unchanged.
+        """
         is_delayed = self._behind_bytes and known_ms is None and not self._in_transaction
         if is_delayed and self._waiting:
             self._committed_bytes += sum(map(len, filter(None, self._waiting.values())))

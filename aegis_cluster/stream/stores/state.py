@@ -70,7 +70,10 @@ class Store(Protocol):
         """Delete a value, if it exists."""
 
     def scan(self, low: bytes, high: bytes, limit: int | None = None) -> list[tuple[bytes, bytes]]:
-        """Return (key, value) from `low` up to but not `high`, in order. limit: the most rows."""
+        """Return (key, value) from `low` up to but not `high`, in order.
+
+        limit: the most rows.
+        """
 
 
 class MemoryStore:
@@ -105,17 +108,24 @@ class MemoryStore:
             del self._keys[bisect_left(self._keys, key)]
 
     def scan(self, low: bytes, high: bytes, limit: int | None = None) -> list[tuple[bytes, bytes]]:
-        """Return (key, value) from `low` up to but not `high`, in order. limit: the most rows."""
-        first, last = bisect_left(self._keys, low), bisect_left(self._keys, high)
+        """Return (key, value) from `low` up to but not `high`, in order.
+
+        limit: the most rows.
+        """
+        first = bisect_left(self._keys, low)
+        last = bisect_left(self._keys, high)
         if limit is not None:
             last = min(last, first + limit)
         return [(key, self._values[key]) for key in self._keys[first:last]]
 
 
 class TaskState:
-    """A store that records changes for the changelog. changes: new values by key since the last
-    commit; None for deleted keys. numbers: the number under which each step's state is stored, by
-    node. A missing node is stored under its own number."""
+    """A store that records changes for the changelog.
+
+    changes: new values by key since the last commit; None for deleted keys.
+    numbers: the number under which each step's state is stored, by node. A missing node is stored
+        under its own number.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -142,7 +152,10 @@ class TaskState:
     def replace(self, key: bytes, value: bytes | None) -> bytes | None:
         """Set a value, or delete it with None, unless it is so already. Returns the old one."""
         if (old := self.get(key)) != value:
-            self.delete(key) if value is None else self.put(key, value)
+            if value is None:
+                self.delete(key)
+            else:
+                self.put(key, value)
         return old
 
     def replace_many(
@@ -234,10 +247,12 @@ def page_of(state: TaskState, prefix: bytes, low: bytes, count: int) -> list[tup
 
 class Cached:
     """Caches the values of one step with one tag. They stay packed, because users' functions may
-    change values: each `get` returns a new copy."""
+    change values: each `get` returns a new copy.
+
+    has_rows: the values are those of records, and not the states of aggregates.
+    """
 
     def __init__(self, state: TaskState, node: int, tag: bytes, *, has_rows: bool = False) -> None:
-        """has_rows: the values are those of records, and not the states of aggregates."""
         self._state = state
         self._pack = pack_record if has_rows else pack
         self.prefix = state.prefix_of(node, tag)
@@ -288,9 +303,11 @@ class Cached:
 
 @dataclass(slots=True)
 class Due:
-    """The values that are due at one time, by name. is_whole: whether all of them are in memory.
+    """The values that are due at one time, by name.
 
-    fresh: values that have changed since the last flush. clean: values as they are in the store.
+    is_whole: whether all of them are in memory.
+    fresh: values that have changed since the last flush.
+    clean: values as they are in the store.
     """
 
     fresh: dict[bytes, Any] = field(default_factory=dict)
@@ -320,7 +337,9 @@ class Agenda:
 
     def _look_further(self) -> None:
         """Read the next due times from the store."""
-        low, end, size = self._prefix, after(self._prefix), len(self._prefix)
+        low = self._prefix
+        end = after(self._prefix)
+        size = len(self._prefix)
         for _ in range(_TIMES_READ):
             first_beyond = self._state.scan(low + time_bytes(self._far), end, 1)
             if not first_beyond:
@@ -417,7 +436,8 @@ class Agenda:
     def _all(self, due: int, slot: Due) -> dict[bytes, Any]:
         if slot.is_whole:
             return slot.clean | slot.fresh
-        low, size = self._key(due, b""), len(self._prefix) + TIME_BYTES
+        low = self._key(due, b"")
+        size = len(self._prefix) + TIME_BYTES
         rows = self._state.scan(low, after(low))
         return {key[size:]: unpack(data) for key, data in rows} | slot.fresh
 
@@ -466,8 +486,10 @@ class Agenda:
 
 
 def labels_of(topology: Topology, topic: str, numbers: Mapping[int, int]) -> dict[str, str]:
-    """Return the name and shape of each step with state in a topic's tasks, by number. numbers: the
-    result of `numbers_of`; a step that is missing there has the number of its node."""
+    """Return the name and shape of each step with state in a topic's tasks, by number.
+
+    numbers: the result of `numbers_of`; a step that is missing there has the number of its node.
+    """
     return {
         str(numbers.get(node.number, node.number)): node.label for node in topology.stateful(topic)
     }
@@ -476,8 +498,13 @@ def labels_of(topology: Topology, topic: str, numbers: Mapping[int, int]) -> dic
 def numbers_of(
     topology: Topology, topic: str, saved: Mapping[str, str], stale: Collection[int] = ()
 ) -> dict[int, int]:
-    """Return the number under which each step's state is stored, by node. saved: the result of
-    `labels_of` in an earlier run. stale: numbers that are not free. Raises `TopologyChanged`."""
+    """Return the number under which each step's state is stored, by node.
+
+    saved: the result of `labels_of` in an earlier run.
+    stale: numbers that are not free.
+
+    Raises `TopologyChanged`.
+    """
     steps = {node.label: node for node in topology.stateful(topic)}
     kept = {label: int(number) for number, label in saved.items()}
     for label, number in kept.items():

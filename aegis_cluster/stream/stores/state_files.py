@@ -29,8 +29,11 @@ COPY_S: Final = 2.0
 
 @dataclass
 class StateFiles:
-    """The files in a worker's folder. in_use: the tasks that run here, or are being restored.
-    restoring, standbys: see `Worker`."""
+    """The files in a worker's folder.
+
+    in_use: the tasks that run here, or are being restored.
+    restoring, standbys: see `Worker`.
+    """
 
     engine: StreamingEngine
     layout: Layout
@@ -57,7 +60,8 @@ class StateFiles:
             store.destroy()
 
     async def _restored(self, partition: TopicPartition, kind: str = "") -> SqliteStore:
-        cluster, topology = self.engine.cluster, self.layout.topology
+        cluster = self.engine.cluster
+        topology = self.layout.topology
         timeout = self.engine.request_timeout
         changelog = TopicPartition(topology.changelog_topic(partition.topic), partition.partition)
         info = await cluster.topic(changelog.topic, cluster.deadline(timeout))

@@ -31,8 +31,12 @@ PIECE_BYTES: Final = 512 * KIB
 
 
 class Query(NamedTuple):
-    """A query of state. kind: `"key"` or `"range"`. arguments: the key, or low and high. step:
-    None: all steps."""
+    """A query of state.
+
+    kind: `"key"` or `"range"`.
+    arguments: the key, or low and high.
+    step: None: all steps.
+    """
 
     kind: str
     arguments: list[Any]
@@ -40,7 +44,11 @@ class Query(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The answer of one worker. tasks: the names of its tasks. results: their state by step."""
+    """The answer of one worker.
+
+    tasks: the names of its tasks.
+    results: their state by step.
+    """
 
     tasks: list[str]
     results: dict[str, Any]
@@ -56,7 +64,11 @@ class _Piece(NamedTuple):
 
 
 class Desk:
-    """Asks other workers for state, and answers their queries."""
+    """Asks other workers for state, and answers their queries.
+
+    name: this worker's name.
+    answer: answers a query from the tasks of this worker.
+    """
 
     def __init__(
         self,
@@ -65,7 +77,6 @@ class Desk:
         name: str,
         answer: Callable[[Query], Answer],
     ) -> None:
-        """name: this worker's name. answer: answers a query from the tasks of this worker."""
         self._engine = engine
         self._topic = topic
         self._name = name
@@ -75,8 +86,12 @@ class Desk:
         """Set while answers can be received."""
 
     async def ask(self, query: Query, tasks: Collection[str], timeout_s: float) -> list[Any]:
-        """Return the answers of all workers. tasks: the names of the tasks that have to answer.
-        Raises `RequestTimeout`, which names the tasks that did not."""
+        """Return the answers of all workers.
+
+        tasks: the names of the tasks that have to answer.
+
+        Raises `RequestTimeout`, which names the tasks that did not.
+        """
         number = uuid.uuid4().hex
         message = Message(payload=pack(["?", number, self._name, list(query)]))
         queue = self._open[number] = asyncio.Queue()
@@ -137,7 +152,9 @@ async def _heard(
     queue: asyncio.Queue[_Piece], pieces: dict[str, list[bytes]], missing: set[str]
 ) -> list[Answer]:
     """Return the answers that arrive until no task is missing, or nothing arrives for a while.
-    pieces: the parts of incomplete answers."""
+
+    pieces: the parts of incomplete answers.
+    """
     answers: list[Answer] = []
     left = set(missing)
     with suppress(TimeoutError):

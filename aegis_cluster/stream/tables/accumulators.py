@@ -41,7 +41,10 @@ class Accumulator:
         return True
 
     def change(self, state: list[Any], term: Any, weight: int, group: bytes, row: bytes) -> None:
-        """Add a term (weight 1) or take it back (-1). group, row: their encoded keys."""
+        """Add a term (weight 1) or take it back (-1).
+
+        group, row: their encoded keys.
+        """
         state[0] += weight
 
     def complete(self, state: list[Any], group: bytes) -> None:
@@ -79,9 +82,13 @@ class _Total(Accumulator):
         return self._total(state[1], 1) if state[0] else None
 
     def _total(self, kinds: dict[str, Any], divisor: int) -> Any:
-        """Return the sum. divisor: divides a sum with floats before it is rounded."""
+        """Return the sum.
+
+        divisor: divides a sum with floats before it is rounded.
+        """
         sums = {kind: total for kind, (_, total) in kinds.items()}
-        floats, total = sums.pop("float", None), 0
+        floats = sums.pop("float", None)
+        total = 0
         if endless := sums.keys() - {"int", "decimal", "duration", "interval"}:
             value = sum(map(float, endless))
             return value if any(map(str.islower, endless)) else Decimal(value)
@@ -137,7 +144,9 @@ class _Extreme(Accumulator):
         prefix: bytes,
     ) -> None:
         super().__init__(read)
-        self._order, self._store, self._prefix = order, store, prefix
+        self._order = order
+        self._store = store
+        self._prefix = prefix
 
     def initial(self) -> list[Any]:
         return [b"\xff", None]
@@ -158,7 +167,8 @@ class _Extreme(Accumulator):
 
     def complete(self, state: list[Any], group: bytes) -> None:
         if not state:
-            start, state[:] = self._prefix + group, self.initial()
+            start = self._prefix + group
+            state[:] = self.initial()
             for key, value in self._store.scan(start, after(start), 1):
                 state[:] = key.removeprefix(start), value
 
@@ -167,8 +177,10 @@ class _Extreme(Accumulator):
 
 
 def accumulator_for(aggregator: Any, store: TaskState, prefix: bytes) -> Accumulator | None:
-    """Return the accumulator of a built-in aggregate; None for the application's own. prefix: for
-    the keys of an index."""
+    """Return the accumulator of a built-in aggregate; None for the application's own.
+
+    prefix: for the keys of an index.
+    """
     kind = type(aggregator)
     if kind in (Min, Max):
         return _Extreme(aggregator._read, ascending if kind is Min else descending, store, prefix)

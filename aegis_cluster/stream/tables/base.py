@@ -43,7 +43,9 @@ Replaced = tuple[bytes, bytes | None, Any]
 
 def entries(state: TaskState, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rest of each key with a prefix, and its value, reading a page at a time."""
-    low, end, size = prefix, after(prefix), len(prefix)
+    low = prefix
+    end = after(prefix)
+    size = len(prefix)
     while True:
         page = state.scan(low, end, STREAM_PAGE_ROWS)
         yield from ((key[size:], value) for key, value in page)
@@ -97,7 +99,8 @@ class LiveStep(Step):
     # ---- rows
 
     async def process(self, batch: Columns, index: int) -> None:
-        self._time, is_routed = batch.times[-1], self._inputs[index].is_routed
+        is_routed = self._inputs[index].is_routed
+        self._time = batch.times[-1]
         for key, row in zip(batch.keys, batch.values, strict=True):
             if is_routed:
                 key, row = row[0], None if row[1] is None else [key, row[1]]
@@ -116,7 +119,9 @@ class LiveStep(Step):
     async def _take(self, side: int, key: Any, row: Any) -> Exception | None:
         """Store a row, or leave it out and return its error."""
         _, transforms, match, route_of, is_routed = self._inputs[side]
-        own, route, value = key if match is None else match(key), None, row
+        own = key if match is None else match(key)
+        route = None
+        value = row
         if self._has_failed:
             self._forget_failure(side, key_bytes(key))
         try:
@@ -146,7 +151,8 @@ class LiveStep(Step):
     # ---- results
 
     async def _compute(self) -> None:
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         for name, key in changed.items():
             await self._compute_one(name, key)
 
@@ -155,10 +161,12 @@ class LiveStep(Step):
         if self._has_failed:
             self._forget_failure(_RESULT, name)
         try:
-            row, failure = await self._result(name), None
+            row = await self._result(name)
+            failure = None
         except Exception as error:  # noqa: BLE001 - functions and values are the user's
             self._keep_failure(_RESULT, key, None, error)
-            row, failure = None, error
+            row = None
+            failure = error
         self._add(key, row)
         await self._page()
         return failure
@@ -175,13 +183,17 @@ class LiveStep(Step):
             await self.context.spill()
 
     async def _send(self) -> None:
-        keys, values, self._keys, self._values = self._keys, self._values, [], []
+        keys = self._keys
+        values = self._values
+        self._keys = []
+        self._values = []
         if keys:
             await self.emit(self._batch(keys, values))
 
     def _batch(self, keys: list[Any], values: list[Any]) -> Columns:
         """Date results by the watermark, so that they are late for no window."""
-        count, mark = len(keys), self.context.watermark - self.delay
+        count = len(keys)
+        mark = self.context.watermark - self.delay
         times = [max(self._time, mark)] * count
         return Columns(keys, values, times, [mark] * count, [self.context.origin] * count)
 
@@ -203,7 +215,8 @@ class LiveStep(Step):
     async def _retry(self) -> None:
         for side in range(_RESULT + 1):
             for name, data in entries(self._state, self._failed + bytes([side])):
-                key, row = split_key(name)[0], unpack(data)
+                key = split_key(name)[0]
+                row = unpack(data)
                 is_result = side == _RESULT
                 error = await (
                     self._compute_one(name, key) if is_result else self._take(side, key, row)
@@ -293,9 +306,11 @@ class WatchedStep(QueriedStep):
         return changes
 
     async def _send(self) -> None:
-        replaced, self._replaced = self._replaced, []
-        for watcher in self.watchers if replaced else ():
-            await watcher(replaced)
+        replaced = self._replaced
+        self._replaced = []
+        if replaced:
+            for watcher in self.watchers:
+                await watcher(replaced)
         await super()._send()
 
     def stored_from(self, low: bytes, count: int) -> list[tuple[bytes, bytes]]:

@@ -30,8 +30,10 @@ if TYPE_CHECKING:
 
 
 class Reading(NamedTuple):
-    """How a table is read, by its feed's catalog. parts: the full names that the feed has its rows
-    under; none while it does not exist."""
+    """How a table is read, by its feed's catalog.
+
+    parts: the full names that the feed has its rows under; none while it does not exist.
+    """
 
     parts: tuple[str, ...] = ()
     key: tuple[str, ...] = ()
@@ -57,7 +59,8 @@ class CapturedStep(WatchedStep):
         super().__init__(node, context)
         self._saved = self._state.get(self._prefix(b"s"))
         self._begin(*(unpack(self._saved) if self._saved else ()))
-        self._origins, self._unplaced = self._prefix(b"o"), self._prefix(b"u")
+        self._origins = self._prefix(b"o")
+        self._unplaced = self._prefix(b"u")
         self._has_unplaced = has_entries(self._state, self._unplaced)
         """Whether rows wait for their keys, which others have or which they lack."""
         reading, is_early = self._load(self._prefix(b"g")) or (None, False)
@@ -83,10 +86,12 @@ class CapturedStep(WatchedStep):
         deleted: dict[str, Any] | None = None,
         problem: str = "",
     ) -> None:
-        self.table, self.key_names = table, key_names
+        self.table = table
+        self.key_names = key_names
         self._columns = columns
         """The columns of the newest row. A column may be dropped or added without a snapshot."""
-        self._is_altered, self._is_mixed = is_altered, is_mixed
+        self._is_altered = is_altered
+        self._is_mixed = is_mixed
         """Whether the columns have changed since the last consistent point; and whether some rows
         had others at that point."""
         self._deleted = deleted
@@ -188,9 +193,10 @@ class CapturedStep(WatchedStep):
             return
         old = changes[-1] and changes[-1][1]
         self._deleted = unpack(old) if old and rows[-1] is None else None
-        for key, row, change in zip(keys, rows, changes, strict=True) if self.next else ():
-            if change is not None:
-                self._send_row(key, row)
+        if self.next:
+            for key, row, change in zip(keys, rows, changes, strict=True):
+                if change is not None:
+                    self._send_row(key, row)
 
     async def _store_one(self, part: str, record_key: Any, row: Any, *, is_insert: bool) -> None:
         """Store a row, with the long values that its change has left out."""
@@ -249,11 +255,14 @@ class CapturedStep(WatchedStep):
 
     def _show_columns(self, columns: list[str]) -> None:
         if columns != self._columns:
-            self._is_altered, self._columns = self._columns is not None, columns
+            self._is_altered = self._columns is not None
+            self._columns = columns
 
     async def _renew_columns(self) -> None:
         if self._is_altered:
-            was_mixed, self._is_altered, self._is_mixed = self._is_mixed, False, False
+            was_mixed = self._is_mixed
+            self._is_altered = False
+            self._is_mixed = False
             for name, data in entries(self._state, self._rows):
                 is_older = [*(row := unpack(data))] != self._columns
                 self._is_mixed |= is_older
@@ -270,22 +279,27 @@ class CapturedStep(WatchedStep):
     # ---- the catalog
 
     async def adopt(self, new: Reading, since: int) -> None:
-        """Follow a catalog from now on. since: the offset from which the feed fits it."""
+        """Follow a catalog from now on.
+
+        since: the offset from which the feed fits it.
+        """
         old = self._reading or Reading()
         if not old.is_indirect:
             old = old._replace(parts=(self.table,) if self.table else ())
         new = new._replace(is_indirect=new.is_indirect or old.is_indirect)
         if self._is_blind and not all(is_among(it, [self.node.spec.table]) for it in new.parts):
             self.context.rebuild.progress.reload([self.node.name])  # it has passed over their rows
-        self._is_blind, self._columns_since = False, since if new.columns else NEVER
+        self._is_blind = False
+        self._columns_since = since if new.columns else NEVER
         if new == self._reading:
             return
         # A table that is dropped gets a truncate.
         has_lost = not {*old.parts} <= {*new.parts} and (new.is_indirect or bool(new.parts))
         if has_lost and not old.is_indirect:
             await self.truncate()
-        for part in sorted({*old.parts} - {*new.parts}) if old.is_indirect else ():
-            await self._empty(part)
+        if old.is_indirect:
+            for part in sorted({*old.parts} - {*new.parts}):
+                await self._empty(part)
         if new.is_indirect and (old.key != new.key or not old.is_indirect):
             await self._unplace_all()
         is_early = has_lost or (new.is_indirect and old[:4] != new[:4])
@@ -302,7 +316,8 @@ class CapturedStep(WatchedStep):
         await self._send()
 
     def _remember(self, reading: Reading | None, *, is_early: bool) -> None:
-        self._reading, self.is_early = reading, is_early
+        self._reading = reading
+        self.is_early = is_early
         self._state.put(self._prefix(b"g"), pack([reading and [*reading], is_early]))
 
     async def _send_texts(self, columns: set[str]) -> None:
@@ -322,7 +337,8 @@ class CapturedStep(WatchedStep):
         values = [] if row is None else [row.get(name) for name in self._reading.key]
         key = canonical(values[0] if len(values) == 1 else values)
         is_whole = bool(values) and None not in values and UNCHANGED not in values
-        name, old = key_bytes(key) if is_whole else None, self._state.get(self._origins + origin)
+        name = key_bytes(key) if is_whole else None
+        old = self._state.get(self._origins + origin)
         if old is not None and old != name:
             self._state.delete(self._origins + origin)
             await self._take(0, split_key(old)[0], None)

@@ -9,8 +9,12 @@ from aegis_cluster.schemas.catalog import MYSQL, POSTGRES, SQLITE
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Column
 
-_BIG, _FLOAT, _NUMERIC, _TEXT = "bigint", "double precision", "numeric", "text"
-_LOCAL, _INSTANT = "timestamp without time zone", "timestamp with time zone"
+_BIG = "bigint"
+_FLOAT = "double precision"
+_NUMERIC = "numeric"
+_TEXT = "text"
+_LOCAL = "timestamp without time zone"
+_INSTANT = "timestamp with time zone"
 AS_TEXT: Final = ("interval", "inet", "cidr", "macaddr", "time with time zone")
 """Types of every PostgreSQL whose values a feed has as text."""
 _WIDEST: Final = {
@@ -45,8 +49,10 @@ _KINDS: Final = {
 
 
 class Field(NamedTuple):
-    """A field with the values of a column, or of an aggregate. table: the full name of the table
-    that has the column."""
+    """A field with the values of a column, or of an aggregate.
+
+    table: the full name of the table that has the column.
+    """
 
     column: Column
     connector: str = ""

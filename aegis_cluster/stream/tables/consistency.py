@@ -30,7 +30,8 @@ class Consistency:
 
     def __init__(self, topology: Topology, topic: str, state: TaskState, rebuild: Rebuild) -> None:
         specs = [node.spec for node in topology.stateful(topic)]
-        self._state, self._rebuild = state, rebuild
+        self._state = state
+        self._rebuild = rebuild
         self.captured = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
         self.tables = [*self.captured]
         """Patterns of the tables that have to be complete; none if nothing waits for a feed."""
@@ -105,7 +106,8 @@ class Consistency:
         if end == self.noted:
             self.incomplete = []
         if self.incomplete is not None:
-            self.has_marks, self.is_reading = True, not self.is_at_point
+            self.is_reading = not self.is_at_point
+            self.has_marks = True
         else:  # a connector of a release up to 0.3 never says that its snapshot has ended
             self.is_reading = self.has_snapshot_rows or (self.is_reading and self.has_marks)
         if changes and self._has_views and self.incomplete is not None:
@@ -129,14 +131,23 @@ class Consistency:
 
     def forget(self) -> None:
         """Note that the task goes on at another offset."""
-        self.incomplete, self.noted, self.is_reading, self.is_settled = None, 0, False, False
+        self.incomplete = None
+        self.noted = 0
+        self.is_reading = False
+        self.is_settled = False
 
     def expect(self, offset: int, position: int, tables: Iterable[str]) -> None:
-        """Follow a new catalog. offset: see `awaited`. position: the task's. tables: those that it
-        reads now."""
+        """Follow a new catalog.
+
+        offset: see `awaited`.
+        position: the task's.
+        tables: those that it reads now.
+        """
         if self.tables:
             self.tables = [*dict.fromkeys((*self._named, *tables))]
-            self.awaited, self.read_to, self.is_settled = offset, position, False
+            self.awaited = offset
+            self.read_to = position
+            self.is_settled = False
             if self.incomplete is not None:
                 self.is_reading = not self.is_at_point
 

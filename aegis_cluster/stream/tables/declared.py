@@ -21,7 +21,9 @@ from aegis_cluster.wire.types import TypedText
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Column
 
-INTERVAL, MOMENT, ENUM = "interval", "moment", "enum"
+INTERVAL = "interval"
+MOMENT = "moment"
+ENUM = "enum"
 _TIMES: Final = ("date", "timestamp without time zone", "timestamp with time zone")
 _TYPES: Final = {
     POSTGRES: {
@@ -140,7 +142,8 @@ def interval_mean(total: str, count: int) -> TypedText:
 def _interval(months: int, days: int, micros: int) -> TypedText:
     """Write an interval as PostgreSQL does."""
     years = int(Fraction(months, 12))
-    words, plus = [], ""
+    words = []
+    plus = ""
     for count, unit in ((years, "year"), (months - 12 * years, "mon"), (days, "day")):
         if count:
             words.append(f"{plus * (count > 0)}{count} {unit}{'s' * (count != 1)}")

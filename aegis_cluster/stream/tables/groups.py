@@ -19,8 +19,11 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Group:
-    """The state of a group. custom: that of the application's own aggregators; None if it has to
-    be computed again from the group's rows."""
+    """The state of a group.
+
+    custom: that of the application's own aggregators; None if it has to be computed again from the
+        group's rows.
+    """
 
     size: int
     states: list[list[Any]]
@@ -41,7 +44,8 @@ class GroupStep(QueriedStep):
         self._names = [*parts]
         self._built_in = {name: each for name, each in made.items() if each is not None}
         self._custom = {name: part for name, part in parts.items() if made[name] is None}
-        self._terms, self._members = self._prefix(b"r"), self._prefix(b"m")
+        self._terms = self._prefix(b"r")
+        self._members = self._prefix(b"m")
         self._open: dict[bytes, _Group] = {}
         """The groups of `_changed`."""
 
@@ -53,7 +57,8 @@ class GroupStep(QueriedStep):
         return self._open[name]
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
-        name, entry = key_bytes(key), None
+        name = key_bytes(key)
+        entry = None
         if row is not None:
             entry = [key_bytes(route), *(each.term(row) for each in self._built_in.values())]
         whole = pack_record(row) if self._custom and entry else None

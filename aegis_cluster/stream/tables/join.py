@@ -56,7 +56,8 @@ class JoinStep(LiveStep):
         data = None if row is None else len(partner).to_bytes(4) + partner + pack_record(row)
         if (old := self._state.replace(self._left + name, data)) == data:
             return
-        self._changed[name], before = key, _split(old or b"")[0]
+        before = _split(old or b"")[0]
+        self._changed[name] = key
         if before != partner and not self._is_by_key:
             if before:
                 self._state.delete(self._index + before + name)
@@ -64,7 +65,8 @@ class JoinStep(LiveStep):
                 self._state.put(self._index + partner + name, b"1")
 
     async def _compute(self) -> None:
-        partners, self._changed_right = self._changed_right, {}
+        partners = self._changed_right
+        self._changed_right = {}
         for partner in partners:
             for name, _ in entries(self._state, self._index + partner):
                 if name not in self._changed:
@@ -72,7 +74,8 @@ class JoinStep(LiveStep):
         await super()._compute()
 
     async def _result(self, name: bytes) -> Any:
-        stored, how = self._state.get(self._left + name), self.node.spec.how
+        stored = self._state.get(self._left + name)
+        how = self.node.spec.how
         if stored is None and how != "outer":
             return None
         partner, left = (name, b"") if stored is None else _split(stored)
@@ -87,7 +90,8 @@ class JoinStep(LiveStep):
     def _compare(self, foreign_key: Any) -> None:
         """Warn if the first key that finds no row has another form than the other table's keys."""
         for name, _ in self._state.scan(self._right, after(self._right), 1):
-            self._is_compared, key = True, split_key(name.removeprefix(self._right))[0]
+            key = split_key(name.removeprefix(self._right))[0]
+            self._is_compared = True
             if not has_null(key) and not _is_alike(key, foreign_key):
                 text = "%s finds no row for %.80r, since the other table has keys such as %.80r."
                 LOG.warning(text, self.node.name, foreign_key, key)

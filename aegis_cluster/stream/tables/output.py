@@ -27,8 +27,9 @@ KEYS: Final = b"m"
 class Keys(NamedTuple):
     """The key columns of a captured table over several partitions; see `runtime.key_moves`.
 
-    shown: those of the rows that were sent. coming: those of the catalog. is_waiting: for other
-    tasks to delete their old rows.
+    shown: those of the rows that were sent.
+    coming: those of the catalog.
+    is_waiting: for other tasks to delete their old rows.
     """
 
     shown: list[str] | None = None
@@ -49,7 +50,8 @@ class OutputStep(LiveStep):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._sent, self._waiting = self._prefix(b"s"), self._prefix(b"n")
+        self._sent = self._prefix(b"s")
+        self._waiting = self._prefix(b"n")
         self._fresh: dict[bytes, bytes] = {}
         """Waiting rows that are not in the store. Most are sent before they have to be."""
         self._has_stored = has_entries(self._state, self._waiting)
@@ -73,7 +75,8 @@ class OutputStep(LiveStep):
 
     async def _check_lineage(self) -> None:
         """If its table is computed again, delete all rows that do not come again."""
-        self._is_checked, lineage = True, self._inputs[0].lineage.encode()
+        lineage = self._inputs[0].lineage.encode()
+        self._is_checked = True
         progress = self.context.rebuild.progress
         is_old = self._state.replace(self._prefix(b"l"), lineage) not in (None, lineage)
         epoch = pack(progress.epoch) if progress.epoch else None
@@ -136,10 +139,12 @@ class OutputStep(LiveStep):
             self._note(Keys(self.keys.coming, self.keys.coming, is_waiting=True))
         if self.keys.is_waiting:
             return
-        fresh, self._fresh = self._fresh, {}
-        for name, row in entries(self._state, self._waiting) if self._has_stored else ():
-            self._state.delete(self._waiting + name)
-            await self._show(name, fresh.pop(name, row))
+        fresh = self._fresh
+        self._fresh = {}
+        if self._has_stored:
+            for name, row in entries(self._state, self._waiting):
+                self._state.delete(self._waiting + name)
+                await self._show(name, fresh.pop(name, row))
         self._has_stored = False
         for name, row in fresh.items():
             await self._show(name, row)

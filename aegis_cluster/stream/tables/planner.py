@@ -17,7 +17,8 @@ class _Copy:
     """A topology that is built again, node by node. The old nodes keep their names."""
 
     def __init__(self, topology: Topology) -> None:
-        self._id, self._repartitions = topology.application_id, len(topology.repartitions)
+        self._id = topology.application_id
+        self._repartitions = len(topology.repartitions)
         self.nodes: list[Node] = []
         self._topics: list[set[str]] = []
         self.numbers: dict[int, int] = {}
@@ -60,7 +61,11 @@ class _Copy:
 
 def distributed(topology: Topology, partitions: Mapping[str, int]) -> Topology:
     """Put repartitions around the joins and groups whose rows are not all in one task already.
-    partitions: of each source; one that is missing counts as having one. Raises `ConfigError`."""
+
+    partitions: of each source; one that is missing counts as having one.
+
+    Raises `ConfigError`.
+    """
     for lookup in (lookup for lookups in _waits(topology).values() for lookup in lookups):
         if any(partitions.get(table.feed, 1) > 1 for table in _captured(topology, lookup)):
             raise ConfigError(
@@ -125,14 +130,16 @@ def with_snapshot_steps(topology: Topology, stored: Collection[str], *, may_add:
     """Add the steps of `snapshots` before the aggregates and lookups of feeds.
 
     stored: the names of the deployed steps. One that began without such a step goes on without it,
-    as its other workers do. may_add: whether the cluster's release allows new ones.
+        as its other workers do.
+    may_add: whether the cluster's release allows new ones.
     """
 
     def is_wanted(name: str, users: list[Node]) -> bool:
         are_new = may_add and not any(user.name in stored for user in users)
         return bool(users) and (name in stored or are_new)
 
-    copy, waits = _Copy(topology), _waits(topology)
+    copy = _Copy(topology)
+    waits = _waits(topology)
     for node in topology.nodes:
         inputs = copy.inputs(node)
         for side, port in enumerate(inputs):
@@ -166,7 +173,9 @@ def _waits(topology: Topology) -> dict[tuple[int, int], list[Node]]:
     first come to state or leave the task of the feed."""
     waits: dict[tuple[int, int], list[Node]] = {}
     for lookup in (node for node in topology.nodes if isinstance(node.spec, spec.TableLookup)):
-        node, side, edge = lookup, 0, (lookup.number, 0)
+        node = lookup
+        side = 0
+        edge = (lookup.number, 0)
         while node.inputs:
             if node.is_stateful or isinstance(node.spec, spec.Repartition | spec.Merge):
                 edge = node.number, side
@@ -186,7 +195,8 @@ def _captured(topology: Topology, lookup: Node) -> list[specs.CapturedTable]:
 
 def _upstream(topology: Topology, port: Port) -> list[Node]:
     """Return the nodes from which an output gets its records."""
-    found, waiting = {port: topology.nodes[port.node]}, [port]
+    found = {port: topology.nodes[port.node]}
+    waiting = [port]
     while waiting:
         node = found[port := waiting.pop()]
         is_passing = isinstance(node.spec, spec.Repartition)

@@ -32,8 +32,9 @@ GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
 class Load(msgspec.Struct):
     """Captured tables that get their rows from the feed.
 
-    since: the offset from which they read it; None: not chosen yet. behind: the next offset and the
-    end of what the task had passed by then. until: where they have all rows; None: not known yet.
+    since: the offset from which they read it; None: not chosen yet.
+    behind: the next offset and the end of what the task had passed by then.
+    until: where they have all rows; None: not known yet.
     """
 
     steps: list[str]
@@ -45,11 +46,13 @@ class Load(msgspec.Struct):
 class Progress(msgspec.Struct):
     """What a task saves of its rebuild.
 
-    is_repeat: whether its tables have had rows before. stale: the numbers of steps whose state is
-    yet to be deleted. bases: the steps that have yet to send their rows; the first one those from
-    the key `cursor` on. writers: those that are ready. resent: the outputs that send all rows.
-    intact: the steps whose rows are still the old result. former: for each group, the number under
-    which its old result is kept.
+    is_repeat: whether its tables have had rows before.
+    stale: the numbers of steps whose state is yet to be deleted.
+    bases: the steps that have yet to send their rows; the first one those from the key `cursor` on.
+    writers: those that are ready.
+    resent: the outputs that send all rows.
+    intact: the steps whose rows are still the old result.
+    former: for each group, the number under which its old result is kept.
     """
 
     epoch: int = 0
@@ -88,11 +91,16 @@ class Progress(msgspec.Struct):
     def reload(self, steps: list[str]) -> None:
         """Load these captured tables, and those that are being loaded, from the beginning."""
         if steps := sorted({*steps, *(self.load.steps if self.load else ())}):
-            self.is_active, self.is_ready, self.load = True, False, Load(steps)
+            self.load = Load(steps)
+            self.is_active = True
+            self.is_ready = False
 
 
 class Rebuild:
-    """Decides what a task holds back. is_suspended: a fill runs in its place."""
+    """Decides what a task holds back.
+
+    is_suspended: a fill runs in its place.
+    """
 
     def __init__(self, topology: Topology, state: TaskState) -> None:
         self.progress = Progress.of(state)

@@ -44,7 +44,8 @@ class RouteStep(LiveStep):
             self._add(route, [key, row])
 
     async def _send(self) -> None:
-        moves, self._moves = self._moves, []
+        moves = self._moves
+        self._moves = []
         await self.emit(self._batch([key for key, _ in moves], [to for _, to in moves]), 1)
         await super()._send()
 
@@ -67,7 +68,8 @@ class CollectStep(LiveStep):
             self._state.put(self._partners + key_bytes(key), b"=" + row)
 
     async def _compute(self) -> None:
-        joined, self._joined = self._joined, []
+        joined = self._joined
+        self._joined = []
         for key, (partner, row) in joined:
             if self._state.get(self._partners + key_bytes(key)) == b"=" + partner:
                 self._add(key, row)

@@ -25,8 +25,13 @@ A_FUNCTION: Final = "a function"
 
 
 class Shape(NamedTuple):
-    """What is known of a table. is_whole: its rows have no other fields. key: None: unknown.
-    value: that of a table whose rows are single values. source: the table whose keys it has."""
+    """What is known of a table.
+
+    is_whole: its rows have no other fields.
+    key: None: unknown.
+    value: that of a table whose rows are single values.
+    source: the table whose keys it has.
+    """
 
     fields: Mapping[str, Field] = {}
     is_whole: bool = False
@@ -40,8 +45,11 @@ class Shape(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    """Why a topology cannot run. feed: the one that lacks a name, which its connector may not have
-    seen yet; empty for other reasons."""
+    """Why a topology cannot run.
+
+    feed: the one that lacks a name, which its connector may not have seen yet; empty for other
+        reasons.
+    """
 
     text: str
     feed: str = ""
@@ -50,14 +58,17 @@ class Refusal(NamedTuple):
 class Shapes:
     """The shapes of all live tables of a topology, and what is wrong with it.
 
-    catalogs: by feed; those without one are left out. partitions: of each feed.
+    catalogs: by feed; those without one are left out.
+    partitions: of each feed.
     tables: for each `CapturedTable` of a feed with a catalog, its table; None if it does not exist.
     """
 
     def __init__(
         self, topology: Topology, catalogs: Mapping[str, Catalog], partitions: Mapping[str, int]
     ) -> None:
-        self._topology, self._catalogs, self._partitions = topology, catalogs, partitions
+        self._topology = topology
+        self._catalogs = catalogs
+        self._partitions = partitions
         self._shapes: dict[Port, Shape] = {}
         self._feeds: dict[int, str] = {}
         """For each node, the feed of its first input."""
@@ -99,7 +110,9 @@ class Shapes:
     # ---- tables
 
     def _captured(self, node: Node) -> Shape:
-        feed, name, may_lack = node.spec.feed, node.spec.table, node.spec.missing_ok
+        feed = node.spec.feed
+        name = node.spec.table
+        may_lack = node.spec.missing_ok
         if (catalog := self._catalogs.get(feed)) is None:
             return Shape()
         if len(found := catalog.named(name)) < 2:
@@ -110,7 +123,8 @@ class Shapes:
                 f"Feed {feed} has no table {name!r}; {listed(name, there)} If a later migration"
                 " creates it, read it with table(…, missing_ok=True)."
             )
-            self.refusals += [] if may_lack else [Refusal(text, feed)]
+            if not may_lack:
+                self.refusals += [Refusal(text, feed)]
             return Shape()
         if problem := next(self._problems(feed, catalog, found), None):
             self.refusals.append(Refusal(f"Table {name} of feed {feed} {problem}.", feed))

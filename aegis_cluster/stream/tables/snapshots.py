@@ -32,7 +32,8 @@ class AwaitTableStep(Step):
         return next((unpack(data)[3] for _, data in self._first(1)), NEVER)
 
     async def process(self, batch: Columns, index: int) -> None:
-        state, consistency = self.context.state, self.context.consistency
+        state = self.context.state
+        consistency = self.context.consistency
         in_snapshot = consistency.is_reading or consistency.has_snapshot_rows
         if not (in_snapshot or self.node.spec.is_live or self.ceiling < NEVER):
             await self.emit(batch)

@@ -25,9 +25,11 @@ class Transform(NamedTuple):
 class Input(NamedTuple):
     """How a step takes the rows of one input.
 
-    lineage: the names of the previous step and of the transforms. match: converts the key for a
-    join. route: returns the foreign key or the group for a key and a row. is_routed: a `Route` has
-    done all this; the record's key is the route, and its value has the row's key and the row.
+    lineage: the names of the previous step and of the transforms.
+    match: converts the key for a join.
+    route: returns the foreign key or the group for a key and a row.
+    is_routed: a `Route` has done all this; the record's key is the route, and its value has the
+        row's key and the row.
     """
 
     lineage: str = ""
@@ -39,7 +41,10 @@ class Input(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
-    """The base of these steps, which all keep state. detail: what else that state depends on."""
+    """The base of these steps, which all keep state.
+
+    detail: what else that state depends on.
+    """
 
     is_automatic: ClassVar[bool] = True
     """Whether the library adds the step, so that it comes and goes without `drop=`."""
@@ -56,7 +61,10 @@ class TableSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CapturedTable(TableSpec):
-    """Keeps the rows of a database's table, by primary key. missing_ok: see `table`."""
+    """Keeps the rows of a database's table, by primary key.
+
+    missing_ok: see `table`.
+    """
 
     is_automatic: ClassVar[bool] = False
     feed: str
@@ -67,7 +75,9 @@ class CapturedTable(TableSpec):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LiveJoin(TableSpec):
     """Joins each row of input 0 with the row of input 1 whose key is its route, or its own key.
-    by: the fields and functions of that route."""
+
+    by: the fields and functions of that route.
+    """
 
     is_automatic: ClassVar[bool] = False
     function: Callable[[Any, Any], Any]
@@ -77,7 +87,10 @@ class LiveJoin(TableSpec):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupBy(TableSpec):
-    """Aggregates the rows that have the same route. by: its fields and functions."""
+    """Aggregates the rows that have the same route.
+
+    by: its fields and functions.
+    """
 
     is_automatic: ClassVar[bool] = False
     aggregate: Aggregator
@@ -148,7 +161,9 @@ class Collect(TableSpec):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AwaitTable(TableSpec):
     """Holds back changes that look rows up in their own feed, while a snapshot reads these rows.
-    is_live: they look into a live table, so they wait for each consistent point."""
+
+    is_live: they look into a live table, so they wait for each consistent point.
+    """
 
     is_live: bool
 

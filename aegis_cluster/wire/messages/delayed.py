@@ -30,10 +30,11 @@ class Schedule(Command, frozen=True, tag="at"):
     """One delayed message. It is the value of a record in `__later+` whose key is the name of the
     message's topic. All records of a batch are for the same topic.
 
-    log: the first log of that topic, as the client knows it; so that a node that
-    does not know the topic yet can tell.
-    delay_ms: the least time that it waits. at_ms: the time of day that was asked for, from which
-    the client has computed the delay. timestamp_ms: None: the time at which it arrives.
+    log: the first log of that topic, as the client knows it; so that a node that does not know the
+        topic yet can tell.
+    delay_ms: the least time that it waits.
+    at_ms: the time of day that was asked for, from which the client has computed the delay.
+    timestamp_ms: None: the time at which it arrives.
     owner: the user who may cancel it without the permission `delete`; "": every writer.
     """
 
@@ -63,14 +64,20 @@ class AboutLater(ToCoordinator[R]):
 
 
 class Cancelled(Message):
-    """The result of a cancellation. in_time: the message never arrives."""
+    """The result of a cancellation.
+
+    in_time: the message never arrives.
+    """
 
     in_time: bool
 
 
 class CancelLater(AboutLater[Cancelled]):
-    """Cancels a delayed message. offset, stored_ms: where and when the message was stored in
-    `__later+`. The time tells it from one that got the same offset after a restore."""
+    """Cancels a delayed message.
+
+    offset, stored_ms: where and when the message was stored in `__later+`. The time tells it from
+        one that got the same offset after a restore.
+    """
 
     api = Api.LATER_CANCEL
     offset: Number
@@ -78,7 +85,10 @@ class CancelLater(AboutLater[Cancelled]):
 
 
 class Waiting(Message):
-    """One message. due_ms: on the clock of its log."""
+    """One message.
+
+    due_ms: on the clock of its log.
+    """
 
     offset: Number
     stored_ms: Number
@@ -87,8 +97,10 @@ class Waiting(Message):
 
 
 class WaitingPage(Message):
-    """A page of delayed messages. now_ms, wall_ms: the same moment on the clock of the log, and as
-    the time of day."""
+    """A page of delayed messages.
+
+    now_ms, wall_ms: the same moment on the clock of the log, and as the time of day.
+    """
 
     messages: list[Waiting]
     now_ms: Number
@@ -106,8 +118,10 @@ class ListLater(AboutLater[WaitingPage]):
 
 
 class TopicCount(Message):
-    """A topic's delayed messages. next_ms: the time until the first one is due; negative if it is
-    overdue."""
+    """A topic's delayed messages.
+
+    next_ms: the time until the first one is due; negative if it is overdue.
+    """
 
     topic: TopicName
     messages: Number
@@ -116,8 +130,10 @@ class TopicCount(Message):
 
 
 class Counts(Message):
-    """The counts of a log. dropped: the messages whose topic was deleted while they waited, since
-    the log began."""
+    """The counts of a log.
+
+    dropped: the messages whose topic was deleted while they waited, since the log began.
+    """
 
     topics: list[TopicCount]
     dropped: Number

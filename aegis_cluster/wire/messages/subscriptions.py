@@ -61,8 +61,10 @@ class ConsumerRequest(SubscriptionRequest[R]):
 class Rules(Message):
     """Settings that all consumers of a subscription share.
 
-    max_deliveries: 0 for no limit. dead_letter: a topic, or empty. strategy: `round_robin` or
-    `pinned`. The limits are 0 or "" if there are none; see `versions.TASKS`.
+    max_deliveries: 0 for no limit.
+    dead_letter: a topic, or empty.
+    strategy: `round_robin` or `pinned`. The limits are 0 or "" if there are none; see
+        `versions.TASKS`.
     """
 
     ack_timeout_ms: Annotated[int, Meta(ge=ACK_TIMEOUT_MS_MIN, le=ACK_TIMEOUT_MS_MAX)]
@@ -96,7 +98,7 @@ class StoredRules(NamedTuple):
 
     max_deliveries: the maximum number of attempts for one message; 0 means no limit.
     dead_letter: the topic for messages that have used up their tries; "" means that they are
-    parked.
+        parked.
     ordered: messages with the same key are handled one after the other.
     limit, rate_limit: for the whole queue; 0 and "" mean none.
     """
@@ -139,8 +141,10 @@ class Start(Message):
 
 
 class Period(NamedTuple):
-    """The time from a subscription's creation or reset to the next one. runs: the log, first offset
-    and end of the messages that it has delivered, or will deliver."""
+    """The time from a subscription's creation or reset to the next one.
+
+    runs: the log, first offset and end of the messages that it has delivered, or will deliver.
+    """
 
     token: str
     since_ms: int
@@ -150,8 +154,8 @@ class Period(NamedTuple):
 class Opened(Message):
     """The reply to `OpenSubscription`.
 
-    token: differs from that of an earlier subscription of the same name. periods: the last
-    ones, the oldest first; only for `look`.
+    token: differs from that of an earlier subscription of the same name.
+    periods: the last ones, the oldest first; only for `look`.
     """
 
     token: Text
@@ -162,9 +166,9 @@ class Opened(Message):
 class OpenSubscription(SubscriptionRequest[Opened]):
     """Open a subscription.
 
-    mode: `look` fails if it is missing, `have` creates it, `update` changes its rules. given:
-    refuse an existing subscription that has other rules. changed: the rules that `update` changes;
-    by default all that release 0.4 has.
+    mode: `look` fails if it is missing, `have` creates it, `update` changes its rules.
+    given: refuse an existing subscription that has other rules.
+    changed: the rules that `update` changes; by default all that release 0.4 has.
     """
 
     api = Api.SUBSCRIPTION_OPEN
@@ -190,9 +194,10 @@ class Range(Message):
 class Run(Range):
     """Messages with offsets in [first, end) that were delivered together.
 
-    count: number of this delivery; acknowledgements refer to it. deliveries: how often programs
-    have received the messages, including this time. alone: this is their last delivery, so the
-    program gets them one by one. unseen: the consumer reports when its program receives them.
+    count: number of this delivery; acknowledgements refer to it.
+    deliveries: how often programs have received the messages, including this time.
+    alone: this is their last delivery, so the program gets them one by one.
+    unseen: the consumer reports when its program receives them.
     suspect: they may have ended their last consumer, so nothing should run beside one of them.
     """
 
@@ -208,14 +213,18 @@ class Run(Range):
 
 
 class Letter(Start):
-    """A message that becomes a dead letter. count: see `Run`."""
+    """A message that becomes a dead letter.
+
+    count: see `Run`.
+    """
 
     count: Number
 
 
 class DeadLetter(Letter):
-    """A message that this consumer moves to the dead letters. deliveries: see `Run`.
+    """A message that this consumer moves to the dead letters.
 
+    deliveries: see `Run`.
     error, trace: why its last attempt has failed, as far as that is known.
     """
 
@@ -231,12 +240,14 @@ class DeadLetter(Letter):
 class Polled(Message):
     """The reply to `PollSubscription`.
 
-    reading: partitions that this consumer reads ahead for all consumers. era: changes when the
-    coordinator or the rules change. limits: the names of those that hold messages back.
+    reading: partitions that this consumer reads ahead for all consumers.
+    era: changes when the coordinator or the rules change.
+    limits: the names of those that hold messages back.
     digest: stands for `reading`, which is left empty if the poll had this digest; 0: there is none.
     scans: for each offer of the poll, where the next one begins, and whether it is needed now.
-    has_tasks: the queue keeps the states of its topic's tasks. cancelled: tasks that the consumer
-    must not begin, or has to interrupt; it confirms that with `HEARD`.
+    has_tasks: the queue keeps the states of its topic's tasks.
+    cancelled: tasks that the consumer must not begin, or has to interrupt; it confirms that with
+        `HEARD`.
     """
 
     reading: tuple[Number, ...]
@@ -254,8 +265,8 @@ class Polled(Message):
 class Offer(Message):
     """A log that a gateway reads, and what it has found there; see `ReportMessages`.
 
-    batches: those with several messages. may_abort: some messages belong to a transaction that may
-    not be committed.
+    batches: those with several messages.
+    may_abort: some messages belong to a transaction that may not be committed.
     """
 
     log: Log
@@ -272,9 +283,11 @@ class Offer(Message):
 class PollSubscription(ConsumerRequest[Polled]):
     """Request up to `want` messages. The reply comes when there are some.
 
-    number: a repeated request has the same number. asked: how many of the messages the program is
-    waiting for. at_once: reply even if there are no messages. digest: that of the last reply, in
-    the place of `reading`. offers: a gateway gets messages of these logs only, and at once.
+    number: a repeated request has the same number.
+    asked: how many of the messages the program is waiting for.
+    at_once: reply even if there are no messages.
+    digest: that of the last reply, in the place of `reading`.
+    offers: a gateway gets messages of these logs only, and at once.
     whole: it may get more than `want`, up to the end of a batch.
     """
 
@@ -299,9 +312,11 @@ class PollSubscription(ConsumerRequest[Polled]):
 class Reported(Message):
     """The reply to `ReportMessages`.
 
-    next_offset: where the next report begins. is_reader: whether this consumer should continue to
-    read ahead. room: whether the coordinator accepts more. keyed: whether it needs the keys of
-    messages. has_tasks: see `Polled`.
+    next_offset: where the next report begins.
+    is_reader: whether this consumer should continue to read ahead.
+    room: whether the coordinator accepts more.
+    keyed: whether it needs the keys of messages.
+    has_tasks: see `Polled`.
     """
 
     next_offset: Number
@@ -314,10 +329,12 @@ class Reported(Message):
 class ReportMessages(ConsumerRequest[Reported]):
     """Report which offsets in [first, end) of a log hold messages.
 
-    keys: a hash of 4 bytes for each message's key, if the coordinator needs them. lost: retention
-    has removed all below `end`; skip these offsets, and earlier messages that are delayed.
-    options: 4 bytes for each message, if any is a task; see `task_header`. names: the offsets of
-    the tasks that have one. log_end: where the log ends, in a report without messages.
+    keys: a hash of 4 bytes for each message's key, if the coordinator needs them.
+    lost: retention has removed all below `end`; skip these offsets, and earlier messages that are
+        delayed.
+    options: 4 bytes for each message, if any is a task; see `task_header`.
+    names: the offsets of the tasks that have one.
+    log_end: where the log ends, in a report without messages.
     """
 
     api = Api.SUBSCRIPTION_REPORT
@@ -354,8 +371,11 @@ HEARD: Final = "cancelled"
 class Mark(Message):
     """The outcome of the messages with offsets in [first, end).
 
-    count: see `Run`. reason: why they are parked, or have failed. trace: the traceback of that.
-    is_final: they get no further try. error_class: the path of the exception's class.
+    count: see `Run`.
+    reason: why they are parked, or have failed.
+    trace: the traceback of that.
+    is_final: they get no further try.
+    error_class: the path of the exception's class.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A(ack|nack|release|extend|park)\Z")]
@@ -373,8 +393,8 @@ class Mark(Message):
 class Settled(Message):
     """The reply to `SettleMessages`.
 
-    refused: messages that the consumer no longer holds, or that cannot be parked. crowded: those
-    that cannot be parked because too many are.
+    refused: messages that the consumer no longer holds, or that cannot be parked.
+    crowded: those that cannot be parked because too many are.
     """
 
     refused: tuple[Range, ...]
@@ -385,7 +405,7 @@ class SettleMessages(ConsumerRequest[Settled]):
     """Acknowledge, return or park messages.
 
     number: rises with each request of a consumer; a repeated request has the same number. A raw
-    part has the results of tasks; see `tasks.RESULTS`.
+        part has the results of tasks; see `tasks.RESULTS`.
     """
 
     api = Api.SUBSCRIPTION_SETTLE
@@ -422,9 +442,10 @@ class LeaveSubscription(ConsumerRequest[Nothing]):
 class PartitionProgress(Message):
     """The progress in one partition.
 
-    position: all messages below it are settled. ahead: number of settled messages above it.
+    position: all messages below it are settled.
+    ahead: number of settled messages above it.
     lost_unread, lost_open, lost_parked: messages below the start in the request that were never
-    delivered, were to be delivered again, or are parked. Nodes before release 0.3 send none.
+        delivered, were to be delivered again, or are parked. Nodes before release 0.3 send none.
     """
 
     partition: Number
@@ -443,7 +464,10 @@ class PartitionProgress(Message):
 
 
 class ConsumerState(Message):
-    """A consumer of a subscription. silent_ms: time since its last request."""
+    """A consumer of a subscription.
+
+    silent_ms: time since its last request.
+    """
 
     name: Text
     client: Text
@@ -462,7 +486,10 @@ class Counts(Message):
 
 
 class RunningMessage(Message):
-    """A message that an application is handling. for_ms: since this coordinator knows of that."""
+    """A message that an application is handling.
+
+    for_ms: since this coordinator knows of that.
+    """
 
     partition: Number
     offset: Number
@@ -474,9 +501,12 @@ class RunningMessage(Message):
 class SubscriptionState(Message):
     """The state of a subscription.
 
-    coordinator: number of its node. skipped: lost messages that consumers have settled. limits: see
-    `Polled`. running: the oldest first. taken_back: grows with each replay of dead letters. Nodes
-    before release 0.4 send neither. has_tasks: see `Polled`.
+    coordinator: number of its node.
+    skipped: lost messages that consumers have settled.
+    limits: see `Polled`.
+    running: the oldest first.
+    taken_back: grows with each replay of dead letters. Nodes before release 0.4 send neither.
+    has_tasks: see `Polled`.
     """
 
     token: Text
@@ -508,7 +538,10 @@ class DescribeSubscription(SubscriptionRequest[SubscriptionState]):
 
 
 class Parked(Message):
-    """A parked message. partition: -1 if its topic was deleted."""
+    """A parked message.
+
+    partition: -1 if its topic was deleted.
+    """
 
     partition: Annotated[int, Meta(ge=-1)]
     log: Log
@@ -527,7 +560,7 @@ class ListParked(SubscriptionRequest[ParkedMessages]):
     """List the next parked messages after this log and offset.
 
     unwritten: list those instead whose dead letters wait for a consumer. Nodes before release 0.4
-    ignore it, which the reply shows.
+        ignore it, which the reply shows.
     """
 
     api = Api.SUBSCRIPTION_PARKED
@@ -543,7 +576,10 @@ class Replayed(Message):
 
 
 class ReplayParked(SubscriptionRequest[Replayed]):
-    """Deliver parked messages again. messages: None for all."""
+    """Deliver parked messages again.
+
+    messages: None for all.
+    """
 
     api = Api.SUBSCRIPTION_REPLAY
     messages: tuple[Start, ...] | None
@@ -552,8 +588,9 @@ class ReplayParked(SubscriptionRequest[Replayed]):
 class WrittenLetter(Message):
     """A dead letter in its topic.
 
-    first: the offsets from here up to its own have no other letter of this subscription. original:
-    its message; None if the topic no longer has that. key: a hash of its key.
+    first: the offsets from here up to its own have no other letter of this subscription.
+    original: its message; None if the topic no longer has that.
+    key: a hash of its key.
     """
 
     first: Number
@@ -572,9 +609,10 @@ class FreshLetters(Message):
 class ReplayLetters(SubscriptionRequest[FreshLetters]):
     """Deliver the messages of dead letters again, each once.
 
-    session, number: as in `SettleMessages`; number 0 changes nothing. log, start: the log of the
-    letters, and its first offset. producer, epoch: the transaction that publishes the letters
-    without an original again; they count as replayed if it is committed.
+    session, number: as in `SettleMessages`; number 0 changes nothing.
+    log, start: the log of the letters, and its first offset.
+    producer, epoch: the transaction that publishes the letters without an original again; they
+        count as replayed if it is committed.
     """
 
     api = Api.SUBSCRIPTION_REPLAY_LETTERS
@@ -593,8 +631,10 @@ class ReplayLetters(SubscriptionRequest[FreshLetters]):
 
 
 class ResetSubscription(SubscriptionRequest[Nothing]):
-    """Resets a queue. keeps_others: logs without a start stay as they are; see
-    `versions.SHARE_GROUPS`."""
+    """Resets a queue.
+
+    keeps_others: logs without a start stay as they are; see `versions.SHARE_GROUPS`.
+    """
 
     api = Api.SUBSCRIPTION_RESET
     token: Token
