@@ -8,7 +8,11 @@ from __future__ import annotations
 
 import ast
 import gc
+import json
 import re
+import subprocess
+import sys
+import tomllib
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -200,6 +204,7 @@ FORBIDDEN_CALLS = {
 # Only `host/system.py` uses what some system or some build of Python lacks. Of the modules that
 # differ, the others may use these names. A name that exists everywhere may be added.
 SYSTEM = "aegis_cluster/host/system.py"
+PYTHON_INTERNALS = "aegis_cluster/host/python_internals.py"
 SYSTEM_MODULES = {"ctypes", "fcntl", "grp", "msvcrt", "pty", "pwd", "resource", "termios", "tty"}
 EVERYWHERE = {
     "os": "O_APPEND O_CREAT O_EXCL O_RDONLY O_RDWR O_TRUNC O_WRONLY DirEntry PathLike R_OK W_OK"
@@ -252,6 +257,11 @@ MAY_GROW = {
     "aegis_cluster/cdc/postgres/source.py": {"SLOT_MS"},  # the timeout for making a slot
     "aegis_cluster/stream/runtime/commits.py": {"self._transaction_s"},  # that of a transaction
 }
+
+# How often, and in how many files, the package uses a private name of another object. These
+# numbers may only fall.
+PRIVATE_USES_MAX = 142
+PRIVATE_USERS_MAX = 57
 
 
 def dotted_name(path: Path) -> str:
@@ -410,6 +420,25 @@ def system_names(tree: ast.AST) -> set[str]:
     return found | {name for name in used if name.startswith(SYSTEM_NAMES)}
 
 
+def pythons_internals(tree: ast.AST) -> set[str]:
+    """Return the private names of the standard library that a module uses, and `f_locals`."""
+    standard = packages_imported(tree) & sys.stdlib_module_names
+    found = set()
+    for node in nodes(tree):
+        match node:
+            case ast.Attribute(attr="f_locals"):
+                found.add("f_locals")
+            case (
+                ast.Attribute(value=ast.Name(id=module), attr=name)
+                | ast.Call(
+                    func=ast.Name(id="getattr" | "setattr"),
+                    args=[ast.Name(id=module), ast.Constant(value=str(name)), *_],
+                )
+            ) if module in standard and re.match("_[a-z]", name):
+                found.add(f"{module}.{name}")
+    return found - {"os._exit"}  # which is documented
+
+
 def task_makers(tree: ast.AST) -> set[str]:
     """Return the ways in which a module makes tasks. `Task` alone may be a type."""
     names = {name.removeprefix("asyncio.") for name in imported_names(tree)} - {"Task"}
@@ -529,6 +558,27 @@ def test_no_module_uses_forbidden_calls_or_modules(modules: list[Module]) -> Non
     assert offenders(modules, forbidden) == {}
 
 
+def test_the_uses_of_private_names_only_get_fewer() -> None:
+    rule = "--isolated", "--ignore-noqa", "--select=SLF001", "--output-format=json", "--exit-zero"
+    command = [sys.executable, "-m", "ruff", "check", "--no-cache", *rule, str(PACKAGE)]
+    uses = json.loads(subprocess.check_output(command))
+    users = {Path(use["filename"]).resolve().relative_to(PACKAGE.resolve()) for use in uses}
+    lint = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["ruff"]["lint"]
+    excepted = {
+        Path(name).relative_to(PACKAGE.name)
+        for name, rules in lint["per-file-ignores"].items()
+        if "SLF001" in rules and not name.startswith("!")
+    }
+    assert users == excepted, "take a file that needs no exception out of pyproject.toml"
+    assert len(users) <= PRIVATE_USERS_MAX
+    assert len(uses) <= PRIVATE_USES_MAX, "give the attribute an ordinary name"
+
+
+def test_only_one_module_uses_what_is_private_to_python(modules: list[Module]) -> None:
+    others = [module for module in modules if module.name != PYTHON_INTERNALS]
+    assert offenders(others, lambda module: pythons_internals(module.tree)) == {}
+
+
 def test_the_package_is_typed() -> None:
     assert (PACKAGE / "py.typed").exists()
 
@@ -605,6 +655,18 @@ def test_all_forms_of_growing_pauses_are_found(source: str, expected: set[str]) 
 )
 def test_all_ways_to_start_a_process_are_found(source: str, expected: set[str]) -> None:
     assert process_starters(ast.parse(source)) == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import sys; sys._getframe().f_locals", {"sys._getframe", "f_locals"}),
+        ("import threading; getattr(threading, '_shutdown')", {"threading._shutdown"}),
+        ("import os; os._exit(1); os.__name__; own._hidden", set()),
+    ],
+)
+def test_uses_of_pythons_internals_are_found(source: str, expected: set[str]) -> None:
+    assert pythons_internals(ast.parse(source)) == expected
 
 
 def test_circular_imports_are_found():
