@@ -18,6 +18,7 @@ from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.data.engines import Engines
 from aegis_cluster.http.data.routes import DataRoutes
 from aegis_cluster.http.sql import protocol, reading, route
+from aegis_cluster.stream import MaterializedView, StreamProcessor
 from tests.http.listening import listening
 from tests.http.visitors import Site
 from tests.waiting import PATIENCE_S
@@ -68,6 +69,18 @@ async def until(condition):
     async with asyncio.timeout(PATIENCE_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+
+
+@at_a_door
+async def test_a_view_is_read_by_its_name_by_those_who_may_read_its_topic(site, ann, monkeypatch):
+    app = StreamProcessor(None, "app")
+    app.sql("SELECT n % 2 AS odd, count(*) AS n FROM t GROUP BY 1", name="counts")
+    async with await app.start(site.engine):
+        await MaterializedView(site.engine, "counts").wait(timeout=PATIENCE_S)
+    query = {"query": "FROM counts ORDER BY odd"}
+    bob = await site.user("bob", "read topic app.counts.view")
+    assert (await bob("POST /sql", query)).json["rows"] == [[0, 50], [1, 50]]
+    assert "rows" not in (await ann("POST /sql", query)).json
 
 
 @at_a_door

@@ -27,7 +27,7 @@ from aegis_cluster.stream import (
 )
 from aegis_cluster.stream.running import _default_dir
 from aegis_cluster.stream.settings import ProcessorSettings
-from aegis_cluster.stream.stores import state
+from aegis_cluster.stream.stores import sqlite_store, state
 from aegis_cluster.stream.stores.changelog import copied_here
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 from aegis_cluster.stream.stores.state import Agenda, MemoryStore, TaskState
@@ -317,6 +317,43 @@ def test_a_store_keeps_a_loaded_changelog_and_its_position(tmp_path: Path) -> No
     assert other.scan(b"", b"\xff") == []
     assert other.checkpoint == 0
     other.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_file_that_stays_behind_has_the_state_of_its_checkpoint(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(sqlite_store, "STREAM_STORE_ROWS_WAITING", 4)
+    rng = random.Random(seed)
+    keys = [bytes([number]) for number in range(12)]
+    path = tmp_path / "state.sqlite"
+    store = SqliteStore(path, "one", behind_bytes=1_500)
+    commits, rows, lags = [{}], {}, set()
+    for step in range(1_500):
+        match rng.randrange(24):
+            case 0:
+                store.rollback()
+                rows = {**commits[-1]}
+            case 1:
+                assert dict(store.scan(b"", b"\xff")) == rows
+            case 2:
+                monkeypatch.setattr(store, "_catch_up", lambda: None)  # as when it is killed
+                store.close()
+                store = SqliteStore(path, "one", behind_bytes=1_500)
+                lags.add(len(commits) - 1 - store.checkpoint)
+                del commits[store.checkpoint + 1 :]
+                rows = {**commits[-1]}
+            case 3 | 4 | 5 | 6 | 7:
+                store.commit(len(commits))
+                commits.append({**rows})
+            case 8 | 9 | 10:
+                store.delete(key := rng.choice(keys))
+                rows.pop(key, None)
+            case _:
+                store.put(key := rng.choice(keys), b"%d" % step)
+                rows[key] = b"%d" % step
+        assert store.get_many(keys) == rows
+        assert [*map(store.get, keys)] == [*map(rows.get, keys)]
+    store.close()
+    assert max(lags) > 1
 
 
 def test_a_store_works_with_the_lower_limits_of_an_old_sqlite(

@@ -11,7 +11,7 @@ from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, ProcessingFailed, UnsupportedVersion
-from aegis_cluster.stream import Sum, TableSink
+from aegis_cluster.stream import StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.views import database, step
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import opened_shop
@@ -160,6 +160,14 @@ def test_views_feed_views_and_other_steps(shop):
 def test_a_mistake_is_refused_at_the_start(shop, query, key, words):
     capture(shop)
     shop.refusal(viewing(shop, query, key=key), words, ConfigError)
+
+
+def test_too_little_memory_is_refused_at_the_start(shop):
+    capture(shop)
+    app = StreamProcessor(None, "app", view_memory="100MiB")
+    for name in "vw":
+        app.sql(REVENUE, name=name)
+    shop.refusal(app, "at least 64MiB for each of the 2 views", ConfigError)
 
 
 def test_a_view_waits_for_the_cluster_to_be_finalized(shop, monkeypatch):
