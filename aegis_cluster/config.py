@@ -215,6 +215,8 @@ def load_streaming_config(
     for layer in (_short_variables(environ), _written_in_environment(environ), given):
         if layer.keys() & _PROOFS:  # a secret here must not lose against an earlier credential
             layers = {key: value for key, value in layers.items() if key not in _PROOFS}
+        if layer.keys() & _CREDENTIALS:  # nor a credential against an administrator's key files
+            layers = {key: value for key, value in layers.items() if key not in _KEY_FILES}
         layers |= layer
     config = _build(StreamingConfig, "streaming", layers)
     if (config.security.key is None) != (config.security.servers is None):
@@ -231,6 +233,8 @@ _PROOFS: Final = {
     for name in ("credential", "credential_file", "secret", "secret_file")
 }
 """The settings by which a client proves who it is, with their short variables."""
+_CREDENTIALS: Final = {"streaming.security.credential", "streaming.security.credential_file"}
+_KEY_FILES: Final = {"streaming.security.key", "streaming.security.servers"}
 
 
 def _short_variables(environ: Mapping[str, str]) -> dict[str, _Written]:

@@ -56,6 +56,13 @@ class TestStreaming:
         assert settings == config.StreamingConfig()
         assert settings.consumer.max_poll_records == 500
 
+    def test_a_credential_in_the_environment_replaces_the_key_of_the_file(self, tmp_path):
+        file = self.write(tmp_path, '[streaming.security]\nkey = "admin.key"\nservers = "peers"\n')
+        given = load_streaming_config(file, environ={"AEGIS_CREDENTIAL": "c"}).security
+        assert (given.key, given.servers, given.credential) == (None, None, "c")
+        given = load_streaming_config(file, environ={"AEGIS_SECRET": "s"}).security
+        assert given.key == tmp_path / "admin.key"
+
     def test_the_sample_file_has_the_default_settings(self, tmp_path: Path) -> None:
         file = self.write(tmp_path, AEGIS_TOML)
         assert load_streaming_config(file, environ={}) == config.StreamingConfig()
