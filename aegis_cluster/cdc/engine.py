@@ -417,9 +417,9 @@ class CDCEngine(BlockTask):
                 while connector.state.role == "starting":
                     await self._wait()
         except TimeoutError:
+            reason = (connector.state.error or "the database does not answer").removesuffix(".")
             raise SourceUnavailable(
-                f"The connector of feed {self.feed} could not begin in time:"
-                f" {connector.state.error or 'the database does not answer'}."
+                f"The connector of feed {self.feed} could not begin in time: {reason}."
             ) from None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_READ_S):

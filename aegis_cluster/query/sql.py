@@ -267,8 +267,7 @@ def _result(
         ordered=statement.ordered,
     )
     of_feeds, remarks = statement.of_feeds, list[str]()
-    unknown = [name for name, why in others.items() if isinstance(why, TopicNotFound)]
-    if of_derived := derived.register(connection, source, unknown, wanted):
+    if of_derived := derived.register(connection, source, others, wanted):
         text = derived.with_whole_names(connection, statement.text, of_derived)
         statement = statement._replace(text=text)
         remarks += [remark for each in of_derived.values() for remark in each]

@@ -79,6 +79,7 @@ async def test_a_view_is_read_by_its_name_by_those_who_may_read_its_topic(site, 
         await MaterializedView(site.engine, "counts").wait(timeout=PATIENCE_S)
     query = {"query": "FROM counts ORDER BY odd"}
     bob = await site.user("bob", "read topic app.counts.view")
+    await site.enforce()
     assert (await bob("POST /sql", query)).json["rows"] == [[0, 50], [1, 50]]
     assert "rows" not in (await ann("POST /sql", query)).json
 

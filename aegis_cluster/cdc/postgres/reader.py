@@ -181,7 +181,10 @@ class Reader:
                 " application's directory, `aegis cluster up --from DIRECTORY` keeps its position."
             )
         if pid is not None:
-            raise SourceUnavailable(f"The slot {slot} is in use by the server's process {pid}.")
+            raise SourceUnavailable(
+                f"The slot {slot} is in use by the server's process {pid}. If its connector is"
+                " frozen or cut off, the server frees it after wal_sender_timeout."
+            )
         is_lost = not self._publication.load() or status == "lost" or is_stuck
         is_new = progress is None or progress.stage == ANNOUNCED
         if not is_new and is_lost and not self._options.again_if_lost:

@@ -167,7 +167,8 @@ def test_too_little_memory_is_refused_at_the_start(shop):
     app = StreamProcessor(None, "app", view_memory="100MiB")
     for name in "vw":
         app.sql(REVENUE, name=name)
-    shop.refusal(app, "at least 64MiB for each of the 2 views", ConfigError)
+    with pytest.raises(ConfigError, match="at least 64MiB for each of the 2 views"):
+        shop.process(app)
 
 
 def test_a_view_waits_for_the_cluster_to_be_finalized(shop, monkeypatch):

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from aegis_cluster import StreamingEngine
+from aegis_cluster import StreamingEngine, sync
 from aegis_cluster.cdc import CDCEngine, PostgresSource
 from aegis_cluster.stream import StreamProcessor, TableSink
 from aegis_cluster.testing.postgres_server import postgres
@@ -20,7 +20,7 @@ from chaos.cdc.databases import connect, run
 from chaos.servers.mariadb_server import mariadb
 from tests.background.worker.processes import program
 from tests.needs import needs_mariadb, needs_postgres
-from tests.waiting import wait_until
+from tests.waiting import PATIENCE_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("quiet")]
 VALUES = {
@@ -66,6 +66,25 @@ def test_values_come_back_to_postgres_as_they_were(tmp_path):
                 f"SELECT t.{name}::text, v.{name}::text FROM t JOIN v USING (id) WHERE {differing}"
             )
             assert ask(server.dsn, query) == [], kind
+
+
+@needs_postgres()
+def test_a_long_value_that_an_update_leaves_out_stays(tmp_path):
+    query = "SELECT id, n, length(text) AS size FROM shop.t"
+    with postgres() as server, sync.StreamingEngine.open(tmp_path) as engine:
+        run(
+            server.dsn,
+            "CREATE TABLE t (id int PRIMARY KEY, n int, text text)",
+            "ALTER TABLE t ALTER text SET STORAGE EXTERNAL",
+            "INSERT INTO t VALUES (1, 1, repeat('x', 9000))",
+        )
+        app = sync.StreamProcessor(engine, "app")
+        app.sql(query, name="v")
+        with sync.CDCEngine(engine, PostgresSource(server.dsn, name="shop")), app.start():
+            run(server.dsn, "UPDATE t SET n = 2", "UPDATE t SET id = 3")
+            sync.MaterializedView(engine, "v").wait(timeout=PATIENCE_S)
+        wanted = [{"id": 3, "n": 2, "size": 9000}]
+        assert engine.sql("FROM v").to_pylist() == engine.sql(query).to_pylist() == wanted
 
 
 def rows_of(address, table):
