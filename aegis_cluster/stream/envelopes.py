@@ -6,16 +6,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from aegis_cluster.client.read.message_batch import MessageBatch
 from aegis_cluster.errors import Corruption
 from aegis_cluster.wire.payload import decode_payload
-
-if TYPE_CHECKING:
-    from aegis_cluster.stream.operators.source_step import Records
 
 
 class Origin(msgspec.Struct, gc=False, rename={"transaction_id": "txId"}):
@@ -48,11 +45,10 @@ class Changes(MessageBatch[Any]):
     __slots__ = ()
 
     @classmethod
-    def of(cls, records: Records) -> Changes:
+    def of(cls, batch: Any) -> Changes:
         """Decode stored records, whatever has become of their values."""
-        if isinstance(records, cls):
-            return records
-        batch: Any = records
+        if isinstance(batch, cls):
+            return batch
         stored = batch.columns
         try:
             values = [value and _READ(value) for value in stored.values]
