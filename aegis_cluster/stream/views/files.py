@@ -33,8 +33,10 @@ def views_in(text: str) -> dict[str, str]:
     views: dict[str, str] = {}
     for tokens, end in _statements(text):
         line = data.count(b"\n", 0, tokens[0].start) + 1
-        head = _HEAD.match(" ".join(token.text for token in tokens[:_HEAD_TOKENS_MAX]))
-        if head is None:
+        words = " ".join(token.text for token in tokens[:_HEAD_TOKENS_MAX])
+        if (head := _HEAD.match(words)) is None:
+            if "\N{NO-BREAK SPACE}" in words:
+                raise ConfigError(f"line {line} has a no-break space; write a plain one.")
             raise ConfigError(f"line {line} is no CREATE MATERIALIZED VIEW name AS SELECT ….")
         name = head[1].strip('"')
         if name.lower() in map(str.lower, views):

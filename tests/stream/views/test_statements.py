@@ -87,6 +87,7 @@ def test_a_file_is_split_outside_of_its_texts_and_comments():
             "from line 1 on has no end",
         ),
         ("CREATE MATERIALIZED VIEW v AS", "line 1 is no"),
+        ("CREATE\xa0MATERIALIZED VIEW v AS FROM t", "line 1 has a no-break space"),
         ("CREATE MATERIALIZED VIEW v AS FROM t;\n" * 2, "line 2 creates v again"),
     ],
 )
