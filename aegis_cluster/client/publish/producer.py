@@ -72,18 +72,7 @@ _ACKS: Final = {"quorum": Acks.QUORUM, "leader": Acks.LEADER, "none": Acks.NONE}
 class ProducerConfig(Options):
     """The options of a producer; None means the configured default (`[streaming.producer]`).
 
-    acks: the moment at which a message counts as stored.
-      `"quorum"`: when it is synced to disk on a majority of the replicas. It is never lost.
-      `"leader"`: when it is synced to the leader's disk. It is lost if that node dies or loses its
-      connections before a follower has the message: the next leader does not have it, and the old
-      one drops it when it returns.
-      `"none"`: when it has been written to the connection. Only `flush` and `close` wait for
-      replies, and receipts have offset -1. The message is lost if the leader rejects it, for
-      example because the topic was deleted, or if no leader accepts it by its deadline; `close`
-      logs the number of these. It is lost without any notice if the leader dies before it has
-      written and replicated the message.
-      With `"leader"` and `"none"` producers are not idempotent: a message whose reply was lost is
-      sent again and may be stored twice, and retries may change the order.
+    acks: the moment at which a message counts as stored; see below.
     linger: the longest time that a message waits for others in its batch, `"5ms"`. It waits only
     while a request to that leader is in flight, so an idle producer sends at once.
     batch_size: the size at which a batch is full, before compression, `"1MB"`.
@@ -98,6 +87,21 @@ class ProducerConfig(Options):
     to `"15m"`.
     request_timeout: the deadline of every message, `"30s"`. The time in which the application keeps
     the event loop from sending does not count.
+
+    The values of `acks`:
+
+    - `"quorum"`: when it is synced to disk on a majority of the replicas. It is never lost.
+    - `"leader"`: when it is synced to the leader's disk. It is lost if that node dies or loses its
+      connections before a follower has the message: the next leader does not have it, and the old
+      one drops it when it returns.
+    - `"none"`: when it has been written to the connection. Only `flush` and `close` wait for
+      replies, and receipts have offset -1. The message is lost if the leader rejects it, for
+      example because the topic was deleted, or if no leader accepts it by its deadline; `close`
+      logs the number of these. It is lost without any notice if the leader dies before it has
+      written and replicated the message.
+
+    With `"leader"` and `"none"` producers are not idempotent: a message whose reply was lost is
+    sent again and may be stored twice, and retries may change the order.
     """
 
     acks: str | None = option(one_of(*_ACKS))

@@ -73,7 +73,7 @@ class StateFolder:
             identity = file.read_text(encoding="ascii").strip()
             if identity:
                 return identity
-        name = f"/{uuid.uuid4().hex}"  # see `acl.sets.WORKER_IDS`
+        name = f"/{uuid.uuid4().hex}"  # see `security.acl.sets.WORKER_IDS`
         file.write_text(name, encoding="ascii")
         owners.give(file)
         return name
