@@ -14,7 +14,8 @@ from typing import Any, ClassVar
 class AegisError(Exception):
     """The base of all errors that this package raises on purpose.
 
-    details: the numbers in the message. retriable: whether the same call may succeed later.
+    details: the numbers in the message.
+    retriable: whether the same call may succeed later.
     """
 
     retriable: ClassVar[bool] = False

@@ -82,9 +82,13 @@ _UNORDERED: Final = "unordered"
 
 
 class _Tip(NamedTuple):
-    """The end of a stream. version: the last version in our event store. highest: the highest of
-    the library's versions in the stream. unordered: whether the library's versions do not always
-    rise (snapshots may be taken of the past)."""
+    """The end of a stream.
+
+    version: the last version in our event store.
+    highest: the highest of the library's versions in the stream.
+    unordered: whether the library's versions do not always rise (snapshots may be taken of the
+        past).
+    """
 
     version: int = ExpectedVersion.NO_STREAM
     highest: int = -1
@@ -101,7 +105,8 @@ class _Datastore:
     """Accesses one topic of a shared engine from any thread, and raises the library's errors."""
 
     def __init__(self, engine: SharedEngine, topic: str) -> None:
-        self._shared, self._topic = engine, topic
+        self._shared = engine
+        self._topic = topic
         self._tips: OrderedDict[str, _Tip] = OrderedDict()
         engine.store(topic)  # refuses a wrong name
 
@@ -229,7 +234,8 @@ class _Datastore:
         """Return at least all events in the range, and few others if versions rise by one."""
         if not tip.is_dense:
             return self.run(self.store.load(stream))
-        low, high = max(0, gt), min(tip.version, lte)
+        low = max(0, gt)
+        high = min(tip.version, lte)
         if low > high:
             return []
         count = high - low + 1
@@ -246,7 +252,8 @@ def _version_of(event: Event) -> int:
 
 def _mark(rows: Sequence[tuple[int, Event]], tip: _Tip) -> None:
     """Mark the first event whose version does not rise, and all later ones."""
-    highest, unordered = tip.highest, tip.unordered
+    highest = tip.highest
+    unordered = tip.unordered
     for version, event in rows:
         unordered = unordered or version <= highest
         highest = max(highest, version)
@@ -367,8 +374,10 @@ class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
         *,
         wait_ms: int = 0,
     ) -> tuple[list[Notification], int]:
-        """Return notifications from the id `first` on, and the id from which to continue. wait_ms:
-        the time to wait for the first event."""
+        """Return notifications from the id `first` on, and the id from which to continue.
+
+        wait_ms: the time to wait for the first event.
+        """
         notifications: list[Notification] = []
         wanted = frozenset(topics)
         while len(notifications) < limit and (stop is None or first <= stop):
@@ -397,7 +406,8 @@ class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
             notifications, _ = self._datastore.run(self.scan(first, step, stop=end))
             if notifications:
                 return int(notifications[-1].id)
-            end, step = first - 1, step * 4
+            end = first - 1
+            step = step * 4
         return None
 
     def subscribe(
@@ -500,7 +510,8 @@ class AegisFactory(InfrastructureFactory[AegisTrackingRecorder]):
 
     def close(self) -> None:
         """Release the engine; the last factory closes it."""
-        engine, self._engine = self._engine, None
+        engine = self._engine
+        self._engine = None
         if engine is not None:
             engine.release()
 

@@ -32,7 +32,10 @@ FLUSH_MS: Final = 2_000
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
-    """Trace all engines and jobs of this process. tracer_provider: default: the global one."""
+    """Trace all engines and jobs of this process.
+
+    tracer_provider: default: the global one.
+    """
     tracing.tracer = _Tracer(tracer_provider)
     add_job_hook(process_span)
 

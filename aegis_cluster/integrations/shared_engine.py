@@ -26,7 +26,8 @@ class SharedEngine:
         self._address = address
         self.users = 0
         self._portal = Portal()
-        self.run, self.submit = self._portal.run, self._portal.submit
+        self.run = self._portal.run
+        self.submit = self._portal.submit
         bootstrap, directory = address
         self._engine = (
             StreamingEngine.connect(bootstrap)

@@ -23,7 +23,9 @@ class Readers:
     """Measures against one survey."""
 
     def __init__(self, survey: Survey, ages: Ages, stillness: Stillness, deadline: float) -> None:
-        self._survey, self._ages, self._stillness = survey, ages, stillness
+        self._survey = survey
+        self._ages = ages
+        self._stillness = stillness
         self._deadline = deadline
 
     async def _behind(self, at: TopicPartition, position: int, still_s: float) -> Behind:
@@ -45,7 +47,10 @@ class Readers:
     async def of_group(
         self, subject: Subject, row: Reported | None, group: GroupFigures | None
     ) -> Facts:
-        """A group, or what reads by one. group: None if there is none yet."""
+        """A group, or what reads by one.
+
+        group: None if there is none yet.
+        """
         described = group.described if group else None
         if group is not None and described is None:
             return Facts(subject, row, unknown=group.lag.missing)
@@ -101,9 +106,11 @@ class Readers:
 
     async def of_offsets(self, row: Reported) -> Facts:
         """A reader that stores its offsets in its target, and so has to report them."""
-        topic, report = row.subject.topic, row.report
+        topic = row.subject.topic
+        report = row.report
         offsets: Mapping[int, int] = dict(report.offsets or ()) if report else {}
-        info, obstacle = self._survey.infos.get(topic), ""
+        info = self._survey.infos.get(topic)
+        obstacle = ""
         if info is None:
             obstacle = "no_topic"
         elif report is None or report.offsets is None:
@@ -135,7 +142,8 @@ class Readers:
         if not {"rate_limit", "rate_limit_per_key"}.isdisjoint(state.limits):
             still_s = youngest_s  # it waits as it should
         is_limited = not {"unsettled", "parked", "results"}.isdisjoint(state.limits)
-        progress, behind = {it.partition: it for it in state.progress}, []
+        progress = {it.partition: it for it in state.progress}
+        behind = []
         for at in self._partitions(subject.topic):
             done = progress.get(at.partition)
             found = await self._behind(at, done.position if done else 0, still_s)
@@ -146,7 +154,8 @@ class Readers:
                 found = found._replace(records=lag, seconds=seconds)
             behind.append(found._replace(obstacle=found.obstacle or "limit" * is_limited))
         running = state.counts.held if state.running is None else len(state.running)
-        delayed, unwritten = state.counts.delayed, state.counts.dead_letters
+        delayed = state.counts.delayed
+        unwritten = state.counts.dead_letters
         waiting = sum(it.records or 0 for it in behind) - running - delayed - unwritten
         ages = [it.seconds for it in behind]
         oldest_s = max(filter(None, ages), default=None if None in ages else 0.0)

@@ -37,7 +37,8 @@ def named_in(condition: Any, names: Iterable[str]) -> list[str]:
 
 def bounds_of(condition: Any, schema: Any, partitions: Iterable[int]) -> Bounds:
     named = named_in(condition, ("partition", "offset", "time"))
-    form, files = ds.IpcFileFormat(), fs.LocalFileSystem()
+    form = ds.IpcFileFormat()
+    files = fs.LocalFileSystem()
 
     def is_possible(where: Any) -> bool:
         part = form.make_fragment("never-opened", files, partition_expression=where)
@@ -46,7 +47,8 @@ def bounds_of(condition: Any, schema: Any, partitions: Iterable[int]) -> Bounds:
     def limits(name: str) -> tuple[int | None, int | None]:
         if name not in named:
             return None, None
-        column, kind = ds.field(name), schema.field(name).type
+        column = ds.field(name)
+        kind = schema.field(name).type
         first = bisect_left(
             range(_FAR), True, key=lambda n: is_possible(column <= pa.scalar(n, kind))
         )
@@ -57,6 +59,7 @@ def bounds_of(condition: Any, schema: Any, partitions: Iterable[int]) -> Bounds:
 
     chosen = None
     if "partition" in named:
-        column, kind = ds.field("partition"), schema.field("partition").type
+        column = ds.field("partition")
+        kind = schema.field("partition").type
         chosen = frozenset(n for n in partitions if is_possible(column == pa.scalar(n, kind)))
     return Bounds(chosen, *limits("offset"), *limits("time"))

@@ -64,7 +64,8 @@ async def table_of(
     types: Mapping[str, str] | None,
 ) -> Any:
     """Read a topic into an Arrow table."""
-    topic, first = arguments.name(topic), start_of(start)
+    topic = arguments.name(topic)
+    first = start_of(start)
     if columns is not None:
         hint = "give a list of names"
         names = arguments.many(columns, "columns", hint)

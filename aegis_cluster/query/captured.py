@@ -26,8 +26,10 @@ def _asked(catalog: Catalog, names: Collection[str]) -> list[CatalogTable]:
 
 
 def declared_columns(catalog: Catalog, tables: Collection[str], names: Collection[str]) -> Declared:
-    """Return the types of the columns that a query names, where its tables agree on them. tables:
-    those that it asks for; none: all."""
+    """Return the types of the columns that a query names, where its tables agree on them.
+
+    tables: those that it asks for; none: all.
+    """
     wanted = {name.lower() for name in names}
     found: dict[str, list[Declared]] = {}
     for table in _asked(catalog, tables):
@@ -39,16 +41,21 @@ def declared_columns(catalog: Catalog, tables: Collection[str], names: Collectio
 
 def check_tables(records: Records, names: Collection[str]) -> None:
     """Raise `Misuse` for a table under whose name the feed has no changes, and gets none."""
-    for name in sorted(names) if (catalog := records.catalog) else ():
-        assert catalog is not None
-        found = _asked(catalog, [name])
-        if any(not (it.obstacle or it.is_partitioned) for it in found) or _has(records, name):
-            continue
-        if not found:
-            there = (table.name for table in catalog.tables)
-            raise Misuse(f"Feed {records.info.name} has no table {name!r}; {listed(name, there)}")
-        problem = found[0].obstacle or f"has its rows in partitions. {_advice(catalog, found[0])}"
-        raise Misuse(f"Table {name} of feed {records.info.name} {problem}.")
+    if catalog := records.catalog:
+        for name in sorted(names):
+            assert catalog is not None
+            found = _asked(catalog, [name])
+            if any(not (it.obstacle or it.is_partitioned) for it in found) or _has(records, name):
+                continue
+            if not found:
+                there = (table.name for table in catalog.tables)
+                raise Misuse(
+                    f"Feed {records.info.name} has no table {name!r}; {listed(name, there)}"
+                )
+            problem = (
+                found[0].obstacle or f"has its rows in partitions. {_advice(catalog, found[0])}"
+            )
+            raise Misuse(f"Table {name} of feed {records.info.name} {problem}.")
 
 
 def _has(records: Records, name: str) -> bool:
@@ -68,15 +75,18 @@ def remarks(
 ) -> Iterator[str]:
     """Yield where a query's answer may differ from that of the database."""
     wanted = {name.lower() for name in names}
-    for table in _asked(catalog, tables) if tables else ():
-        if catalog.parts(table) != [table]:
-            yield f"Changes of the heirs of {table.name} are left out. {_advice(catalog, table)}."
+    if tables:
+        for table in _asked(catalog, tables):
+            if catalog.parts(table) != [table]:
+                advice = _advice(catalog, table)
+                yield f"Changes of the heirs of {table.name} are left out. {advice}."
     enums = {
         column.name: column.members
         for table in _asked(catalog, tables)
         for column in table.columns
         if column.base == "enum" and column.name.lower() in wanted
     }
-    for name, members in sorted(enums.items()) if _ORDERING.search(text) else ():
-        order = f"list_position({[*members]}, after.{name})"
-        yield f"The enum {name} compares as text. For the database's order, use {order:.500}."
+    if _ORDERING.search(text):
+        for name, members in sorted(enums.items()):
+            order = f"list_position({[*members]}, after.{name})"
+            yield f"The enum {name} compares as text. For the database's order, use {order:.500}."

@@ -162,19 +162,24 @@ class _Partition:
                 if not self.is_being_read:
                     self._settle()
         types: Declared = None
-        for declared in of_changes(envelopes.filter(is_own)) if is_own.any() else ():
-            types = merged(types, declared)
+        if is_own.any():
+            for declared in of_changes(envelopes.filter(is_own)):
+                types = merged(types, declared)
         return types
 
     def reach(self, offset: int, noted: int | None) -> None:
-        """Note that no change comes before an offset. noted: see `FeedNotes.consistent`."""
+        """Note that no change comes before an offset.
+
+        noted: see `FeedNotes.consistent`.
+        """
         if noted is not None and self._end <= noted <= offset and noted:
             self.is_being_read = False
             self._settle()
 
     def _apply(self, table: str, key: bytes, change: _Change) -> None:
         changed = self._changed.setdefault(table, {})
-        moved, self._deleted = self._deleted, None
+        moved = self._deleted
+        self._deleted = None
         if change.op == "t":
             changed.clear()
             self._truncated.add(table)

@@ -36,17 +36,23 @@ _OPERATION_BYTES: Final = len(b'c","ts_ms":1700000000000')
 
 
 class Decoding:
-    """Decodes a topic's payloads. registry: gives the loaded decoder."""
+    """Decodes a topic's payloads.
+
+    registry: gives the loaded decoder.
+    """
 
     def __init__(self, topic: str, registry: Callable[..., Decoder], *, is_feed: bool) -> None:
-        self._topic, self._registry, self._is_feed = topic, registry, is_feed
+        self._topic = topic
+        self._registry = registry
+        self._is_feed = is_feed
 
     def of_subject(self, *, is_empty: bool) -> Declared:
         registry = self._registry(is_needed=False)
         return registry.declared_by(f"{self._topic}-value", of_any_format=is_empty)
 
     def json(self, part: Part, losses: Losses) -> tuple[Slices, list[Declared]]:
-        rows, values = part.rows, part.rows.values
+        rows = part.rows
+        values = part.rows.values
         for _ in (each for each in part.more if each.get("is_encrypted")):
             losses.undecoded("The data of an event is encrypted.")
         declared = [declared_types([(TYPES_HEADER, header)]) for header in rows.types]
@@ -59,7 +65,8 @@ class Decoding:
         subject = f"{self._topic}-value"
 
         def read(codec: Codec, data: bytes) -> bytes:
-            text, types = codec.json(data, is_bare=True), codec.declared(data)
+            text = codec.json(data, is_bare=True)
+            types = codec.declared(data)
             of_schemas[id(types)] = types
             return _LONE % text if type(types) is str and not text.startswith(b"{") else text
 
@@ -81,7 +88,10 @@ class Decoding:
         ]
 
     def texts(self, values: Slices, part: str, losses: Losses | None = None) -> Any:
-        """Keys or whole payloads as text. part: "key" or "value"."""
+        """Keys or whole payloads as text.
+
+        part: "key" or "value".
+        """
         array = values.array()
         if not pc.any(pc.starts_with(array, b"\0")).as_py():
             with suppress(pa.ArrowInvalid):

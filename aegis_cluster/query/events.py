@@ -30,7 +30,8 @@ def events_in(batch: RecordColumns) -> list[dict[str, Any] | None]:
     ]
     events: list[dict[str, Any] | None] = []
     for row, (offset, pairs) in enumerate(zip(batch.offsets, batch.headers, strict=True)):
-        (stream, version), headers = versions[offset - batch.base_offset], dict(pairs)
+        (stream, version) = versions[offset - batch.base_offset]
+        headers = dict(pairs)
         if SUBJECT_HEADER in headers:
             batch.values[row] = None
         if stream.startswith(SYSTEM_PREFIX):

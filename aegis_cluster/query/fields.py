@@ -78,9 +78,11 @@ class Fields:
         names = filter(is_name, self._seen | self._types)
         self.shapes = {name: completed(self._seen.get(name), self._type_of(name)) for name in names}
         self.shown: dict[str, Shape] = with_text(self.shapes, self.as_text)
-        used, takes_all = list(filter(self.is_used, self.shapes)), self._wanted.takes_all
+        used = list(filter(self.is_used, self.shapes))
+        takes_all = self._wanted.takes_all
         if repr(self.shown) != self._parsed:  # dicts in another order are equal
-            others, self._parsed = pattern_of_others(self._wanted.names, used), repr(self.shown)
+            others = pattern_of_others(self._wanted.names, used)
+            self._parsed = repr(self.shown)
             self.parser = Parser(self.shown, used, misses_none=takes_all, others=others)
         types = [(name, arrow_type(self.shapes[name])) for name in used]
         outline = types if takes_all else dict(types), takes_all and self.lack_something
@@ -99,7 +101,8 @@ class Fields:
         of_all = reduce(merged, of_maps, self._of_all)
         if (declared, of_all) != (self._declared, self._of_all):
             before = {name: self._type_of(name) for name in self._seen}
-            self._declared, self._of_all = declared, of_all
+            self._declared = declared
+            self._of_all = of_all
             self._types = overridden(declared, self._wanted.types)
             changed = [name for name, kind in before.items() if kind != self._type_of(name)]
             if any(self.is_used(name) and self._seen[name] is not None for name in changed):
@@ -108,7 +111,9 @@ class Fields:
             self._renew()
 
     def forget(self) -> None:
-        self._seen, self._declared, self._types = {}, {}, self._wanted.types or {}
+        self._seen = {}
+        self._declared = {}
+        self._types = self._wanted.types or {}
         self._renew()
 
     def learn(
@@ -154,7 +159,8 @@ class Fields:
         """The columns of these fields. Raises `Mismatch`."""
 
         def column(name: str) -> Any:
-            shape, lost = self.shown[name], partial(losses.lost, name)
+            shape = self.shown[name]
+            lost = partial(losses.lost, name)
             cells = [fitted(each.get(name), shape, lost) for each in objects]
             return pa.array(cells, arrow_type(shape))
 

@@ -26,8 +26,14 @@ def stem_of(name: str) -> str:
 def columns_of(
     fields: Collection[str], spelled: Collection[str], reserved: Iterable[str] = ()
 ) -> dict[str, str]:
-    """The field of each column. spelled: the names in the query. Raises `Misuse`."""
-    taken, columns = set(reserved), {}
+    """The field of each column.
+
+    spelled: the names in the query.
+
+    Raises `Misuse`.
+    """
+    taken = set(reserved)
+    columns = {}
     _refuse_ambiguous([name for name in fields if name.lower() not in taken], spelled)
 
     def rank(name: str) -> tuple[bool, bool]:

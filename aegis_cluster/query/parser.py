@@ -30,9 +30,11 @@ _THREADS: Final = 3
 
 
 class Parser:
-    """A parser for these names among the known fields. misses_none: a payload may have no unknown
-    one.
-    others: nor may payloads that match this pattern."""
+    """A parser for these names among the known fields.
+
+    misses_none: a payload may have no unknown one.
+    others: nor may payloads that match this pattern.
+    """
 
     def __init__(
         self,
@@ -42,10 +44,12 @@ class Parser:
         misses_none: bool,
         others: str | None = None,
     ) -> None:
-        self._wanted, self._others = {name: known[name] for name in names}, others
+        self._wanted = {name: known[name] for name in names}
+        self._others = others
         # Arrow passes over unknown fields at every depth, or at none.
         self._is_strict = misses_none or any(map(_has_objects, self._wanted.values()))
-        self._strict, self._lenient = _options(known, "error"), _options(self._wanted, "ignore")
+        self._strict = _options(known, "error")
+        self._lenient = _options(self._wanted, "ignore")
 
     @property
     def may_need_all(self) -> bool:

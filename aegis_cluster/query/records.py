@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 
 
 class Part(NamedTuple):
-    """Records of one partition. more: for each its headers, and its columns as an event."""
+    """Records of one partition.
+
+    more: for each its headers, and its columns as an event.
+    """
 
     partition: int
     rows: Rows
@@ -55,7 +58,8 @@ class Records:
         for number, offsets in self.ranges.items():
             at_time = timed[number].at_time if timed else 0
             if at_time is not None and (bounds.partitions is None or number in bounds.partitions):
-                first, end = max(offsets.start, at_time, bounds.first_offset or 0), offsets.stop
+                first = max(offsets.start, at_time, bounds.first_offset or 0)
+                end = offsets.stop
                 end = end if bounds.end_offset is None else min(end, bounds.end_offset)
                 ranges[number] = range(first, end)
         return ranges

@@ -43,7 +43,8 @@ class Losses:
 
     def remarks(self, topic: str) -> Iterator[str]:
         for field, count in sorted(self._counts.items())[:_LISTED_MAX]:
-            s, why = "s" * (count != 1), self._reasons.get(field, "")
+            s = "s" * (count != 1)
+            why = self._reasons.get(field, "")
             if field:
                 yield f"{count:,} value{s} in {topic}.{field:.80} became NULL. {why}"
             else:

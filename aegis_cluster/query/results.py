@@ -99,7 +99,8 @@ def write_csv(result: Any, file: BinaryIO) -> int:
     """Returns the number of rows, as the others do."""
     text = io.TextIOWrapper(file, "utf-8", newline="")
     try:
-        writer, count = csv.writer(text), 0
+        writer = csv.writer(text)
+        count = 0
         writer.writerow(map(_cell, names_of(result)))
         for row in rows_of(result):
             writer.writerow(map(_cell, row))
@@ -110,7 +111,8 @@ def write_csv(result: Any, file: BinaryIO) -> int:
 
 
 def write_json_lines(result: Any, file: BinaryIO) -> int:
-    names, count = names_of(result), 0
+    names = names_of(result)
+    count = 0
     for row in rows_of(result):
         line = json.dumps(dict(zip(names, row, strict=True)), ensure_ascii=False)
         file.write(f"{visible(line)}\n".encode())
@@ -122,7 +124,8 @@ def write_parquet(result: Any, file: BinaryIO) -> int:
     import pyarrow as pa
     from pyarrow import parquet
 
-    names, count = names_of(result), 0
+    names = names_of(result)
+    count = 0
     types = [kind if _is_in_parquet(kind) else pa.string() for kind in result.schema.types]
     schema = pa.schema(zip(names, types, strict=True))
     with parquet.ParquetWriter(file, schema) as writer:

@@ -58,7 +58,8 @@ class Slices(NamedTuple):
     def array(self) -> Any:
         """Arrow's array of them."""
         edges = np.zeros(2 * len(self.starts) + 1, np.int32)
-        edges[1::2], edges[2::2] = self.starts, self.starts + np.maximum(self.sizes, 0)
+        edges[1::2] = self.starts
+        edges[2::2] = self.starts + np.maximum(self.sizes, 0)
         buffers = [None, pa.py_buffer(edges), pa.py_buffer(self.data)]
         with_gaps = pa.Array.from_buffers(pa.binary(), len(edges) - 1, buffers)
         return with_gaps.take(pa.array(np.arange(1, len(edges), 2), mask=self.sizes < 0))
@@ -68,7 +69,8 @@ class Slices(NamedTuple):
         has "}" before "{", so none can then reach from one line into the next."""
         if self.sizes.min() < len("{}"):
             raise ValueError("a value is null, or too short for an object")
-        firsts, lasts = self.data[self.starts], self.data[self.starts + self.sizes - 1]
+        firsts = self.data[self.starts]
+        lasts = self.data[self.starts + self.sizes - 1]
         if not ((firsts == ord("{")) & (lasts == ord("}"))).all():
             raise ValueError("a value is no object")
         starts = self.starts - self.starts[0]
@@ -92,11 +94,16 @@ def _blank(data: Any, starts: Any, ends: Any) -> None:
         strokes = _windows(data, width)
         strokes[starts] = strokes[ends - width] = np.void(b"\n" * width)
         wider = sizes > 2 * width
-        starts, ends = starts[wider], ends[wider]
+        starts = starts[wider]
+        ends = ends[wider]
 
 
 class Rows(NamedTuple):
-    """Records. offsets, times: NumPy's arrays. types: their different headers of types."""
+    """Records.
+
+    offsets, times: NumPy's arrays.
+    types: their different headers of types.
+    """
 
     offsets: Any
     times: Any
@@ -113,7 +120,8 @@ class Rows(NamedTuple):
 
     def only(self, kept: Any) -> Rows:
         """Return the rows for which this array is true."""
-        keys, values = self.keys.only(kept), self.values.only(kept)
+        keys = self.keys.only(kept)
+        values = self.values.only(kept)
         return Rows(self.offsets[kept], self.times[kept], keys, values, self.types)
 
 
@@ -144,7 +152,8 @@ def _grouped(batches: Iterable[Bytes]) -> Iterator[list[_Batch]]:
         )
         if together and size + len(plain) > TOGETHER_BYTES:
             yield together
-            together, size = [], 0
+            together = []
+            size = 0
         together.append(_Batch(header, stored, plain))
         size += len(plain)
     if together:
@@ -157,7 +166,8 @@ def _taken_apart(batches: Sequence[_Batch]) -> Rows:
     starts: list[int] = []
     end = 0
     for header, _, plain in batches:
-        first, end = end + BATCH_HEADER_BYTES, end + len(plain)
+        first = end + BATCH_HEADER_BYTES
+        end = end + len(plain)
         if header.attributes & APPEND_TIME_BIT or header.count != header.last_offset_delta + 1:
             raise ValueError("its records do not say their times, or have gaps")
         starts.append(first)
@@ -188,7 +198,8 @@ def _taken_apart(batches: Sequence[_Batch]) -> Rows:
 
 def _ends(data: Bytes, first: int, count: int) -> list[int]:
     """Where so many records end, of which each follows the last."""
-    at, seconds = first, memoryview(data)[1:]
+    at = first
+    seconds = memoryview(data)[1:]
     with suppress(IndexError):  # one is large
         return [at := at + _RECORD_BYTES[data[at]][seconds[at]] for _ in range(count)]
     at = first
@@ -211,7 +222,8 @@ def _types_in_headers(data: Any, at: Any, ends: Any) -> list[bytes]:
         if tails.tobytes() == _JSON_MARK * len(at):
             return []
     counts, at = _numbers(data, at)
-    least, most = counts.min(), counts.max()
+    least = counts.min()
+    most = counts.max()
     if not 0 <= least <= most <= _HEADERS_MAX:
         raise ValueError("a record has very many headers")
     found = []
@@ -231,13 +243,17 @@ def _types_in_headers(data: Any, at: Any, ends: Any) -> list[bytes]:
 
 def _numbers(data: Any, at: Any) -> tuple[Any, Any]:
     """Read a zigzag varint at each of these positions. Returns them, and the positions after."""
-    numbers, at = data.take(at), at + 1
-    more, shift = numbers >= 0x80, 7
+    numbers = data.take(at)
+    at = at + 1
+    more = numbers >= 0x80
+    shift = 7
     numbers = (numbers & 0x7F).astype(np.int16)  # most are small, and narrow arrays are quick
     while np.count_nonzero(more):
         if shift > 49:
             raise ValueError("a number is very long")
         byte = data.take(at, mode="clip") * more
         numbers = numbers | (byte & 0x7F).astype(np.int16 if shift == 7 else np.int64) << shift
-        at, more, shift = at + more, byte >= 0x80, shift + 7
+        at = at + more
+        more = byte >= 0x80
+        shift = shift + 7
     return ((numbers >> 1) ^ -(numbers & 1)).astype(np.int64), at

@@ -50,9 +50,14 @@ MISFITS: Final = (ValueError, TypeError, AttributeError, ArithmeticError)
 
 @dataclass(frozen=True, slots=True)
 class Scalar:
-    """A declared type. name: as in `Declared`. precision: the declared one, or 0. whole, scale: the
-    most digits before and after the point; times have a scale, too. is_far: a time is beyond the
-    range of nanoseconds, or a number is not finite. is_forced: the user has declared it."""
+    """A declared type.
+
+    name: as in `Declared`.
+    precision: the declared one, or 0.
+    whole, scale: the most digits before and after the point; times have a scale, too.
+    is_far: a time is beyond the range of nanoseconds, or a number is not finite.
+    is_forced: the user has declared it.
+    """
 
     name: str
     precision: int = 0
@@ -101,7 +106,9 @@ class Scalar:
 
     def _with_number(self, value: Any) -> Scalar:
         number = number_in(value)
-        whole, scale, is_far = self.whole, self.scale, self.is_far or not number.is_finite()
+        whole = self.whole
+        scale = self.scale
+        is_far = self.is_far or not number.is_finite()
         if number.is_finite():
             whole = max(whole, number.adjusted() + 1 if number else 0)
             scale = max(scale, -int(number.as_tuple().exponent))
@@ -114,7 +121,8 @@ class Scalar:
     def _with_moment(self, text: str) -> Scalar:
         nanos, has_offset = times.moment_of(text)
         name = "timestamptz" if has_offset else "timestamp"
-        scale, is_far = 9 if nanos % 1000 else self.scale, self.is_far or abs(nanos) >= _NEVER
+        scale = 9 if nanos % 1000 else self.scale
+        is_far = self.is_far or abs(nanos) >= _NEVER
         if (self.has_values and name != self.name) or (scale and is_far):
             raise ValueError("no type has both times")
         return Scalar(name, scale=scale, is_far=is_far, has_values=True)
@@ -222,7 +230,8 @@ def forced(text: str) -> Any:
     form = r"([A-Z]+)(?:\((\d\d?)(?:,(\d\d?))?\))?(\[\])?"
     if match := re.fullmatch(form, "".join(text.upper().split())):
         name = _IN_SQL.get(_SYNONYMS.get(match[1], match[1]))
-        precision, scale = int(match[2] or 0), int(match[3] or 0)
+        precision = int(match[2] or 0)
+        scale = int(match[3] or 0)
         if name and scale <= precision <= DIGITS_MAX * (name == "decimal"):
             scalar = Scalar(name, precision, precision - scale, scale, is_forced=True)
             return [scalar] if match[4] else scalar

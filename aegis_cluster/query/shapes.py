@@ -84,7 +84,8 @@ def _with_parts(shape: Shape, value: Any, declared: Declared, depth: int) -> Sha
         return shape if is_record or len(shape) <= FIELDS_MAX else MIXED
     if (type(shape), type(value)) not in ((list, list), (tuple, dict)):
         return MIXED
-    inner, of_items = shape[0], _of_items(declared)
+    inner = shape[0]
+    of_items = _of_items(declared)
     for item in value if type(value) is list else value.values():
         inner = widened(inner, item, of_items, depth)
     return type(shape)([inner])
@@ -139,7 +140,10 @@ def is_name(name: str) -> bool:
 
 
 def arrow_type(shape: Shape, *, in_json: bool = False) -> Any:
-    """Return the Arrow type of a shape. in_json: as a parser finds it."""
+    """Return the Arrow type of a shape.
+
+    in_json: as a parser finds it.
+    """
     if type(shape) is Scalar:
         return shape.json_type if in_json else shape.arrow_type
     if type(shape) is list:
@@ -153,8 +157,12 @@ def arrow_type(shape: Shape, *, in_json: bool = False) -> Any:
 
 
 def fitted(value: Any, shape: Shape, lost: Callable[[Any], None] = lambda _: None) -> Any:
-    """The value as `arrow_type(shape)` takes it. lost: gets the values that become null. Raises
-    `Mismatch`."""
+    """The value as `arrow_type(shape)` takes it.
+
+    lost: gets the values that become null.
+
+    Raises `Mismatch`.
+    """
     kind = float if type(value) is Number else type(value)
     if value is None:
         return None

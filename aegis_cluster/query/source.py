@@ -54,12 +54,18 @@ class OfTopics(Protocol):
     def catalog(self, feed: str) -> Catalog | None: ...
 
     def registry(self, *, is_needed: bool = True) -> Decoder:
-        """Return the registry's decoder. is_needed: a record names a schema."""
+        """Return the registry's decoder.
+
+        is_needed: a record names a schema.
+        """
 
     def pieces(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
     ) -> Iterator[Piece[Stored]]:
-        """Yield the batches of these ranges. is_counted: it is part of the progress."""
+        """Yield the batches of these ranges.
+
+        is_counted: it is part of the progress.
+        """
 
 
 class Topics(OfTopics, Protocol):
@@ -74,7 +80,10 @@ class Topics(OfTopics, Protocol):
 
 
 class Source:
-    """The cluster, for one query. timeout: the longest wait for an answer of a node."""
+    """The cluster, for one query.
+
+    timeout: the longest wait for an answer of a node.
+    """
 
     def __init__(self, session: Session, timeout: Timeout, on_progress: OnProgress | None) -> None:
         self._cluster = session.cluster

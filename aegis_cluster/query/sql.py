@@ -102,6 +102,7 @@ def run_query(
     take: gets a `RecordBatchReader`. It may be called again, and then begins anew.
     confined_to: it has only the topics, and so many bytes of memory.
     on_types: gets the SQL types of the columns before each `take`; Arrow has some only as text.
+
     Raises `Misuse`, `TopicNotFound`, `QueryFailed`, and the errors of reading.
     """
     with closing(_database(confined_to).cursor()) as connection:
@@ -266,7 +267,8 @@ def _result(
         may_stop=statement.has_limit,
         ordered=statement.ordered,
     )
-    of_feeds, remarks = statement.of_feeds, list[str]()
+    of_feeds = statement.of_feeds
+    remarks = list[str]()
     if of_derived := derived.register(connection, source, others, wanted):
         text = derived.with_whole_names(connection, statement.text, of_derived)
         statement = statement._replace(text=text)

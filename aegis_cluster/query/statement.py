@@ -168,7 +168,8 @@ def _passed_on(node: Any) -> set[str]:
         return set()
     if node.get("column_names"):
         return {node["column_names"][-1].lower()}
-    kind, parts = str(node.get("function_name", node.get("type"))).lower(), _arguments(node)
+    kind = str(node.get("function_name", node.get("type"))).lower()
+    parts = _arguments(node)
     if re.search("extract|->", kind) and len(parts) == 2:
         field = parts[1].get("literal", {})
         if field.get("kind") == "STRING":

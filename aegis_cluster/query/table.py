@@ -63,8 +63,10 @@ class TopicTable:
 
     def __init__(self, records: Records, wanted: Wanted) -> None:
         settings = records.info.settings
-        self.name, self.ranges = records.info.name, records.ranges
-        self._records, self._wanted = records, wanted
+        self.name = records.info.name
+        self.ranges = records.ranges
+        self._records = records
+        self._wanted = wanted
         self._own = OF_RECORDS | (_OF_EVENTS if settings.holds_events else {})
         self._reserved = {*self._own, *ON_REQUEST}
         self._names = frozenset(name for name in wanted.names if name.lower() not in self._reserved)
@@ -124,16 +126,20 @@ class TopicTable:
 
     def _survey(self, bounds: Bounds, *, is_counted: bool = True) -> None:
         """Learn from all records within the bounds, one partition after the other."""
-        version, losses = self._fields.version, Losses()
+        version = self._fields.version
+        losses = Losses()
         parts = self._records.parts_in_order(bounds, is_counted=is_counted)
         for _ in self._checked(parts, None, losses):
             pass
         if bounds == Bounds() and self._fields.forgotten <= version:
-            self._confirmed, self._of_all = self._fields.version, losses
+            self._confirmed = self._fields.version
+            self._of_all = losses
 
     def begin(self) -> None:
         """Prepare for a pass over the topic."""
-        self._assumed, self.scans, self._passes = self._fields.version, [], []
+        self._assumed = self._fields.version
+        self.scans = []
+        self._passes = []
         self._attempts += 1
         self._ordered = OrderedTexts(self._wanted.ordered)
         self.show_as_text(frozenset())
@@ -222,7 +228,8 @@ class TopicTable:
 
     @property
     def schema(self) -> Any:
-        fields, spelled = self._fields, self._wanted.names
+        fields = self._fields
+        spelled = self._wanted.names
         named = {name.lower() for name in spelled} | (
             {"payload"} if fields.lack_something else set()
         )
@@ -254,7 +261,8 @@ class TopicTable:
 
     def batches(self, schema: Any, bounds: Bounds) -> Iterator[Any]:
         """Yield these columns of the records within the bounds. Raises `Mismatch`."""
-        version, losses = self._assumed, Losses()
+        version = self._assumed
+        losses = Losses()
         self.scans.append(bounds)
         self._passes.append(losses)
         try:
@@ -308,12 +316,15 @@ class TopicTable:
         losses: Losses,
         run: Callable[..., Iterator[Any]] = in_threads,
     ) -> Iterator[tuple[Part, dict[str, Any]]]:
-        """Each part, with the arrays of these fields. names: None: only learn, and go on if the
-        columns change."""
+        """Each part, with the arrays of these fields.
+
+        names: None: only learn, and go on if the columns change.
+        """
         if not self._uses_fields:
             yield from ((part, {}) for part in parts)
             return
-        fields, version = self._fields, self._assumed
+        fields = self._fields
+        version = self._assumed
         jobs = ((fields.parser, *self._decoding.json(part, losses), part) for part in parts)
         for job, parsed in run(lambda job: job[0].columns(job[1]), jobs):
             parser, values, declared, part = job
@@ -331,7 +342,8 @@ class TopicTable:
             yield part, arrays
 
     def _column(self, column: Any, part: Part, losses: Losses) -> Any:
-        rows, decoding = part.rows, self._decoding
+        rows = part.rows
+        decoding = self._decoding
         match column.name:
             case "partition":
                 return pa.array(np.full(len(rows.offsets), part.partition, np.int32))
@@ -366,8 +378,9 @@ def until_confirmed(
         changed = [table for table in tables if table.has_changed]
         for table in changed:
             table.learn()
-        for table in () if changed else tables:
-            table.confirm(even_if_large=has_failed or needs_all(table))
+        if not changed:
+            for table in tables:
+                table.confirm(even_if_large=has_failed or needs_all(table))
         return not any(table.has_changed for table in tables)
 
     while True:

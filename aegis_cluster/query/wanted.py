@@ -15,9 +15,14 @@ if TYPE_CHECKING:
 
 
 class Wanted(NamedTuple):
-    """The columns that a reader wants. names: all that may be columns or their parts, as they are
-    spelled. takes_all: also the columns that it does not name. may_stop: it has a limit of rows.
-    tables: those of a feed that it asks for; none: all. ordered: see `Statement`."""
+    """The columns that a reader wants.
+
+    names: all that may be columns or their parts, as they are spelled.
+    takes_all: also the columns that it does not name.
+    may_stop: it has a limit of rows.
+    tables: those of a feed that it asks for; none: all.
+    ordered: see `Statement`.
+    """
 
     names: frozenset[str] = frozenset()
     takes_all: bool = False
@@ -28,8 +33,12 @@ class Wanted(NamedTuple):
 
 
 def types_by_topic(types: Mapping[str, str], topics: Collection[str]) -> dict[str, Declared]:
-    """Parse the declared types. types: by paths such as "orders.customer.id". With one topic, its
-    name may be left out. Raises `Misuse`."""
+    """Parse the declared types.
+
+    types: by paths such as "orders.customer.id". With one topic, its name may be left out.
+
+    Raises `Misuse`.
+    """
     found: dict[str, Any] = dict.fromkeys(topics)
     for path, text in types.items():
         named = [topic for topic in topics if path.startswith(f"{topic}.")]
@@ -38,7 +47,8 @@ def types_by_topic(types: Mapping[str, str], topics: Collection[str]) -> dict[st
                 f"The type of {path!r:.80} needs a topic of the query: write TOPIC.COLUMN."
             )
         topic = max(named or topics, key=len)
-        names, declared = _names_in(path.removeprefix(f"{topic}.")), forced(text)
+        names = _names_in(path.removeprefix(f"{topic}."))
+        declared = forced(text)
         for name in reversed(names):
             declared = {name: declared}
         found[topic] = overridden(found[topic], declared)

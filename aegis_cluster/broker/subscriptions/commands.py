@@ -56,7 +56,7 @@ class Handed(NamedTuple):
     """A run of messages that is delivered.
 
     keys: a hash of each message's key, or None for one without a key. The whole value is None if
-    keys do not matter. A task has its whole label here; see `wire.task_header`.
+        keys do not matter. A task has its whole label here; see `wire.task_header`.
     """
 
     log: LogId
@@ -76,7 +76,7 @@ class Later(NamedTuple):
     """A message that will be delivered again, but not before `at_ms`.
 
     at_ms: a time on the log's own clock, which is never behind a frame. So the next coordinator
-    does not wait too long, even if the clock of this one is wrong.
+        does not wait too long, even if the clock of this one is wrong.
     not_counted: 1 if the last delivery does not count as an attempt, otherwise 0.
     """
 
@@ -136,7 +136,10 @@ class Drop(Command, frozen=True, tag="drop"):
 
 
 class HandOut(Command, frozen=True, tag="hand_out"):
-    """Count a delivery of these messages. poll: the request whose reply has them."""
+    """Count a delivery of these messages.
+
+    poll: the request whose reply has them.
+    """
 
     key: Key
     runs: tuple[Handed, ...]
@@ -176,7 +179,10 @@ class SettleOnCommit(Command, frozen=True, tag="bury"):
 
 
 class Replay(Command, frozen=True, tag="replay"):
-    """Deliver parked messages again. at_ms: see `Later`."""
+    """Deliver parked messages again.
+
+    at_ms: see `Later`.
+    """
 
     key: Key
     at_ms: int
@@ -184,7 +190,10 @@ class Replay(Command, frozen=True, tag="replay"):
 
 
 class Failure(NamedTuple):
-    """Why the last attempt of a message has failed. trace: the traceback, if there is one."""
+    """Why the last attempt of a message has failed.
+
+    trace: the traceback, if there is one.
+    """
 
     error: str
     trace: str = ""
@@ -200,7 +209,10 @@ class Fail(Command, frozen=True, tag="fail"):
 
 
 class Reopened(NamedTuple):
-    """A settled message that is delivered again. key: see `Handed`."""
+    """A settled message that is delivered again.
+
+    key: see `Handed`.
+    """
 
     log: LogId
     offset: int
@@ -211,7 +223,8 @@ class Reopened(NamedTuple):
 class TakeBack(Command, frozen=True, tag="take_back"):
     """Deliver the messages of dead letters again.
 
-    at_ms: see `Later`. letters: the offsets in their topic that have nothing to replay from now on.
+    at_ms: see `Later`.
+    letters: the offsets in their topic that have nothing to replay from now on.
     """
 
     key: Key
@@ -222,7 +235,10 @@ class TakeBack(Command, frozen=True, tag="take_back"):
 
 class Remember(Command, frozen=True, tag="remember"):
     """Note which dead letters have nothing to replay; see `periods`. After a `Drop`, this is kept
-    for the next subscription of the name. replayed: see `TakeBack.letters`."""
+    for the next subscription of the name.
+
+    replayed: see `TakeBack.letters`.
+    """
 
     key: Key
     periods: tuple[Period, ...]
@@ -328,7 +344,10 @@ class Claim(NamedTuple):
 
 
 class Record(Command, frozen=True, tag="record"):
-    """Add to a ledger. claims: replace those of each unique name."""
+    """Add to a ledger.
+
+    claims: replace those of each unique name.
+    """
 
     key: Key
     facts: tuple[Fact, ...] = ()

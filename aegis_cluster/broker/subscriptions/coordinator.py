@@ -63,7 +63,12 @@ logger = logging.getLogger(__name__)
 
 
 class SubscriptionCoordinator(LiveSubscriptions):
-    """The subscriptions of one partition, for one term of its leadership."""
+    """The subscriptions of one partition, for one term of its leadership.
+
+    consumers_are_dead: no consumer that has received messages so far is still alive.
+    is_deleted: whether a log is certainly deleted, and not just unknown here yet.
+    release: the one at which the cluster is finalized.
+    """
 
     def __init__(
         self,
@@ -75,11 +80,9 @@ class SubscriptionCoordinator(LiveSubscriptions):
         is_deleted: Callable[[LogId], bool] = lambda _: False,
         release: Callable[[], int] = lambda: versions.NEWEST,
     ) -> None:
-        """consumers_are_dead: no consumer that has received messages so far is still alive.
-        is_deleted: whether a log is certainly deleted, and not just unknown here yet.
-        release: the one at which the cluster is finalized."""
         super().__init__(partition, logs_of, release, now_ms)
-        self.forgot_ms -= ACK_TIMEOUT_MS_MAX if consumers_are_dead else 0
+        if consumers_are_dead:
+            self.forgot_ms -= ACK_TIMEOUT_MS_MAX
         self.is_deleted = is_deleted
         self._orphans: set[str] = set()
         """The tokens of the subscriptions whose topics were deleted at the last search."""
@@ -104,9 +107,10 @@ class SubscriptionCoordinator(LiveSubscriptions):
         """Create a subscription unless it exists. Replies [token, rules].
 
         given: an existing one must have the same rules, or the request is refused with
-        `ConfigError`.
+            `ConfigError`.
         """
-        live, left = self.find(command.key), self.fold.table.left.get(command.key)
+        live = self.find(command.key)
+        left = self.fold.table.left.get(command.key)
         if live is not None and self._is_replaced(live.state, command):
             self.discard(command.key)
             left = periods.at_deletion(live.state)
@@ -219,7 +223,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
             producer = ProducerId(request.producer)
             if not self.accepts(exchange, producer, request.epoch, f"subscription {key}"):
                 return
-        logs, log_ms = self.logs_of(key.topic), self.partition.time.now()
+        logs = self.logs_of(key.topic)
+        log_ms = self.partition.time.now()
         offsets, commands, reopened = replay_letters(live.state, request, logs, log_ms)
         if commands:
             live.append(commands)
@@ -242,7 +247,10 @@ class SubscriptionCoordinator(LiveSubscriptions):
     # ---- events
 
     def client_gone(self, origin: object, *, was_silent: bool = False) -> None:
-        """Handle a closed connection. was_silent: the network seems to have closed it."""
+        """Handle a closed connection.
+
+        was_silent: the network seems to have closed it.
+        """
         for live in self.live.values():
             for consumer in live.consumers.values():
                 consumer.connection_closed(origin, self.now_ms, was_silent=was_silent)
@@ -291,7 +299,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
     def _drop_orphans(self) -> None:
         """Delete the subscriptions whose topics were deleted before the last search."""
         orphans = list(filter(self.is_orphan, self.fold.table.subscriptions.values()))
-        before, self._orphans = self._orphans, {orphan.token for orphan in orphans}
+        before = self._orphans
+        self._orphans = {orphan.token for orphan in orphans}
         for state in orphans:
             live = self.find(state.key) if state.token in before else None
             if live is not None and live.state.token == state.token:
@@ -381,7 +390,8 @@ def _topic_deleted(key: Key) -> TopicNotFound:
 
 
 def _in_use(live: LiveSubscription) -> SubscriptionInUse:
-    key, count = live.state.key, len(live.consumers)
+    key = live.state.key
+    count = len(live.consumers)
     return SubscriptionInUse(
         f"Subscription {key} has {count} consumers, which hold messages or wait for some. Stop them"
         " first; one that was killed is forgotten within a second, or ten at last.",

@@ -267,7 +267,7 @@ class Dispatcher:
         """Lock the messages that were taken, after their delivery was counted.
 
         asked: how many messages the program is waiting for. It gets these at once, and the others
-        are read ahead.
+            are read ahead.
         """
         deadline_ms = now_ms + self.state.rules.ack_timeout_ms
         seen = Lock(consumer, deadline_ms, since_ms=now_ms)
@@ -355,7 +355,8 @@ class Dispatcher:
             return []
         deadline_ms = now_ms + max(DEAD_LETTERS_MS, self.state.rules.ack_timeout_ms)
         lock = Lock(consumer, deadline_ms, dead_letter=True)
-        chosen, chars = [], 0
+        chosen = []
+        chars = 0
         for message in islice(self._unwritten, SUBSCRIPTION_DEAD_LETTERS_MAX):
             chars += sum(map(len, self.failure_of(*message)))
             if chars <= FAILURE_CHARS_MAX:
@@ -438,7 +439,8 @@ class Dispatcher:
         """Release a message that was not handled, and return what has to be recorded: a `Run` if it
         is settled.
 
-        counted: the delivery counts as an attempt. error: the reason, in case it is parked.
+        counted: the delivery counts as an attempt.
+        error: the reason, in case it is parked.
         is_final: it gets no further try.
         """
         delivery = self.state.of(log).open[offset]

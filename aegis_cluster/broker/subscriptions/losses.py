@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 class Losses(NamedTuple):
     """The removed messages of one log that no consumer has skipped yet.
 
-    unread: offsets that were never delivered. open: messages that were to be delivered again.
+    unread: offsets that were never delivered.
+    open: messages that were to be delivered again.
     """
 
     unread: int = 0

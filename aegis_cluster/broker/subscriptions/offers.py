@@ -27,13 +27,15 @@ def answer_poll(
     live: LiveSubscription, exchange: Exchange, poll: PollSubscription, offered: Sequence[Offer]
 ) -> None:
     """Answer the poll of a gateway. Raises `ConfigError`, `NotReady`."""
-    dispatcher, logs = live.dispatcher, {offer.log for offer in offered}
+    dispatcher = live.dispatcher
+    logs = {offer.log for offer in offered}
     queue = run_queue_of(dispatcher)
     if not logs <= live.logs.keys():
         raise NotReady(f"This node does not know all partitions of {poll.topic} (yet).")
     consumer = live.heard(poll, exchange.client.key)
     if poll.number != consumer.poll.number or consumer.last is None:
-        consumer.poll, consumer.last = poll, None
+        consumer.poll = poll
+        consumer.last = None
         _take_offers(live, offered, queue.logs_with_new())
         handed = live.repeated(poll)
         if not handed and (
@@ -52,9 +54,14 @@ def answer_poll(
 
 
 def _take_offers(live: LiveSubscription, offered: Sequence[Offer], stocked: set[LogId]) -> None:
-    """Take in what a gateway has read ahead. stocked: the logs that need no more messages."""
+    """Take in what a gateway has read ahead.
+
+    stocked: the logs that need no more messages.
+    """
     for offer in offered:
-        log, first, end = offer.log, offer.first, offer.end
+        log = offer.log
+        first = offer.first
+        end = offer.end
         if end <= first or log in stocked or first != live.dispatcher.scan_from(log):
             continue
         if offer.may_abort and not all(c.is_gateway for c in live.consumers.values()):
@@ -68,8 +75,12 @@ def _take_offers(live: LiveSubscription, offered: Sequence[Offer], stocked: set[
 def take(
     dispatcher: Dispatcher, batches: Batches, logs: Collection[LogId], count: int, *, whole: bool
 ) -> list[Handed]:
-    """Take messages of these logs. whole: also take the rest of the last one's batch."""
-    queue, room = run_queue_of(dispatcher), min(dispatcher.room, SUBSCRIPTION_IN_FLIGHT_MAX)
+    """Take messages of these logs.
+
+    whole: also take the rest of the last one's batch.
+    """
+    queue = run_queue_of(dispatcher)
+    room = min(dispatcher.room, SUBSCRIPTION_IN_FLIGHT_MAX)
     count = min(count, room)
     again = queue.again_in(logs, count)
     last = next((at for at, message in enumerate(again) if dispatcher.is_last_try(*message)), None)

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 def at_creation(command: Create, left: Remember | None, now_ms: int) -> Remember | None:
-    """Decide what a new subscription remembers. left: by the last subscription of this name."""
+    """Decide what a new subscription remembers.
+
+    left: by the last subscription of this name.
+    """
     if left is None and not command.rules.dead_letter:
         return None
     left = left or Remember(command.key, ())

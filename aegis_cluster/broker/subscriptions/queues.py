@@ -241,7 +241,8 @@ class KeyQueues:
         return self._queues.setdefault(self._queue_id(log, offset, key), _KeyQueue())
 
     def _wait(self, log: LogId, offset: int, key: int | None, *, at_front: bool) -> None:
-        queue_id, queue = self._queue_id(log, offset, key), self._queue(log, offset, key)
+        queue_id = self._queue_id(log, offset, key)
+        queue = self._queue(log, offset, key)
         insort(queue.waiting, (log, offset, key), key=lambda message: message[:2])
         self._waiting += 1
         self._offer(queue_id, queue, at_front=at_front)

@@ -63,7 +63,8 @@ class Ranges:
 
     def copy(self) -> Ranges:
         made = Ranges()
-        made._firsts, made._ends = self._firsts[:], self._ends[:]
+        made._firsts = self._firsts[:]
+        made._ends = self._ends[:]
         return made
 
     def __iter__(self) -> Iterator[tuple[int, int]]:

@@ -23,8 +23,10 @@ if TYPE_CHECKING:
 
 
 class Report(NamedTuple):
-    """A consumer's report. until_ms: when it is answered even if there is no room for its
-    messages."""
+    """A consumer's report.
+
+    until_ms: when it is answered even if there is no room for its messages.
+    """
 
     exchange: Exchange
     request: ReportMessages
@@ -55,16 +57,20 @@ class Readers:
         """The waiting reports by consumer, the oldest first."""
 
     def choose(self, names: tuple[str, ...], logs: Mapping[LogId, int]) -> None:
-        """Give each partition to one of these consumers. logs: with their partition numbers."""
+        """Give each partition to one of these consumers.
+
+        logs: with their partition numbers.
+        """
         is_same = self._chosen_for == (names, logs)  # quick for the same object
         self._chosen_for = names, logs
         if is_same:
             return
         self._names = {}
         by_name: dict[str, list[int]] = {name: [] for name in names}
-        for number in sorted(logs.values()) if names else ():
-            name = self._names[number] = max(names, key=lambda name: draw(name, number))
-            by_name[name].append(number)
+        if names:
+            for number in sorted(logs.values()):
+                name = self._names[number] = max(names, key=lambda name: draw(name, number))
+                by_name[name].append(number)
         self._partitions = {
             name: (tuple(numbers), _digest(tuple(numbers))) for name, numbers in by_name.items()
         }
@@ -98,7 +104,8 @@ class Readers:
         return self._reports.pop(report.request.consumer)
 
     def refuse_all(self, error: AegisError) -> None:
-        reports, self._reports = self._reports, {}
+        reports = self._reports
+        self._reports = {}
         for report in reports.values():
             report.exchange.refuse(error)
 

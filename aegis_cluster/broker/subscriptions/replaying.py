@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 
 
 class Replay(NamedTuple):
-    """A replay of dead letters. offsets: those of the letters that were not replayed before."""
+    """A replay of dead letters.
+
+    offsets: those of the letters that were not replayed before.
+    """
 
     offsets: list[int]
     commands: tuple[Change, ...] = ()
@@ -44,9 +47,14 @@ class Replay(NamedTuple):
 def replay_letters(
     state: Subscription, request: ReplayLetters, logs: Container[LogId], log_ms: int
 ) -> Replay:
-    """Decide on a request. logs: those of the subscription's topic. Raises `NotReady`, and
-    `Throttled` while many messages are unsettled."""
-    log, letters = request.log, request.letters
+    """Decide on a request.
+
+    logs: those of the subscription's topic.
+
+    Raises `NotReady`, and `Throttled` while many messages are unsettled.
+    """
+    log = request.log
+    letters = request.letters
     before = state.settled.get(request.session)
     if before is not None and before.number >= request.number > 0:
         old = {run.first for run in before.refused}

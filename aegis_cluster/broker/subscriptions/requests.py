@@ -102,7 +102,8 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         return self.of(request).known(key_of(request), request.token)
 
     def _open(self, exchange: Exchange, request: messages.OpenSubscription) -> None:
-        coordinator, key = self.of(request), key_of(request)
+        coordinator = self.of(request)
+        key = key_of(request)
         rules = None if request.rules is None else Rules(*request.rules)
         if rules is not None and rules.strategy not in STRATEGIES:
             raise PeerViolation(f"There is no strategy {rules.strategy[:40]!r}.")
@@ -139,7 +140,8 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             self._live(poll).poll(exchange, poll)
 
     def _reset(self, exchange: Exchange, request: messages.ResetSubscription) -> None:
-        coordinator, release = self.of(request), self._env.table.release
+        coordinator = self.of(request)
+        release = self._env.table.release
         if request.keeps_others is True and not versions.may_write(versions.SHARE_GROUPS, release):
             raise NotReady("This node does not know yet that the cluster is finalized.")
         coordinator.reset(exchange, request)
@@ -176,14 +178,17 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _describe(
         self, coordinator: SubscriptionCoordinator, request: messages.DescribeSubscription
     ) -> messages.SubscriptionState:
-        state, live = coordinator.committed(key_of(request)), coordinator.known(key_of(request))
+        state = coordinator.committed(key_of(request))
+        live = coordinator.known(key_of(request))
         if request.of_group is True and not state.token.startswith(messages.OF_GATEWAY):
             raise SubscriptionNotFound(f"Share group {request.name!r} has created no such queue.")
-        known, consumers = live.dispatcher, live.consumers.values()
+        known = live.dispatcher
+        consumers = live.consumers.values()
         limits = live.limits(is_starved=any(c.exchange and c.poll.want for c in consumers))
         if live.consumers.is_full:
             limits.append("consumers")
-        limits += [] if live.tasks is None else live.tasks.limits()
+        if live.tasks is not None:
+            limits += live.tasks.limits()
         delayed = known.delayed + state.shelved
         return messages.SubscriptionState(
             token=state.token,
@@ -205,7 +210,8 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         key = key_of(request)
         if request.unwritten is True:
             return messages.ParkedMessages(tuple(_unwritten(coordinator.known(key), request)), True)
-        state, logs = coordinator.committed(key), self._logs_of(key.topic)
+        state = coordinator.committed(key)
+        logs = self._logs_of(key.topic)
         page = islice(state.parked_after(request.log, request.offset), request.count)
         rows = [
             [logs.get(log, -1), log, at, parked.count, parked.reason, parked.time_ms]
@@ -220,7 +226,8 @@ def _progress(
     for log, partition in live.logs.items():
         progress = committed.progress.get(log) or LogProgress()
         # To clients, a shelved message is one that is open again.
-        shelved, position = progress.shelf.messages, progress.settled_below
+        shelved = progress.shelf.messages
+        position = progress.settled_below
         ahead = progress.ahead.count + progress.position - position
         counts = len(progress.open) + shelved, len(progress.parked), progress.replayed + shelved
         losses = losses_below(
@@ -231,7 +238,8 @@ def _progress(
 
 def _consumers(live: LiveSubscription) -> Iterator[messages.ConsumerState]:
     for name, consumer in sorted(live.consumers.items()):
-        holds, reading = live.dispatcher.held_by(name), live.readers.partitions_of(name)
+        holds = live.dispatcher.held_by(name)
+        reading = live.readers.partitions_of(name)
         silent_ms = max(0, live.now_ms - consumer.heard_ms)
         yield messages.ConsumerState(name, consumer.poll.client, holds, reading, silent_ms)
 
@@ -239,14 +247,16 @@ def _consumers(live: LiveSubscription) -> Iterator[messages.ConsumerState]:
 def _running(live: LiveSubscription, count: int) -> Iterator[messages.RunningMessage]:
     for since_ms, log, offset, consumer in nsmallest(count, live.dispatcher.running()):
         if (partition := live.logs.get(log)) is not None:
-            deliveries, for_ms = live.state.of(log).deliveries(offset), live.now_ms - since_ms
+            deliveries = live.state.of(log).deliveries(offset)
+            for_ms = live.now_ms - since_ms
             yield messages.RunningMessage(partition, offset, consumer, deliveries, max(0, for_ms))
 
 
 def _unwritten(live: LiveSubscription, request: messages.ListParked) -> Iterator[messages.Parked]:
     later = (at for at in live.dispatcher.unwritten() if at > (request.log, request.offset))
     for log, offset in nsmallest(request.count, later):
-        progress, (error, _) = live.state.of(log), live.dispatcher.failure_of(log, offset)
+        progress = live.state.of(log)
+        (error, _) = live.dispatcher.failure_of(log, offset)
         why = progress.deliveries(offset), error, progress.open[offset].at_ms or live.log_ms
         yield messages.Parked(live.logs.get(log, -1), log, offset, *why)
 
@@ -263,11 +273,13 @@ def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -
 
 def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:
     """Raises `PeerViolation`."""
-    position, count = report.first, 0
+    position = report.first
+    count = 0
     for first, end in report.runs:
         if not position <= first < end <= report.end:
             raise PeerViolation("The runs of a report overlap, or lie outside of it.")
-        position, count = end, count + end - first
+        position = end
+        count = count + end - first
     if count > SUBSCRIPTION_REPORT_OFFSETS_MAX:
         raise PeerViolation("A report has too many messages.", have=count)
     return count

@@ -42,10 +42,14 @@ class SettleResult:
 def settle(
     dispatcher: Dispatcher, consumer: str, marks: Iterable[Mark], *, now_ms: int, log_ms: int
 ) -> SettleResult:
-    """Apply the entries to all messages with a valid lock. now_ms, log_ms: see `Dispatcher`."""
+    """Apply the entries to all messages with a valid lock.
+
+    now_ms, log_ms: see `Dispatcher`.
+    """
     outcome = SettleResult()
     for mark in marks:
-        log, held = mark.log, _held(dispatcher, mark, outcome)
+        log = mark.log
+        held = _held(dispatcher, mark, outcome)
         if mark.kind == RELEASE or (mark.kind == "ack" and mark.reason):
             dispatcher.never_started(log, held)
         match mark.kind:
@@ -80,7 +84,8 @@ def _forget_refusals_of_done(outcome: SettleResult) -> None:
     a refusal to mean that the message was not handled.
     """
     done = {(log, offset) for log, first, end in outcome.done for offset in range(first, end)}
-    refused, outcome.refused = outcome.refused, []
+    refused = outcome.refused
+    outcome.refused = []
     for log, first, end in refused:
         left = [offset for offset in range(first, end) if (log, offset) not in done]
         add_runs(outcome.refused, log, left)
@@ -88,7 +93,9 @@ def _forget_refusals_of_done(outcome: SettleResult) -> None:
 
 def _held(dispatcher: Dispatcher, mark: Mark, outcome: SettleResult) -> list[int]:
     """Return the offsets of an entry that have a valid lock, and record the others as refused."""
-    log, first, end = mark.log, mark.first, mark.end
+    log = mark.log
+    first = mark.first
+    end = mark.end
     held = [offset for offset in range(first, end) if dispatcher.holds(log, offset, mark.count)]
     if dispatcher.dead_letters:
         held = [offset for offset in held if _may_say(dispatcher, mark.kind, log, offset)]

@@ -116,7 +116,8 @@ FIRST: Final = Delivery(1)
 class Shelf(NamedTuple):
     """The shelved messages of one log; see `shelving`.
 
-    name: the subscription's token when the first one was shelved. lowest: none has a lower offset.
+    name: the subscription's token when the first one was shelved.
+    lowest: none has a lower offset.
     """
 
     name: str = ""
@@ -169,8 +170,9 @@ class LogProgress:
     """The progress in one log.
 
     position: everything below is settled, except for shelved messages and those that are open
-    again. failures: those of open messages that wait for their dead letters. returned: the open
-    messages that were shelved, and never replayed.
+        again.
+    failures: those of open messages that wait for their dead letters.
+    returned: the open messages that were shelved, and never replayed.
     """
 
     position: int = 0
@@ -182,8 +184,11 @@ class LogProgress:
     returned: dict[int, None] = field(default_factory=dict)
 
     def copy(self) -> LogProgress:
-        parked, failures = self.parked.copy(), dict(self.failures)
-        ahead, opened, returned = self.ahead.copy(), dict(self.open), dict(self.returned)
+        parked = self.parked.copy()
+        failures = dict(self.failures)
+        ahead = self.ahead.copy()
+        opened = dict(self.open)
+        returned = dict(self.returned)
         return LogProgress(self.position, ahead, opened, parked, failures, self.shelf, returned)
 
     def is_settled(self, offset: int) -> bool:
@@ -268,7 +273,10 @@ class LogProgress:
             self.position = self.ahead.take_prefix(self.position)
 
     def shelve(self, offsets: Sequence[int], token: str) -> None:
-        """Move delayed messages out of memory. offsets: in order."""
+        """Move delayed messages out of memory.
+
+        offsets: in order.
+        """
         name, messages, lowest = self.shelf
         lowest = min(lowest, offsets[0]) if messages else offsets[0]
         self.shelf = Shelf(name or token, messages + len(offsets), lowest)
@@ -347,7 +355,8 @@ class Subscription:
         made.starts = (self.starts[0].copy(), self.starts[1].copy())
         made.settled = dict(self.settled)
         made.replies = dict(self.replies)
-        made.skipped, made.parked = self.skipped, self.parked
+        made.skipped = self.skipped
+        made.parked = self.parked
         made.taken_back = {log: offsets.copy() for log, offsets in self.taken_back.items()}
         return made
 
@@ -398,7 +407,10 @@ class Subscription:
     # ---- commands
 
     def apply(self, command: Change, time_ms: int) -> None:
-        """Apply one command. time_ms: the append time of its frame."""
+        """Apply one command.
+
+        time_ms: the append time of its frame.
+        """
         match command:
             case Configure():
                 self.rules = command.rules
@@ -505,7 +517,10 @@ class Subscription:
         transaction.letters.update({(log, offset): count for log, offset, count in letters})
 
     def end_transaction(self, producer: ProducerId, epoch: int, *, committed: bool) -> None:
-        """Apply a transaction's marker. epoch: the epoch of the transaction."""
+        """Apply a transaction's marker.
+
+        epoch: the epoch of the transaction.
+        """
         transaction = self.transactions.get(producer)
         if transaction is None or transaction.epoch > epoch:
             return
@@ -542,7 +557,10 @@ class SubscriptionTable:
         self.ledgers: dict[Key, Ledger] = {}
 
     def apply(self, command: SubscriptionCommand, time_ms: int) -> None:
-        """Apply one committed command. time_ms: the append time of its frame."""
+        """Apply one committed command.
+
+        time_ms: the append time of its frame.
+        """
         match command:
             case Create():
                 self.subscriptions[command.key] = created(command)
@@ -582,7 +600,9 @@ class SubscriptionTable:
             self.ledgers[key].forget_claims()
 
     def end_transaction(self, producer: ProducerId, epoch: int, *, committed: bool) -> Key | None:
-        """Apply a transaction's marker. epoch: the epoch of the transaction.
+        """Apply a transaction's marker.
+
+        epoch: the epoch of the transaction.
 
         Returns the subscription whose dead letters it wrote, or None.
         """

@@ -89,7 +89,8 @@ async def status_with_consumers(
     bootstrap: str, timeout: float, **access: Unpack[Access]
 ) -> dict[str, Any]:
     """`cluster_status`, with the consumers unless a coordinator is known to be down."""
-    view, found = await cluster_status(bootstrap, timeout, **access), Found([], INCOMPLETE)
+    view = await cluster_status(bootstrap, timeout, **access)
+    found = Found([], INCOMPLETE)
     homes = (row for it in view["topics"] if it["name"] in _HOMES for row in it["partitions"])
     if all(row["leader"] and not is_led_elsewhere(row) for row in (view["metadata"], *homes)):
         with suppress(AegisError):
@@ -120,7 +121,8 @@ def _trouble(it: ConsumerSummary) -> str:
 
 
 def show_consumers(view: dict[str, Any]) -> None:
-    consumers, unknown = _consumers_in(view), view.get("consumers_unknown")
+    consumers = _consumers_in(view)
+    unknown = view.get("consumers_unknown")
     shown = sorted(consumers, key=lambda it: not it.needs_attention)[:ROWS_IN_STATUS]
     if shown:
         say("")
@@ -146,7 +148,8 @@ def _show(consumers: Sequence[ConsumerSummary], empty: str, told: int | None = N
 
 
 def _row(it: ConsumerSummary) -> tuple[object, ...]:
-    error, lag = it.last_error, amount(it.lag)
+    error = it.last_error
+    lag = amount(it.lag)
     return (
         it.name,
         it.kind,

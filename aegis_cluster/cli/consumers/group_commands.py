@@ -56,7 +56,8 @@ async def list_command(engine: StreamingEngine) -> Output:
         total = f"at least {amount(lag.total)}" if lag.total and lag.unknown else amount(lag.total)
         rows.append((*row.values(), total))
     note_unknown({row["name"]: row["unknown"] for row in values})
-    columns, empty = ("group", "state", "members", "lag"), none_seen(engine, "consumer groups")
+    columns = ("group", "state", "members", "lag")
+    empty = none_seen(engine, "consumer groups")
     return values, partial(show, columns, rows, empty=empty)
 
 

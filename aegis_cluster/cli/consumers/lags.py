@@ -19,7 +19,8 @@ LAG_S: Final = 5.0
 
 
 async def group_lags(engine: StreamingEngine, groups: Sequence[GroupDescription]) -> list[GroupLag]:
-    cluster, topics = engine.cluster, sorted({topic for group in groups for topic in group.topics})
+    cluster = engine.cluster
+    topics = sorted({topic for group in groups for topic in group.topics})
     if not topics:
         return [group_lag(group, {}, {}) for group in groups]
     await cluster.look_up(topics, engine.deadline(None))
@@ -29,7 +30,10 @@ async def group_lags(engine: StreamingEngine, groups: Sequence[GroupDescription]
 
 
 def note_unknown(reasons: Mapping[str, str | None]) -> None:
-    """Say why lags are unknown, once for each reason. reasons: by name."""
+    """Say why lags are unknown, once for each reason.
+
+    reasons: by name.
+    """
     for reason in dict.fromkeys(filter(None, reasons.values())):
         first, *others = (name for name, why in reasons.items() if why == reason)
         more = f" (and {len(others)} more)" if others else ""

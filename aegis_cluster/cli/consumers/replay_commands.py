@@ -33,9 +33,11 @@ class Filter:
 
     def wants(self, failed: DeadLetter | ParkedMessage) -> bool:
         if isinstance(failed, DeadLetter):
-            why, at = failed.error, failed.died_at
+            why = failed.error
+            at = failed.died_at
         else:
-            why, at = failed.reason, failed.parked_at
+            why = failed.reason
+            at = failed.parked_at
         key = None if failed.message is None else failed.message.key
         return (
             (not self.offsets or (failed.partition, failed.offset) in self.offsets)
@@ -125,7 +127,8 @@ async def dead(
     Example:
       aegis subscription dead mails senders --error TimeoutError --traceback
     """
-    chosen, count = Filter(**options), 0
+    chosen = Filter(**options)
+    count = 0
     handle = engine.persistent_subscription(topic, name)
     async with aclosing(_letters_of(handle, engine).each()) as letters:
         async for letter in letters:
@@ -190,7 +193,8 @@ async def replay(
             label = "{}/{}".format(*min(missing))
             why = f"{label} is not parked, and has no dead letter to replay; nothing was replayed."
             raise click.ClickException(why)
-    count, replayed = await handle.replay_parked(parked), Replayed()
+    count = await handle.replay_parked(parked)
+    replayed = Replayed()
     try:
         if only != "parked":
             replayed = await letters.replay(chosen.wants)

@@ -70,9 +70,8 @@ async def _schedules(engine: StreamingEngine, wanted: str | None) -> list[Schedu
     found = []
     for topic in await scheduled_topics(engine):
         try:
-            found += (
-                await ScheduleStore(engine, topic).describe() if wanted in (None, topic) else []
-            )
+            if wanted in (None, topic):
+                found += await ScheduleStore(engine, topic).describe()
         except Forbidden as error:
             if wanted:
                 raise

@@ -74,19 +74,19 @@ class ProducerConfig(Options):
 
     acks: the moment at which a message counts as stored; see below.
     linger: the longest time that a message waits for others in its batch, `"5ms"`. It waits only
-    while a request to that leader is in flight, so an idle producer sends at once.
+        while a request to that leader is in flight, so an idle producer sends at once.
     batch_size: the size at which a batch is full, before compression, `"1MB"`.
     buffer_size: the total size of messages that are sent and not acknowledged yet, `"64MB"`.
     compression: `"lz4"`, `"zstd"`, `"none"`, …; None: the compression of the topic.
     idempotent: whether a retry is never stored twice. This needs `acks="quorum"`, where it is the
-    default.
+        default.
     transactional_id: a name for `transaction()` that stays the same after a restart. If two
-    producers have the same name, the newer one takes over: the older one gets `ProducerFenced`, and
-    its open transaction is aborted. Give each running instance a different name.
+        producers have the same name, the newer one takes over: the older one gets `ProducerFenced`,
+        and its open transaction is aborted. Give each running instance a different name.
     transaction_timeout: the time after which an open transaction is aborted, `"60s"`, from `"1s"`
-    to `"15m"`.
+        to `"15m"`.
     request_timeout: the deadline of every message, `"30s"`. The time in which the application keeps
-    the event loop from sending does not count.
+        the event loop from sending does not count.
 
     The values of `acks`:
 
@@ -238,18 +238,19 @@ class Producer(LoopPosting, LegacyMethods):
         """Send one message, with the arguments of `engine.publish`. Waits only while the buffer is
         full, and once to find the topic.
 
-        timeout: seconds in which the message must be stored. Raises `TopicNotFound`,
-        `MessageTooLarge`, `UnsupportedPayload`, and `RequestTimeout` if the buffer stays full.
+        timeout: seconds in which the message must be stored.
+
+        Raises `TopicNotFound`, `MessageTooLarge`, `UnsupportedPayload`, and `RequestTimeout` if the
+        buffer stays full.
         """
         if delay is not None or at is not None:
             note_output(topic)
             if not self._options.idempotent:
                 raise Misuse("delay= and at= need a producer that is idempotent, as by default.")
-            when, row = (
-                delayed.When.of(delay, at),
-                to_row(message, delayed.UNDATED, key, headers, timestamp),
-            )
-            batches, deadline = self._accumulator_now(), self._deadline(timeout)
+            when = delayed.When.of(delay, at)
+            row = to_row(message, delayed.UNDATED, key, headers, timestamp)
+            batches = self._accumulator_now()
+            deadline = self._deadline(timeout)
             return await delayed.send(self._session, batches, topic, row, when, deadline)
         accumulator = self._accumulator
         is_bare = key is None and headers is None and timestamp is None and type(message) is bytes
@@ -273,8 +274,10 @@ class Producer(LoopPosting, LegacyMethods):
         """A block in which `tx.send` and `tx.send_offsets` take effect together, or not at all.
 
         subscribers: the subscribers whose messages the transaction handles. They deliver these
-        messages again after an abort. `send_offsets` names them, too, but an abort may come before
-        it. Raises `Misuse` without a `transactional_id`.
+            messages again after an abort. `send_offsets` names them, too, but an abort may come
+            before it.
+
+        Raises `Misuse` without a `transactional_id`.
         """
         if self._transactional is None:
             raise Misuse(
@@ -287,15 +290,17 @@ class Producer(LoopPosting, LegacyMethods):
     async def flush(self, *, timeout: Timeout = None) -> None:
         """Wait until every message is stored or has failed.
 
-        timeout: default: until the deadline of every message. Raises the first failure since the
-        last flush, even if its `Pending` was awaited, and `OutcomeUnknown` at the timeout. The
-        other messages are still sent then.
+        timeout: default: until the deadline of every message.
+
+        Raises the first failure since the last flush, even if its `Pending` was awaited, and
+        `OutcomeUnknown` at the timeout. The other messages are still sent then.
         """
         timeout = None if timeout is None else max(0.0, arguments.seconds(timeout))
         accumulator = self._accumulator
         if accumulator is None:
             return
-        begun, left = self._cluster.now(), timeout
+        begun = self._cluster.now()
+        left = timeout
         accumulator.close_batches()
         if accumulator.posts.batched is not None:  # a topic must be found first
             await asyncio.wait([accumulator.posts.batched], timeout=timeout)
@@ -308,7 +313,8 @@ class Producer(LoopPosting, LegacyMethods):
             waiting = accumulator.waiters().union(answered)
             if waiting and (late := (await asyncio.wait(waiting, timeout=left))[1]):
                 raise OutcomeUnknown(f"{len(late)} batches are still under way after {timeout} s.")
-        failure, accumulator.buffer.failure = accumulator.buffer.failure, None
+        failure = accumulator.buffer.failure
+        accumulator.buffer.failure = None
         if failure is not None:
             assert self._losses is not None
             self._losses.warn()
@@ -318,8 +324,8 @@ class Producer(LoopPosting, LegacyMethods):
         """Accept no more messages, and wait until every message is stored or has failed.
 
         timeout: the time after which messages in flight are given up; default: the producer's
-        `request_timeout`. The call raises no error for messages that are not stored: awaiting their
-        `Pending` does, and a warning in the log has the number of the others.
+            `request_timeout`. The call raises no error for messages that are not stored: awaiting
+            their `Pending` does, and a warning in the log has the number of the others.
         """
         wait_s = self._request_timeout if timeout is None else arguments.seconds(timeout)
         await self._close(wait_s, outwaits_quota=timeout is None)

@@ -131,8 +131,11 @@ class SubscriptionCalls:
         rules: Rules | None = None,
         starts: tuple[Start, ...] = (),
     ) -> Opened:
-        """Get the subscription. mode: `"look"`; `"have"`, which creates it at `starts` if it does
-        not exist. Only `"look"` raises `SubscriptionNotFound`."""
+        """Get the subscription.
+
+        mode: `"look"`; `"have"`, which creates it at `starts` if it does not exist. Only `"look"`
+            raises `SubscriptionNotFound`.
+        """
         token = uuid.uuid4().hex if mode == "have" else ""
         request = OpenSubscription(*self.key, mode, token, rules, starts, given=False)
         return await self.ask(request, deadline)
@@ -165,8 +168,12 @@ class SubscriptionCalls:
             rows += reply.messages
 
     async def replay(self, messages: Iterable[tuple[int, int]] | None, deadline: float) -> int:
-        """Have parked messages delivered again. messages: their logs and offsets; None: all.
-        Returns the number of replayed messages."""
+        """Have parked messages delivered again.
+
+        messages: their logs and offsets; None: all.
+
+        Returns the number of replayed messages.
+        """
         if messages is None:
             return (await self.ask(ReplayParked(*self.key, None), deadline)).count
         rows = tuple(Start(LogId(log), offset) for log, offset in messages)

@@ -32,7 +32,8 @@ async def check_delay(
 ) -> None:
     """Raise `ConfigError` if the topic does not promise to keep these messages for the delay. The
     usual case needs no request."""
-    cluster, topic = calls.cluster, calls.topic
+    cluster = calls.cluster
+    topic = calls.topic
     if not locks or (retention_ms := _retention_ms(calls)) is None:
         return
     deadline = min(deadline, cluster.now() + LOOK_UP_S)

@@ -48,8 +48,9 @@ RATE: Final = Kind(RATE_ALLOWED, lambda value: str(Rate.of(value)), is_kept=True
 class Strategy(StrEnum):
     """Says which consumer gets a message.
 
-    ROUND_ROBIN: consumers with room get messages in turn. PINNED: all messages of a key go to one
-    consumer as long as the consumers stay the same; messages without a key go to any consumer.
+    ROUND_ROBIN: consumers with room get messages in turn.
+    PINNED: all messages of a key go to one consumer as long as the consumers stay the same;
+        messages without a key go to any consumer.
     """
 
     ROUND_ROBIN = "round_robin"
@@ -61,33 +62,37 @@ class PersistentConfig(Options):
     """The options of a persistent subscription.
 
     These apply to this consumer alone:
+
     max_in_flight: the largest number of unsettled messages that the consumer may hold, including
-    those that it has fetched ahead. It fetches about as many ahead as the application settles in a
-    second.
+        those that it has fetched ahead. It fetches about as many ahead as the application settles
+        in a second.
     lost: what to do if retention has removed messages that are not settled: `"raise"`
-    (`OffsetOutOfRange`, again and again until they are skipped) or `"skip"`, with a warning.
+        (`OffsetOutOfRange`, again and again until they are skipped) or `"skip"`, with a warning.
     on_mismatch: what to do if the subscription exists with other options than the given ones:
-    `"raise"` (`ConfigError`) or `"update"`, which changes them.
+        `"raise"` (`ConfigError`) or `"update"`, which changes them.
 
     These are stored with the subscription, and are the same for all of its consumers:
+
     ack_timeout: a message that is not settled within this time is delivered again. In a batch
-    (`poll`), the time of the messages that wait in line starts again whenever one before
-    them is settled or extended.
+        (`poll`), the time of the messages that wait in line starts again whenever one before them
+        is settled or extended.
     max_deliveries: the largest number of deliveries of a message; None: no limit. Only messages
-    that an application has got count as delivered. If `max_deliveries` is more than 1, the last
-    delivery is a batch of its own, so that no other message can make it fail.
+        that an application has got count as delivered. If `max_deliveries` is more than 1, the last
+        delivery is a batch of its own, so that no other message can make it fail.
     dead_letter: a topic for messages that have reached `max_deliveries`, created if necessary.
-    None: they are parked.
+        None: they are parked.
     strategy: see `Strategy`.
     ordered: deliver the messages of a key one after the other, each when the one before is settled.
-    Different keys do not wait for each other.
+        Different keys do not wait for each other.
     limit, limit_per_key: the most messages that all consumers together handle at one time, in the
-    whole queue and with one key.
+        whole queue and with one key.
     rate_limit, rate_limit_per_key: the most attempts that begin in any span of a period, such as
-    `"100/m"`. Messages without a key count only for the whole queue.
+        `"100/m"`. Messages without a key count only for the whole queue.
     result_ttl: how long the results of tasks are kept; None: only who waits already gets them.
-    start: where a new subscription begins. If a partition does not have the offset, it
-    begins at the nearer end. Raises `ConfigError`.
+    start: where a new subscription begins. If a partition does not have the offset, it begins at
+        the nearer end.
+
+    Raises `ConfigError`.
     """
 
     max_in_flight: int = option(integer(1, SUBSCRIPTION_IN_FLIGHT_MAX), 1_000)
@@ -157,7 +162,8 @@ RULE_OF: Final = dict(zip(PersistentChanges.__annotations__, Rules.__struct_fiel
 
 def differing(stored: Rules, config: PersistentConfig, names: Iterable[str]) -> dict[str, str]:
     """Return those of the named options that are stored with another value, each with a text."""
-    rules, present = config.rules, config_from(stored)
+    rules = config.rules
+    present = config_from(stored)
     return {
         name: f"{name} is {getattr(present, name)} and not {getattr(config, name)}"
         for name in names
@@ -167,8 +173,10 @@ def differing(stored: Rules, config: PersistentConfig, names: Iterable[str]) -> 
 
 @dataclass(frozen=True, slots=True)
 class ParkedMessage:
-    """A message that was put aside for manual inspection. message: None if its topic no longer has
-    it."""
+    """A message that was put aside for manual inspection.
+
+    message: None if its topic no longer has it.
+    """
 
     partition: int
     offset: int
@@ -181,9 +189,12 @@ class ParkedMessage:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionConsumer:
-    """A consumer of a persistent subscription. holds: the number of unsettled messages that it has.
-    scouts: partitions in which it reads ahead for all consumers. silent_ms: the time since its last
-    request, in milliseconds."""
+    """A consumer of a persistent subscription.
+
+    holds: the number of unsettled messages that it has.
+    scouts: partitions in which it reads ahead for all consumers.
+    silent_ms: the time since its last request, in milliseconds.
+    """
 
     name: str
     client: str
@@ -196,14 +207,16 @@ class SubscriptionConsumer:
 class SubscriptionDescription:
     """The options, progress and consumers of a persistent subscription.
 
-    positions: every message below them is settled. lag: the number of unsettled messages, without
-    parked ones. unsettled: the number of messages that were delivered and are not settled. Of
-    these, consumers hold `held`, `delayed` wait after a `nack`, and `to_bury` become dead letters.
-    ready: the number of messages that can be delivered at once. lost: the number of messages that
-    retention has removed while they were unsettled or parked, since the last `reset`; `skipped` of
-    them no longer count in `lag` or `parked`. limits: the names of those that hold messages back:
-    `"unsettled"`, `"look_ahead"`, `"parked"`, `"consumers"`, or that of an option such as
-    `"rate_limit"`. has_tasks: it keeps the states of its topic's tasks.
+    positions: every message below them is settled.
+    lag: the number of unsettled messages, without parked ones.
+    unsettled: the number of messages that were delivered and are not settled. Of these, consumers
+        hold `held`, `delayed` wait after a `nack`, and `to_bury` become dead letters.
+    ready: the number of messages that can be delivered at once.
+    lost: the number of messages that retention has removed while they were unsettled or parked,
+        since the last `reset`; `skipped` of them no longer count in `lag` or `parked`.
+    limits: the names of those that hold messages back: `"unsettled"`, `"look_ahead"`, `"parked"`,
+        `"consumers"`, or that of an option such as `"rate_limit"`.
+    has_tasks: it keeps the states of its topic's tasks.
     """
 
     topic: str
@@ -245,12 +258,15 @@ async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDes
         request = DescribeSubscription(calls.topic, calls.name, starts)
         state = await calls.ask(request, deadline)
     node = cluster.metadata.nodes.get(NodeId(state.coordinator))
-    positions, lag, lost = {}, {}, state.skipped
+    positions = {}
+    lag = {}
+    lost = state.skipped
     for progress in state.progress:
         partition = TopicPartition(calls.topic, progress.partition)
         positions[partition] = progress.position
         if progress.partition in ends:
-            bounds, settled = ends[progress.partition], progress.position + progress.ahead
+            bounds = ends[progress.partition]
+            settled = progress.position + progress.ahead
             lag[partition] = progress.lag(bounds.high_watermark)
             if progress.lost_unread is None:  # from a node before release 0.3: at least so many
                 lost += max(0, bounds.log_start - settled)
@@ -280,7 +296,10 @@ async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDes
 async def listed(
     cluster: ClusterClient, topic: str | None, deadline: float
 ) -> list[SubscriptionListing]:
-    """Persistent subscriptions, sorted by topic and name. topic: None: those of all topics."""
+    """Persistent subscriptions, sorted by topic and name.
+
+    topic: None: those of all topics.
+    """
     replies = await ask_all(cluster, ListSubscriptions, deadline)
     rows = [SubscriptionListing(*row) for part in replies for row in part.subscriptions]
     rows = [row for row in rows if topic in (None, row.topic)]

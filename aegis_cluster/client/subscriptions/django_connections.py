@@ -78,7 +78,8 @@ def _request_health_checks() -> None:
 def _check_before_use(connection: Any) -> None:
     """Do as with `CONN_HEALTH_CHECKS`, or each attempt of a job could meet another thread's broken
     connection."""
-    connection.health_check_enabled, connection.health_check_done = True, False
+    connection.health_check_enabled = True
+    connection.health_check_done = False
 
 
 def _note(connection: Any, **_: object) -> None:

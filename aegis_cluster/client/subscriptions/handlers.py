@@ -66,7 +66,8 @@ class ThreadCall:
                 with self._lock:
                     if self._is_interrupted:
                         return None, Interrupted()
-                    self.thread, self._greenlet = threading.get_ident(), greenlets.current()
+                    self.thread = threading.get_ident()
+                    self._greenlet = greenlets.current()
                 return self._context.run(self._call), None
             finally:
                 with self._lock:

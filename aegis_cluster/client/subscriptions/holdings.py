@@ -33,9 +33,12 @@ MOMENTS_TO_WAIT: Final = 3
 
 
 class MessageLock(NamedTuple):
-    """A message that this consumer may handle. count: the number of times that the coordinator has
-    delivered it to a consumer; it identifies this delivery when the message is settled. deliveries:
-    the number of times that a program has got it."""
+    """A message that this consumer may handle.
+
+    count: the number of times that the coordinator has delivered it to a consumer; it identifies
+        this delivery when the message is settled.
+    deliveries: the number of times that a program has got it.
+    """
 
     log: LogId
     offset: int
@@ -47,10 +50,13 @@ class MessageLock(NamedTuple):
 class Portion:
     """Messages that were received together and wait for the program.
 
-    since: the time of their delivery. alone: whether this is their last delivery. The program then
-    gets each of them alone, so that no other message can make it fail. announced: the number of
-    messages, from the first one on, for which the coordinator knows that the program gets them.
-    taken: the number of messages that the program has got. suspect: see `Run`.
+    since: the time of their delivery.
+    alone: whether this is their last delivery. The program then gets each of them alone, so that no
+        other message can make it fail.
+    announced: the number of messages, from the first one on, for which the coordinator knows that
+        the program gets them.
+    taken: the number of messages that the program has got.
+    suspect: see `Run`.
     """
 
     since: float
@@ -64,8 +70,11 @@ class Portion:
 
 @dataclass(slots=True, eq=False)
 class _Batch:
-    """Messages that the program got together, in order. passed: the index after the last one that
-    it has settled. ends: the time at which the locks of the others end."""
+    """Messages that the program got together, in order.
+
+    passed: the index after the last one that it has settled.
+    ends: the time at which the locks of the others end.
+    """
 
     locks: Sequence[MessageLock]
     ends: float
@@ -77,8 +86,11 @@ _NOWHERE: Final = _Batch((), 0.0), -1
 
 
 class Holdings:
-    """The messages of one consumer. at_most: their largest number. lock_s: the `ack_timeout`, which
-    may change."""
+    """The messages of one consumer.
+
+    at_most: their largest number.
+    lock_s: the `ack_timeout`, which may change.
+    """
 
     def __init__(self, at_most: int, lock_s: float) -> None:
         self.lock_s = lock_s
@@ -111,8 +123,10 @@ class Holdings:
         return len(self._in_hand) >= self._at_most and not self._ahead(now)
 
     def wanted(self, asked: int, now: float) -> int:
-        """The number of messages to request from the coordinator. asked: the number that the
-        program waits for."""
+        """The number of messages to request from the coordinator.
+
+        asked: the number that the program waits for.
+        """
         ahead = int(self._ahead(now) * min(1.0, self.ahead_s / self.moment_s))
         want = max(0, min(self.free, asked + ahead - self.waiting))
         # While the program does not wait, avoid many small requests.
@@ -164,20 +178,21 @@ class Holdings:
         """Take up to `at_most` messages for the program, in order.
 
         announce: informs the coordinator that the program gets these messages. If it returns False,
-        the program gets none.
+            the program gets none.
         """
         locks: list[MessageLock] = []
         messages: list[Any] = []
         unseen: list[MessageLock] = []
         parts: list[tuple[Portion, int]] = []
-        for portion in () if self.is_stale(now) else self._portions:
-            if len(messages) >= at_most or (messages and (portion.alone or parts[0][0].alone)):
-                break
-            end = portion.taken + (1 if portion.alone else at_most - len(messages))
-            parts.append((portion, end))
-            locks += portion.locks[portion.taken : end]
-            messages += portion.messages[portion.taken : end]
-            unseen += portion.locks[max(portion.announced, portion.taken) : end]
+        if not self.is_stale(now):
+            for portion in self._portions:
+                if len(messages) >= at_most or (messages and (portion.alone or parts[0][0].alone)):
+                    break
+                end = portion.taken + (1 if portion.alone else at_most - len(messages))
+                parts.append((portion, end))
+                locks += portion.locks[portion.taken : end]
+                messages += portion.messages[portion.taken : end]
+                unseen += portion.locks[max(portion.announced, portion.taken) : end]
         if not locks or (unseen and not announce(unseen)):
             return []
         for portion, end in parts:
@@ -237,7 +252,8 @@ class Holdings:
     def extend(self, now: float) -> list[MessageLock]:
         """The messages whose locks should start again, because the program has just got them or has
         settled an earlier one of their batch."""
-        moved, self._moved = self._moved, {}
+        moved = self._moved
+        self._moved = {}
         extended: list[MessageLock] = []
         for batch in moved:
             left = [

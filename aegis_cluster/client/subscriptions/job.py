@@ -74,7 +74,8 @@ def check_awaited() -> None:
     """Raise `Misuse` if the current job has made a call that never ran."""
     job = JOB.get()
     if job is not None and job.unawaited:
-        name, job.unawaited = job.unawaited, ""
+        name = job.unawaited
+        job.unawaited = ""
         raise Misuse(
             f"The handler called {name}() without `await`, so the call never ran. Await it in an"
             " `async def` handler, or use aegis_cluster.sync in a plain one."

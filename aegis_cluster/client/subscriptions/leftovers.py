@@ -28,7 +28,10 @@ LOOK_S: Final = 0.1
 
 
 class Activity(NamedTuple):
-    """A thread, or a call in a pool. context: in which `asyncio.to_thread` has made the call."""
+    """A thread, or a call in a pool.
+
+    context: in which `asyncio.to_thread` has made the call.
+    """
 
     thread: threading.Thread
     is_call: bool = False
@@ -89,7 +92,7 @@ class Leftovers:
     """Waits for what the jobs of one worker leave behind.
 
     programs: returns those that count whatever their age, since a job may have handed work to an
-    older one. That is affordable only where the process can be replaced.
+        older one. That is affordable only where the process can be replaced.
     """
 
     def __init__(self, programs: Callable[[], list[psutil.Process]] | None) -> None:
@@ -105,7 +108,10 @@ class Leftovers:
 
     async def wait_for_all(self, job: Job, error: BaseException | None, deadline: float) -> None:
         """Kill the programs for which an interrupted job has waited, and wait for all its other
-        work. deadline: for work that may as well belong to others."""
+        work.
+
+        deadline: for work that may as well belong to others.
+        """
         from aegis_cluster.host.process_tree import runs
 
         kill_awaited_programs(traceback.walk_tb(error.__traceback__ if error else None))
@@ -123,7 +129,8 @@ class Leftovers:
     def _programs_of(self, job: Job) -> list[psutil.Process]:
         if self._programs is not None:
             return list(self._look(self._programs))
-        found, age_s = self._look(descendants), self._loop.time() - job.begun
+        found = self._look(descendants)
+        age_s = self._loop.time() - job.begun
         return [process for process in found if system.age_s(process) <= age_s + LOOK_S]
 
     def _look(self, inspect: Callable[[], Any]) -> Any:

@@ -38,13 +38,18 @@ async def keep_locks(
     consumer: SubscriptionSession,
     locks_at: Callable[[float], list[MessageLock]],
 ) -> None:
-    """Extend locks until cancelled. locks_at: gets the time, and is called in this thread."""
+    """Extend locks until cancelled.
+
+    locks_at: gets the time, and is called in this thread.
+    """
     loop = asyncio.get_running_loop()
-    extended_at, known_in = loop.time(), ""
+    extended_at = loop.time()
+    known_in = ""
     while True:
         every_s = min(consumer.opened.rules.ack_timeout_ms / 1000 / TIMES_IN_A_LOCK, EVERY_S_MAX)
         await asyncio.sleep(min(LOOK_S, extended_at + every_s - loop.time()))
-        now, era = loop.time(), consumer.era
+        now = loop.time()
+        era = consumer.era
         locks = sorted(locks_at(now))[:SUBSCRIPTION_IN_FLIGHT_MAX]
         if now < extended_at + every_s - 0.001 and era == known_in:
             continue

@@ -74,7 +74,10 @@ def limit_in_words(name: str) -> tuple[str, str]:
 
 
 class Notices:
-    """The notices of one consumer. wake: called when there is an error for the program."""
+    """The notices of one consumer.
+
+    wake: called when there is an error for the program.
+    """
 
     def __init__(self, topic: str, name: str, *, skip_lost: bool, wake: Callable[[], None]) -> None:
         self.skips_lost = skip_lost
@@ -88,7 +91,8 @@ class Notices:
 
     def check(self) -> None:
         """Raise the error that the program has not got yet."""
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is not None:
             raise error
 

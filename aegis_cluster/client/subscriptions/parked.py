@@ -21,10 +21,13 @@ if TYPE_CHECKING:
 async def each_parked(
     calls: SubscriptionCalls, count: int | None, deadline_of: Callable[[], float]
 ) -> AsyncIterator[ParkedMessage]:
-    """Iterate over parked messages, with several requests. deadline_of: returns the deadline of
-    each request."""
+    """Iterate over parked messages, with several requests.
+
+    deadline_of: returns the deadline of each request.
+    """
     reader = RecordReader(calls.cluster, calls.topic)
-    after, left = (0, -1), sys.maxsize if count is None else count
+    after = (0, -1)
+    left = sys.maxsize if count is None else count
     while left > 0:
         wanted = min(left, PARKED_ROWS)
         rows = await calls.parked(after, wanted, deadline_of())

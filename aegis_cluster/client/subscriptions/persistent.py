@@ -165,8 +165,8 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         it becomes a dead letter, or is parked. Raises `ConfigError`, and changes nothing, if the
         topic's `retention` ends before the delay.
 
-        reason: a text or an exception, for the dead letter. retry: False: this was its last
-        attempt.
+        reason: a text or an exception, for the dead letter.
+        retry: False: this was its last attempt.
         """
         await self.subscription.nack(self, delay, reason=reason, retry=retry, timeout=timeout)
 
@@ -289,7 +289,9 @@ class PersistentSubscription(Generic[ModelT]):
         self, max_records: int = 500, timeout: Timeout = 1.0
     ) -> list[LeasedMessage[ModelT]]:
         """Wait for messages, and return at most `max_records`; an empty list if there is none
-        within `timeout`. timeout: None: wait without limit.
+        within `timeout`.
+
+        timeout: None: wait without limit.
 
         Settle each message as soon as it is handled, which extends the locks of the others. If no
         message is settled for an `ack_timeout`, all locks end. The last delivery of a message comes
@@ -307,7 +309,8 @@ class PersistentSubscription(Generic[ModelT]):
             if self.runner is not None:
                 await self.runner.abort()
         finally:
-            consumer, self._consumer = self._consumer, None
+            consumer = self._consumer
+            self._consumer = None
             self._session.users.discard(self)
             if consumer is not None:
                 await consumer.close()
@@ -389,7 +392,8 @@ class PersistentSubscription(Generic[ModelT]):
         starts = []
         for number, offsets in ends.items():
             if number < len(info.partitions):
-                low, high = offsets.log_start, offsets.high_watermark
+                low = offsets.log_start
+                high = offsets.high_watermark
                 start = offset_in(offsets, config.start, high)
                 # Partitions differ in length, so that some may not have this offset.
                 starts.append(Start(info.partitions[number].log_id, min(max(low, start), high)))
@@ -446,9 +450,12 @@ class PersistentSubscription(Generic[ModelT]):
         Returning acknowledges the message. After an exception it comes again, or becomes a dead
         letter with the error. Its lock is extended meanwhile. A plain function runs in a thread.
 
-        concurrency: how many handlers run at a time. time_limit: a handler is then interrupted, and
-        has failed; None: never. retry_delay: doubles with each attempt, up to `max_retry_delay`.
-        Cancelling interrupts all handlers, and gives their messages back. Raises what `poll` does.
+        concurrency: how many handlers run at a time.
+        time_limit: a handler is then interrupted, and has failed; None: never.
+        retry_delay: doubles with each attempt, up to `max_retry_delay`. Cancelling interrupts all
+            handlers, and gives their messages back.
+
+        Raises what `poll` does.
         """
         config = RunConfig(concurrency, time_limit, retry_delay, max_retry_delay)
         with process_end.stopped_by_sigterm(self.stop):
@@ -484,7 +491,9 @@ class PersistentSubscription(Generic[ModelT]):
                     await self._consumer.close()
             finally:
                 self._session.users.discard(self)
-                self._consumer, self.runner, self._is_stopped_early = None, None, False
+                self._consumer = None
+                self.runner = None
+                self._is_stopped_early = False
 
     def _check_concurrency(self, config: RunConfig) -> None:
         most = (self._config or self._default).max_in_flight
@@ -502,7 +511,10 @@ class PersistentSubscription(Generic[ModelT]):
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether this consumer can work now: its coordinator and all partitions answer, and its
-        `run` has not ended and has no stuck handler. timeout: default: 2 seconds."""
+        `run` has not ended and has no stuck handler.
+
+        timeout: default: 2 seconds.
+        """
         if self.runner is None:
             trouble = self._ended or self._failure.reason
         else:
@@ -634,6 +646,7 @@ class PersistentSubscription(Generic[ModelT]):
         """Deliver parked messages again, up to `max_deliveries` more times. Returns their number.
 
         messages: None: all. In ordered mode they come after the messages that were delivered since.
+
         Raises `SubscriptionNotFound`.
         """
         rows = None if messages is None else [(message.log, message.offset) for message in messages]
@@ -662,8 +675,12 @@ class PersistentSubscription(Generic[ModelT]):
         Each letter is replayed once, so the call may be repeated after any failure. Only this
         subscription gets the messages, but those that retention has removed are published again,
         which groups and subscribers see. Letters whose messages a `reset` delivers again are left
-        out. where: replay only the letters for which this is true. timeout: for each step of 500
-        letters. Raises `SubscriptionNotFound`, and `UnsupportedVersion` before `finalize`.
+        out.
+
+        where: replay only the letters for which this is true.
+        timeout: for each step of 500 letters.
+
+        Raises `SubscriptionNotFound`, and `UnsupportedVersion` before `finalize`.
         """
         if where is not None and (not callable(where) or is_async(where)):
             raise Misuse(f"where is {where!r:.60}; give a plain function that takes a DeadLetter.")
@@ -689,7 +706,8 @@ class PersistentSubscription(Generic[ModelT]):
         if config is None and not changes:
             raise Misuse("Nothing to update was given; for example max_deliveries=10.")
         check_names(changes, list(RULE_OF))
-        wanted, named = given(PersistentConfig, config, changes), list(changes or RULE_OF)
+        wanted = given(PersistentConfig, config, changes)
+        named = list(changes or RULE_OF)
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)
         opened = await self.calls.open("look", deadline)
@@ -706,13 +724,15 @@ class PersistentSubscription(Generic[ModelT]):
         """Set the positions of the subscription while it has no consumers. Returns the new ones.
 
         to: `"earliest"`, `"latest"`, `Offset.at(n)` or `Offset.at_time(t)`, in every partition.
-        Delivery counts start again at 0, and the list of parked messages is deleted: replay them
-        first, or read them with `parked`. Raises `SubscriptionNotFound`, `SubscriptionInUse`, and
-        `OffsetOutOfRange` for an offset that a partition does not have. After an error, all
-        positions are unchanged.
+            Delivery counts start again at 0, and the list of parked messages is deleted: replay
+            them first, or read them with `parked`.
+
+        Raises `SubscriptionNotFound`, `SubscriptionInUse`, and `OffsetOutOfRange` for an offset
+        that a partition does not have. After an error, all positions are unchanged.
         """
         to = Offset.of(to)
-        cluster, deadline = self._session.cluster, self._session.deadline(timeout)
+        cluster = self._session.cluster
+        deadline = self._session.deadline(timeout)
         await cluster.look_again(self.topic, deadline)
         ends = await offsets_at(cluster, self.topic, deadline, time_ms=to.time_ms)
         info = await cluster.topic(self.topic, deadline)  # the offsets may be of a new topic

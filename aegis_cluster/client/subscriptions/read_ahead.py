@@ -47,8 +47,8 @@ LOOK_BACK_S: Final = 1.0
 class AheadReader:
     """Reads partitions ahead and reports their messages to the coordinator.
 
-    key: identifies the consumer in reports. keyed: whether reports need keys; the replies of the
-    coordinator update this.
+    key: identifies the consumer in reports.
+    keyed: whether reports need keys; the replies of the coordinator update this.
     """
 
     def __init__(
@@ -86,7 +86,10 @@ class AheadReader:
         self._look_back_at = 0.0
 
     def tell(self, partitions: tuple[int, ...], *, restart: bool) -> None:
-        """Read these partitions. restart: the coordinator has forgotten all reports."""
+        """Read these partitions.
+
+        restart: the coordinator has forgotten all reports.
+        """
         if restart or (partitions is not self.partitions and partitions != self.partitions):
             self.partitions = partitions
             self._restarts |= restart
@@ -143,7 +146,8 @@ class AheadReader:
         """Say how far the coordinator has to know the backlog, so that priorities count from the
         first delivery on."""
         with suppress(AegisError):  # it waits only for some seconds
-            cluster, deadline = self._calls.cluster, self._loop.time() + FETCH_S
+            cluster = self._calls.cluster
+            deadline = self._loop.time() + FETCH_S
             ends = await list_offsets(cluster, self._calls.topic, deadline)
             for number in partitions:
                 await self._report(number, 0, 0, [], b"", log_end=ends[number].last_stable_offset)
@@ -173,10 +177,12 @@ class AheadReader:
 
     async def _meet_loss(self, error: OffsetOutOfRange) -> None:
         """Skip messages that retention has removed, or stop there until another consumer has."""
-        partition, log_start = self._fetcher.failure_of, error.details.get("log_start")
+        partition = self._fetcher.failure_of
+        log_start = error.details.get("log_start")
         if partition is None or not isinstance(log_start, int):
             raise error
-        number, first = partition.partition, self._reported[partition.partition]
+        number = partition.partition
+        first = self._reported[partition.partition]
         if log_start <= first:
             raise error  # it is beyond the end
         what = f"messages at offsets {first} to {log_start - 1}"
@@ -266,7 +272,10 @@ class AheadReader:
         log_end: int | None = None,
     ) -> tuple[int, bool]:
         """Send one report. Returns the offset at which the next one has to start, and whether the
-        coordinator accepts more. tasks: the offset and header of each message, if any has one."""
+        coordinator accepts more.
+
+        tasks: the offset and header of each message, if any has one.
+        """
         options = [0 if task is None else task.options for _, task in tasks]
         report = ReportMessages(
             *self._key,

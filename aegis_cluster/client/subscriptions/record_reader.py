@@ -38,15 +38,17 @@ RECORD_BYTES: Final = 100
 
 class Kept:
     """A batch in the cache. It is decoded on first use, because most batches that arrive together
-    with a requested message are never needed."""
+    with a requested message are never needed.
+
+    payload: the stored form of the batch, if it is not decoded yet.
+    appended_ms: the time of its frame, if the batch does not have it.
+    """
 
     __slots__ = ("_batch", "_payload", "appended_ms", "last", "offsets", "size")
 
     def __init__(
         self, batch: RecordColumns | None, payload: bytes = b"", appended_ms: int | None = None
     ) -> None:
-        """payload: the stored form of the batch, if it is not decoded yet. appended_ms: the time of
-        its frame, if the batch does not have it."""
         self.appended_ms = appended_ms or (None if batch is None else batch.appended_ms)
         self._batch = batch
         self._payload = payload
@@ -64,7 +66,8 @@ class Kept:
     def between(self, first: int, end: int) -> list[Record]:
         """The records with offsets in [first, end)."""
         if self._batch is None:
-            self._batch, self._payload = decode_columns(self._payload), b""
+            self._batch = decode_columns(self._payload)
+            self._payload = b""
         low = bisect_left(self.offsets, first)
         return self._batch.part(low, bisect_left(self.offsets, end)).records()
 
@@ -142,7 +145,8 @@ class RecordReader:
         starts later. Otherwise the leader may have been replaced without knowing it, and may not
         have the record yet.
         """
-        cluster, topic = self._cluster, self._topic
+        cluster = self._cluster
+        topic = self._topic
         info = await cluster.topic(topic, deadline)
         partition = number_of(info, log)
         if partition is None:

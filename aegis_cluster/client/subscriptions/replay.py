@@ -54,8 +54,9 @@ _NUMBERS: Final = letter_headers.PARTITION, letter_headers.OFFSET, letter_header
 class DeadLetter:
     """A message that has had all its attempts.
 
-    partition, offset: where it was in the subscription's topic. error, traceback: why its last
-    attempt has failed; "" if that is not known. message: the letter as its own topic has it.
+    partition, offset: where it was in the subscription's topic.
+    error, traceback: why its last attempt has failed; "" if that is not known.
+    message: the letter as its own topic has it.
     """
 
     partition: int
@@ -69,8 +70,11 @@ class DeadLetter:
 
 @dataclass(slots=True)
 class Replayed:
-    """The numbers of letters. published: those of `count` whose messages were gone, so that they
-    were published again. skipped: they have no payload, or compaction has replaced them."""
+    """The numbers of letters.
+
+    published: those of `count` whose messages were gone, so that they were published again.
+    skipped: they have no payload, or compaction has replaced them.
+    """
 
     count: int = 0
     published: int = 0
@@ -93,14 +97,18 @@ class Replayed:
 
 
 class _Stored(NamedTuple):
-    """A letter in its log. first: see `WrittenLetter`."""
+    """A letter in its log.
+
+    first: see `WrittenLetter`.
+    """
 
     letter: DeadLetter
     record: Record
     first: int
 
     def written(self, original: Start | None = None) -> WrittenLetter:
-        key, deliveries = self.record.key, min(max(1, self.letter.delivery_count), 2**31)
+        key = self.record.key
+        deliveries = min(max(1, self.letter.delivery_count), 2**31)
         hashed = None if key is None else key_hash(key)
         return WrittenLetter(self.first, self.record.offset, original, deliveries, hashed)
 
@@ -135,8 +143,10 @@ class LetterCount(NamedTuple):
 
 
 class DeadLetters:
-    """The letters of one subscription that are stored now. deadline_of: returns the deadline of
-    each step."""
+    """The letters of one subscription that are stored now.
+
+    deadline_of: returns the deadline of each step.
+    """
 
     def __init__(self, calls: SubscriptionCalls, deadline_of: Callable[[], float]) -> None:
         self._calls = calls
@@ -210,7 +220,8 @@ class DeadLetters:
 
     async def _spans(self) -> list[_Span]:
         opened = await self._calls.open("look", self._deadline_of())
-        topic, self._periods = opened.rules.dead_letter, opened.periods
+        topic = opened.rules.dead_letter
+        self._periods = opened.periods
         if not topic:
             return []
         if topic == HIDDEN_TOPIC:
@@ -230,15 +241,18 @@ class DeadLetters:
         ]
 
     async def _pages_in(self, span: _Span) -> AsyncGenerator[_Page]:
-        page, size = _Page(span.info.partitions[span.number].log_id, span.start, []), 0
+        page = _Page(span.info.partitions[span.number].log_id, span.start, [])
+        size = 0
         first = span.first
         async with aclosing(self._read(span.info, span.number, first, span.end)) as letters:
             async for letter, record in letters:
                 page.letters.append(_Stored(letter, record, first))
-                first, size = record.offset + 1, size + len(record.value or b"")
+                first = record.offset + 1
+                size = size + len(record.value or b"")
                 if len(page.letters) == SUBSCRIPTION_DEAD_LETTERS_MAX or size > PAGE_BYTES:
                     yield page
-                    page, size = page._replace(letters=[]), 0
+                    page = page._replace(letters=[])
+                    size = 0
         if page.letters:
             yield page
 
@@ -294,7 +308,8 @@ class DeadLetters:
 
     async def _came_again(self, stored: _Stored) -> bool:
         """Whether a reset, or a new subscription, has delivered the message since, or will."""
-        letter, periods = stored.letter, self._periods
+        letter = stored.letter
+        periods = self._periods
         token, _, log = str(letter.message.headers.get(letter_headers.ORIGIN, "")).partition(" ")
         if token:
             later = list(takewhile(lambda period: period.token != token, reversed(periods)))
@@ -322,7 +337,8 @@ class DeadLetters:
             raise versions.not_finalized("Replays of dead letters", self._cluster.metadata.release)
         info = await self._cluster.topic(self._calls.topic, self._deadline_of())
         ends = await list_offsets(self._cluster, info.name, self._deadline_of())
-        present, gone = [], []
+        present = []
+        gone = []
         for stored in page.letters:
             if (original := await self._original(info, ends, stored)) is not None:
                 present.append(stored.written(original))
@@ -341,7 +357,8 @@ class DeadLetters:
         self, info: TopicInfo, ends: Mapping[int, FoundOffsets], stored: _Stored
     ) -> Start | None:
         """Where the message of a letter is. A new topic of the same name may have another there."""
-        number, offset = stored.letter.partition, stored.letter.offset
+        number = stored.letter.partition
+        offset = stored.letter.offset
         if number not in ends or not ends[number].log_start <= offset < ends[number].high_watermark:
             return None
         log = info.partitions[number].log_id

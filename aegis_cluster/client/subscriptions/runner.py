@@ -168,8 +168,11 @@ WATCHER: Final[ContextVar[Watcher | None]] = ContextVar("watcher", default=None)
 
 
 class Runner:
-    """Runs a handler on the messages of one consumer. for_thread: returns a message with blocking
-    calls. report: gets the error that ends the worker."""
+    """Runs a handler on the messages of one consumer.
+
+    for_thread: returns a message with blocking calls.
+    report: gets the error that ends the worker.
+    """
 
     def __init__(
         self,
@@ -220,7 +223,8 @@ class Runner:
     async def run(self, consumer: SubscriptionSession, subscription: object) -> None:
         """Handle messages until `stop`, `abort` or an error of the subscription."""
         self._consumer = consumer
-        consumer.owes_letters, consumer.on_undecodable = True, self._engine.job_failed
+        consumer.owes_letters = True
+        consumer.on_undecodable = self._engine.job_failed
         consumer.on_cancelled = self._cancel
         watch_unawaited_calls()
         if self._watcher is not None:
@@ -360,7 +364,8 @@ class Runner:
         return self._concurrency - len(self._running) - taken
 
     async def _run_suspect(self) -> None:
-        consumer, must_wait = self._consumer, self._isolation.is_busy
+        consumer = self._consumer
+        must_wait = self._isolation.is_busy
         if must_wait:
             self.pause()  # an idle process may take it
         timer = self._loop.call_later(HELD_BACK_S, self._holds_back_queues)
@@ -439,7 +444,8 @@ class Runner:
         if job in self._running:
             self._end(job, error)
         elif not self._is_aborted and self._stuck.pop(job, False):
-            self._held[job.message.lock], self._running[job] = job, None
+            self._held[job.message.lock] = job
+            self._running[job] = None
             self._end(job, error)
         del job.task  # its context refers to the job, and a cycle would need the collector
 
@@ -556,8 +562,10 @@ class Runner:
         return self._consumer.settling.settle(decision, locks, deadline, results=results)
 
     def _acknowledge(self) -> None:
-        locks, self._done = self._done, []
-        results, self._results = self._results, []
+        locks = self._done
+        self._done = []
+        results = self._results
+        self._results = []
         self._results_bytes = 0
         if locks:
             self._settle(ACK, locks, results).add_done_callback(partial(self._acknowledged, locks))
@@ -568,8 +576,10 @@ class Runner:
             log.warning("A job of %s was done, but may run again. %s", self._label, error)
 
     async def _fail(self, job: Job, error: BaseException, *, is_final: bool = False) -> None:
-        message, terms = job.message, self._terms(job)
-        count, why = message.delivery_count, in_one_line(error)
+        message = job.message
+        terms = self._terms(job)
+        count = message.delivery_count
+        why = in_one_line(error)
         log_failure(
             job, count, terms._replace(max_deliveries=count) if is_final else terms, why, error
         )
@@ -603,12 +613,16 @@ class Runner:
             if job.is_late:
                 self._leave_behind(job)
             else:
-                job.is_late, job.due = True, now + GRACE_S
+                job.is_late = True
+                job.due = now + GRACE_S
                 _interrupt(job)
         self._alarm.ring_by(min((job.due for job in self._running), default=math.inf))
 
     def _late(self, job: Job, cause: BaseException | None) -> TimeLimitExceeded:
-        """The error of a late job. cause: what has ended the handler, and shows where."""
+        """The error of a late job.
+
+        cause: what has ended the handler, and shows where.
+        """
         error = TimeLimitExceeded.after(self._terms(job).time_limit_s)
         error = TimeLimitExceeded("The task was cancelled.") if job.is_cancelled else error
         return error.with_traceback(None if cause is None else cause.__traceback__)
@@ -639,10 +653,8 @@ class Runner:
 
     def _has_successor(self, job: Job) -> bool:
         """Whether the failure of a job would let a retry begin, or the next job of its key."""
-        rules, is_last = (
-            self.opened.rules,
-            job.message.delivery_count == self._terms(job).max_deliveries,
-        )
+        rules = self.opened.rules
+        is_last = job.message.delivery_count == self._terms(job).max_deliveries
         return rules.ordered or rules.is_limited or job.is_cancelled or not is_last
 
     def _stuck_locks(self) -> list[MessageLock]:

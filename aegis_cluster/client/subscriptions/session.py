@@ -88,8 +88,11 @@ TASKS_FETCH_BYTES: Final = 16 * KIB
 
 
 class Unwritten(NamedTuple):
-    """A message to write to the dead letter topic. record: None if it no longer exists. error,
-    trace: why its last attempt has failed, as far as that is known."""
+    """A message to write to the dead letter topic.
+
+    record: None if it no longer exists.
+    error, trace: why its last attempt has failed, as far as that is known.
+    """
 
     lock: MessageLock
     record: Record | None
@@ -98,7 +101,11 @@ class Unwritten(NamedTuple):
 
 
 class SubscriptionSession:
-    """A consumer: call `start`, then `next`, and finally `close`."""
+    """A consumer: call `start`, then `next`, and finally `close`.
+
+    make: creates a message from its partition, lock and record.
+    time_at: see `Session.time_at`.
+    """
 
     def __init__(
         self,
@@ -114,8 +121,6 @@ class SubscriptionSession:
         typed: Typed | None = None,
         time_at: Callable[[int], int] = lambda real_ms: real_ms,
     ) -> None:
-        """make: creates a message from its partition, lock and record.
-        time_at: see `Session.time_at`."""
         self._time_at = time_at
         self.calls = calls
         self.opened = opened
@@ -192,7 +197,9 @@ class SubscriptionSession:
         self, count: int, deadline: float | None, *, skips_suspects: bool = False
     ) -> list[Any]:
         """Wait for messages, and return up to `count` of them; an empty list at the deadline or
-        after `close`. skips_suspects: also if the next message is suspect; see `Run`.
+        after `close`.
+
+        skips_suspects: also if the next message is suspect; see `Run`.
 
         Raises `SubscriptionNotFound` or `TopicNotFound` at every call once the session has ended;
         `OffsetOutOfRange`, `Throttled` and `Corruption` whenever their cause is met again.
@@ -315,7 +322,9 @@ class SubscriptionSession:
 
     def tell_lost(self, locks: Sequence[MessageLock]) -> None:
         """Tell the program of neighbouring messages that retention has removed."""
-        log, first, last = locks[0].log, locks[0].offset, locks[-1].offset
+        log = locks[0].log
+        first = locks[0].offset
+        last = locks[-1].offset
         start = max(last + 1, self.reader.start_of(log))
         what = f"messages at offsets {first} to {last}"
         self.notices.lost(self.partition_of(log), what, have=first, log_start=start)
@@ -370,7 +379,8 @@ class SubscriptionSession:
                     await asyncio.wait({self._writing}, timeout=left_s)
                     continue
                 await self.until_given_back()  # those that cannot be written are parked
-                self._polls, self._writing = self._polls + 1, None
+                self._polls = self._polls + 1
+                self._writing = None
                 self._hear(await self._ask(0, deadline))
                 if self._writing is None:
                     return
@@ -443,7 +453,8 @@ class SubscriptionSession:
             self._news.set()
             await self._until_wanted()
             self._polls += 1
-            self._polled_at, self._want = self._loop.time(), SUBSCRIPTION_IN_FLIGHT_MAX
+            self._polled_at = self._loop.time()
+            self._want = SUBSCRIPTION_IN_FLIGHT_MAX
 
     def _wanted(self) -> int:
         return 0 if self._is_paused else self._held.wanted(self._asked, self._loop.time())
@@ -484,11 +495,13 @@ class SubscriptionSession:
 
     def _hear(self, reply: Polled) -> None:
         """Handle the reply to the present poll."""
-        self._answered, self._heard_over = self._polls, self.calls.connection
+        self._heard_over = self.calls.connection
+        self._answered = self._polls
         self._answered_at = self._loop.time()
         is_new = reply.era != self._era
         if is_new:
-            self._era, self.opened.rules = reply.era, reply.rules
+            self._era = reply.era
+            self.opened.rules = reply.rules
             self._held.lock_s = reply.rules.ack_timeout_ms / 1000
             # A new coordinator does not know which messages the program has, and locks may be
             # shorter.
@@ -539,7 +552,9 @@ class SubscriptionSession:
     ) -> tuple[list[MessageLock], list[Any]]:
         """Let messages know their tasks. Returns those that have not expired, with their locks."""
         by_offset = {record.offset: record for record in records}
-        kept, left, expired = [], [], []
+        kept = []
+        left = []
+        expired = []
         for lock, message in zip(locks, messages, strict=True):
             message.task = task = TaskRun.of(self.calls.topic, lock.log, by_offset[lock.offset])
             if task is not None and self.has_expired(task):
@@ -553,7 +568,8 @@ class SubscriptionSession:
 
     async def _read(self, run: Run, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""
-        now, partition = self._loop.time(), self.partition_of(run.log)
+        now = self._loop.time()
+        partition = self.partition_of(run.log)
         again_at, failures = self._unreadable.get(run.log, (now, 0))
         if now < again_at:
             self._put_off(run)
@@ -583,7 +599,8 @@ class SubscriptionSession:
         since = max(since, self._delayed_at)
         self._held.add(Portion(since, locks, messages, run.alone, announced, suspect=run.suspect))
         if len(records) != run.end - run.first:
-            there, start = {record.offset for record in records}, self.reader.start_of(run.log)
+            there = {record.offset for record in records}
+            start = self.reader.start_of(run.log)
             gone = [lock for lock in _locks(run) if lock.offset not in there]
             self.lose([lock for lock in gone if lock.offset < start])
             # Compaction has replaced the others by later records, which are delivered. Or they
@@ -595,7 +612,8 @@ class SubscriptionSession:
     ) -> tuple[list[MessageLock], list[Any]]:
         """The messages that can be decoded, with their locks. The others get no further try, since
         it would end the same."""
-        good, messages = [], []
+        good = []
+        messages = []
         for lock, record in zip(locks, records, strict=True):
             try:
                 messages.append(self._make(partition, lock, record))
@@ -666,6 +684,9 @@ async def _end(task: asyncio.Task[None] | None) -> None:
 
 
 def _locks(run: Run, offsets: Iterable[int] | None = None) -> list[MessageLock]:
-    """The locks of a run's messages. offsets: only of these; None: of all."""
+    """The locks of a run's messages.
+
+    offsets: only of these; None: of all.
+    """
     offsets = range(run.first, run.end) if offsets is None else offsets
     return [MessageLock(run.log, offset, run.count, run.deliveries) for offset in offsets]

@@ -66,10 +66,16 @@ log = logging.getLogger(__name__)
 
 
 class Decision(NamedTuple):
-    """What to do with messages. kind: `"ack"`, `"nack"`, `"park"`, `"extend"`, or `"release"` for
-    messages that the program has not got. delay_ms: deliver them again after this time. reason: why
-    they are parked, or have failed. trace: the traceback of that. is_final: no further try.
-    error_class: the path of the exception's class."""
+    """What to do with messages.
+
+    kind: `"ack"`, `"nack"`, `"park"`, `"extend"`, or `"release"` for messages that the program has
+        not got.
+    delay_ms: deliver them again after this time.
+    reason: why they are parked, or have failed.
+    trace: the traceback of that.
+    is_final: no further try.
+    error_class: the path of the exception's class.
+    """
 
     kind: str
     delay_ms: int = 0
@@ -93,8 +99,11 @@ FINAL: Final = (SubscriptionNotFound, TopicNotFound, Forbidden)
 
 @dataclass(slots=True, eq=False)
 class Wanted:
-    """Messages to settle in the same way. future: ends when they are settled. own: whether the
-    consumer does this itself, and not its program."""
+    """Messages to settle in the same way.
+
+    future: ends when they are settled.
+    own: whether the consumer does this itself, and not its program.
+    """
 
     decision: Decision
     locks: Sequence[MessageLock]
@@ -106,7 +115,12 @@ class Wanted:
 
 class Settling:
     """Collects and sends the decisions of one consumer. `run` has to run in a task of the same
-    event loop."""
+    event loop.
+
+    on_settled: called after each reply, with the refused messages.
+    coming: returns messages that the program gets next, if the coordinator was not informed of that
+        yet.
+    """
 
     def __init__(
         self,
@@ -116,8 +130,6 @@ class Settling:
         on_settled: Callable[[Wanted, Refused], None],
         coming: Callable[[], Sequence[MessageLock]],
     ) -> None:
-        """on_settled: called after each reply, with the refused messages. coming: returns messages
-        that the program gets next, if the coordinator was not informed of that yet."""
         self._calls = calls
         self._key = key
         self._on_settled = on_settled
@@ -229,7 +241,8 @@ class Settling:
             if isinstance(error, FINAL):
                 raise
             return
-        refused, crowded = _messages_in(reply.refused), _messages_in(reply.crowded)
+        refused = _messages_in(reply.refused)
+        crowded = _messages_in(reply.crowded)
         for wanted in self._taken():
             self._on_settled(wanted, refused)
             if not wanted.future.done():
@@ -237,7 +250,8 @@ class Settling:
 
     def _taken(self) -> list[Wanted]:
         """Return the contents of the last request, and clear them."""
-        taken, self._under_way = self._under_way, []
+        taken = self._under_way
+        self._under_way = []
         return taken
 
     def _next(self) -> list[Wanted]:
@@ -290,7 +304,8 @@ async def settle_as_nobody(
 ) -> None:
     """Settle messages in the name of no consumer. A lock that is extended in this way lasts for an
     `ack_timeout`, even if its consumer leaves or dies."""
-    deadline, at_once = calls.cluster.now() + timeout_s, most_at_once(decision)
+    deadline = calls.cluster.now() + timeout_s
+    at_once = most_at_once(decision)
     for start in range(0, len(locks), at_once):
         decided = marks([(decision, locks[start : start + at_once])])
         await calls.ask(SettleMessages(*calls.key, token, uuid.uuid4().hex, 1, decided), deadline)
@@ -317,7 +332,8 @@ def marks(decided: Iterable[tuple[Decision, Iterable[MessageLock]]]) -> tuple[Ma
             else:
                 last = Mark(kind, log, offset, offset + 1, count, *rest)  # type: ignore[arg-type]
                 encoded.append(last)
-                before, is_alike = decision, True
+                before = decision
+                is_alike = True
     return tuple(encoded)
 
 

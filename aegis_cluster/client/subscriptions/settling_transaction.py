@@ -43,7 +43,8 @@ async def transact(
 
     settle: adds the change of the subscription, and returns the rows with their partitions.
     """
-    cluster, name = calls.cluster, transactional_id(calls, token)
+    cluster = calls.cluster
+    name = transactional_id(calls, token)
     identity = await transaction_calls.begin_producer(
         cluster, name, timeout_ms=round(WRITE_S * 1000), client=calls.client, deadline=deadline
     )

@@ -63,7 +63,10 @@ class Binding:
         self._holder = ""
 
     async def bind(self, deadline: float, *, has_seen_tasks: bool) -> None:
-        """has_seen_tasks: otherwise they may hide behind a long backlog, if the topic has any."""
+        """Ask the coordinator to let this queue keep the states of its topic's tasks.
+
+        has_seen_tasks: otherwise they may hide behind a long backlog, if the topic has any.
+        """
         cluster = self._calls.cluster
         topic = self._calls.topic
         name = self._calls.name

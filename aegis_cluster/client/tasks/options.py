@@ -46,7 +46,10 @@ class TaskConfig(Options):
     retry_delay: Seconds | None = option(duration(0, NACK_DELAY_MS_MAX))
 
     def header(self, from_ms: int) -> TaskHeader:
-        """from_ms: the time of day from which a duration in `expires` counts."""
+        """Return the header that carries these options.
+
+        from_ms: the time of day from which a duration in `expires` counts.
+        """
         expires = plain_value(self, "expires")
         if expires is not None:
             expires = max(0, to_ms(expires)) if isinstance(expires, datetime) else from_ms + expires

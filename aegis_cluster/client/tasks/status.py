@@ -216,7 +216,12 @@ async def with_expiry(
 
 
 def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
-    """time_ms: the present time of day. Raises `CorruptRecord` for a malformed result."""
+    """Return the status of a task, from what the cluster has told of it.
+
+    time_ms: the present time of day.
+
+    Raises `CorruptRecord` for a malformed result.
+    """
     view, record, enqueued = sighting
     if view.state == UNKNOWN:
         return TaskStatus(task_id, "unknown")

@@ -31,7 +31,10 @@ AGAIN: Final = Backoff(0.01, 1.0)
 
 
 class Watcher:
-    """ask: sends `WatchTasks`, with the watcher's name, the number, and the changes."""
+    """Waits for news of many tasks with one request.
+
+    ask: sends `WatchTasks`, with the watcher's name, the number, and the changes.
+    """
 
     def __init__(self, ask: Ask, tasks: Tasks) -> None:
         self._ask = ask

@@ -53,7 +53,8 @@ async def create_topic(watch: Watch, call: Call) -> Response:
 
 
 async def alter_topic(watch: Watch, call: Call) -> Response:
-    (changes,), name = await call.written(shapes.TopicOptions), call.topic_name
+    (changes,) = await call.written(shapes.TopicOptions)
+    name = call.topic_name
     config = TopicConfig(**asdict(changes))
     if config == TopicConfig():
         raise Misuse("No setting is changed.")
@@ -68,15 +69,18 @@ async def delete_topic(watch: Watch, call: Call) -> Response:
 
 
 async def preview_reset(watch: Watch, call: Call) -> shapes.ResetPreview:
-    group, query = await _group(call), call.request.query_params
+    group = await _group(call)
+    query = call.request.query_params
     if not (text := query.get("to", "").strip()):
         raise Misuse("Give `to`: earliest, latest, an offset, a time, or how long ago, such as 1h.")
-    to, number = position(text, "to"), call.number("partition")
+    to = position(text, "to")
+    number = call.number("partition")
     topics = [query["topic"]] if query.get("topic") else group.topics
     moves = []
     for partition, (log, ends) in (await _partitions(call, topics, to.time_ms)).items():
         if number in (None, partition.partition):
-            offset, target = group.positions.get(partition), resolved(to, partition, ends)
+            offset = group.positions.get(partition)
+            target = resolved(to, partition, ends)
             bounds = Bounds(ends.log_start, ends.high_watermark)
             lags = None if offset is None else bounds.lag(offset), bounds.lag(target)
             moves.append(shapes.OffsetMove(*partition, log, offset, target, *lags))
@@ -92,11 +96,13 @@ async def preview_reset(watch: Watch, call: Call) -> shapes.ResetPreview:
 
 
 async def reset(watch: Watch, call: Call) -> Response:
-    (plan,), group = await call.written(shapes.Reset), await _group(call)
+    (plan,) = await call.written(shapes.Reset)
+    group = await _group(call)
     if group.members:
         raise GroupNotEmpty(f"Group {group.name} has members. Stop them first.")
     present = await _partitions(call, sorted({move.topic for move in plan.moves}), None)
-    targets, logs = {}, {}
+    targets = {}
+    logs = {}
     for move in plan.moves:
         partition = TopicPartition(move.topic, move.partition)
         is_same = partition in present and present[partition][0] == move.log
@@ -104,7 +110,8 @@ async def reset(watch: Watch, call: Call) -> Response:
             raise Refusal(409, f"{partition} has changed since the preview. Preview it again.")
         logs[partition], ends = present[partition]
         targets[partition] = resolved(Offset.at(move.target), partition, ends)
-    cluster, deadline = call.engine.cluster, call.engine.deadline(None)
+    cluster = call.engine.cluster
+    deadline = call.engine.deadline(None)
     committing = commit_positions(cluster, group.name, targets, logs, deadline)
     return await _done(committing, group.name, "reset")
 
@@ -120,7 +127,8 @@ async def _partitions(
     call: Call, topics: Iterable[str], time_ms: int | None
 ) -> dict[TopicPartition, tuple[LogId, FoundOffsets]]:
     """The log and the present offsets of each partition of these topics."""
-    found, engine = {}, call.engine
+    found = {}
+    engine = call.engine
     for topic in topics:
         info = await call.topic(topic)
         ends = await offsets_at(engine.cluster, topic, engine.deadline(None), time_ms=time_ms)

@@ -33,7 +33,8 @@ SHARD_S: Final = 1.0
 
 async def explain(watch: Watch, call: Call) -> dict[str, Any]:
     kind, name = (in_path(call.request, part) for part in ("what", "name"))
-    engine, look = call.engine, partial(_status, call.engine.cluster)
+    engine = call.engine
+    look = partial(_status, call.engine.cluster)
     match kind:
         case "topic":
             explaining = gather.topic(engine, look, name)

@@ -20,14 +20,17 @@ if TYPE_CHECKING:
 
 
 async def listed(watch: Watch, call: Call) -> shapes.Groups:
-    text, sees, sees_topic = wanted(call), visibility(call, Kind.GROUP), visibility(call)
+    text = wanted(call)
+    sees = visibility(call, Kind.GROUP)
+    sees_topic = visibility(call)
     groups, unknown = await watch.groups.get()
     names = [name for name in groups if text in name.casefold() and sees(name)]
     if unknown and not names:
         raise Unavailable(unknown)
 
     def row(name: str) -> shapes.GroupRow:
-        group, lag = groups[name], groups[name].lag.within(sees_topic)
+        group = groups[name]
+        lag = groups[name].lag.within(sees_topic)
         ages = [age for source, age in group.lag_s.items() if source in lag.partitions]
         lag_s = None if lag.total is None else max(ages, default=None)
         topics = list(lag.by_topic())

@@ -28,10 +28,12 @@ GAP_MS: Final = 90_000
 class Sample(NamedTuple):
     """The figures of one moment.
 
-    rates: of the topics that have new messages. offline: the topics that lack a leader.
+    rates: of the topics that have new messages.
+    offline: the topics that lack a leader.
     lags: by group and topic, those that are not 0; None: the groups cannot be listed.
     unknown: the keys of the lags that are only lower bounds. The topic "" stands for any.
-    queues: their lengths, by topic and name. span_ms: the time since the sample before.
+    queues: their lengths, by topic and name.
+    span_ms: the time since the sample before.
     """
 
     time_ms: int
@@ -45,7 +47,8 @@ class Sample(NamedTuple):
 
     def merged(self, later: Sample) -> Sample:
         """One sample for both: the average rates, and the later lags."""
-        span_ms, rates = self.span_ms + later.span_ms, dict[str, float]()
+        span_ms = self.span_ms + later.span_ms
+        rates = dict[str, float]()
         for part in (self, later):
             for name, rate in part.rates.items():
                 rates[name] = rates.get(name, 0) + rate * part.span_ms / span_ms
@@ -93,7 +96,8 @@ class History:
                     end = ends[row.log] = max(row.report.high_watermark, before or 0)
                     if before is not None and end > before:
                         rates[name] = rates.get(name, 0) + (end - before) * 1000 / passed_ms
-        self._ends, offline = ends, [name for name in topics if None in survey.bounds[name]]
+        offline = [name for name in topics if None in survey.bounds[name]]
+        self._ends = ends
         if 0 < passed_ms <= GAP_MS:
             self._last = self._last._replace(
                 time_ms=now_ms, rates=rates, offline=offline, span_ms=passed_ms
@@ -104,7 +108,8 @@ class History:
         self._thin_out(now_ms)
 
     def _thin_out(self, now_ms: int) -> None:
-        detailed, older = self._detailed, self._older
+        detailed = self._detailed
+        older = self._older
         for samples in (detailed, older):
             while samples and samples[-1].time_ms > now_ms:  # the clock was set back
                 samples.pop()

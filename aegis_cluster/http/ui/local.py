@@ -65,7 +65,8 @@ class _KeyGate(Gate):
 
     def __init__(self, session: Session, secret: str) -> None:
         super().__init__(session)
-        self.acls.acls, self.acls.is_known = Acls(), True
+        self.acls.acls = Acls()
+        self.acls.is_known = True
         self.logins = _Secret(session, secret)
 
     async def load_acls(self, seconds: float) -> None:
@@ -86,13 +87,19 @@ async def _with_login(app: ASGIApp, scope: Scope, receive: Receive, send: Send) 
 async def dashboard(
     engine: StreamingEngine, listener: socket.socket, for_metrics: socket.socket | None = None
 ) -> AsyncIterator[str]:
-    """Serve the dashboard of an open engine during the block. Yields the link to it. for_metrics:
-    serves only `/metrics`, and without the secret."""
-    session, secret, (host, port) = engine.session, secrets.token_urlsafe(), listener.getsockname()
+    """Serve the dashboard of an open engine during the block. Yields the link to it.
+
+    for_metrics: serves only `/metrics`, and without the secret.
+    """
+    session = engine.session
+    secret = secrets.token_urlsafe()
+    (host, port) = listener.getsockname()
     connect = session.connect
     assert connect is not None
     session.request_timeout = min(session.request_timeout, CLUSTER_S)
-    gate, workers, watch = _KeyGate(session, secret), Workers(), Watch(session)
+    gate = _KeyGate(session, secret)
+    workers = Workers()
+    watch = Watch(session)
     engines = Engines(lambda _: connect())
     metrics = MetricRoutes(session, None)
     table = [

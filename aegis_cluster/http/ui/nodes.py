@@ -34,7 +34,8 @@ TROUBLED_MAX: Final = 20
 
 
 async def me(watch: Watch, call: Call) -> shapes.Me:
-    visit, metadata = visit_of(call.request), watch.engine.cluster.metadata
+    visit = visit_of(call.request)
+    metadata = watch.engine.cluster.metadata
     acls = visit.authorizer.acls()
     return shapes.Me(
         None if visit.caller.user == ANONYMOUS else visit.caller.user,
@@ -51,7 +52,8 @@ async def me(watch: Watch, call: Call) -> shapes.Me:
 
 
 async def cluster(watch: Watch, call: Call) -> shapes.Cluster:
-    survey, pulse = await watch.survey_soon(), await watch.pulse.get()
+    survey = await watch.survey_soon()
+    pulse = await watch.pulse.get()
     names = list(filterfalse(is_internal_topic, survey.topics))
     seen = {name: survey.topics[name] for name in filter(visibility(call), names)}
     rows = [*(row for name in names for row in survey.topics[name]), *survey.hidden]
@@ -60,13 +62,15 @@ async def cluster(watch: Watch, call: Call) -> shapes.Cluster:
     replicas = Counter(node for row in rows for node in row.replicas)
     nodes = []
     for info, shards in pulse.nodes.items():
-        told, disk = node_json(pulse, info), disk_of(survey.nodes.get(info, ()))
+        told = node_json(pulse, info)
+        disk = disk_of(survey.nodes.get(info, ()))
         told["disk"] = disk and disk | {"total_bytes": disk["bytes"]}
         told |= {"leaders": leaders[info.node] * any(shards), "replicas": replicas[info.node]}
         nodes.append(msgspec.convert(told, shapes.Node))
     troubled = [name for name in seen if any(row.is_under_replicated for row in seen[name])]
     troubled.sort(key=lambda name: all(row.leader for row in seen[name]))
-    controller, visible = pulse.metadata.leader, sum(map(len, seen.values()))
+    controller = pulse.metadata.leader
+    visible = sum(map(len, seen.values()))
     return shapes.Cluster(
         pulse.name_of(controller) if controller else None,
         nodes,
@@ -82,7 +86,9 @@ async def cluster(watch: Watch, call: Call) -> shapes.Cluster:
 
 
 async def work(watch: Watch, call: Call) -> shapes.Work:
-    plan, backups, sees = await watch.shared(_moves), await watch.shared(_backups), visibility(call)
+    plan = await watch.shared(_moves)
+    backups = await watch.shared(_backups)
+    sees = visibility(call)
     names = {row.node: row.name for row in plan.nodes}
     rows = [
         shapes.Move(

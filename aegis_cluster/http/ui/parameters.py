@@ -20,7 +20,8 @@ PAGE: Final = 50
 
 def visibility(call: Call, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]:
     """A function that tells whether the user may see the resource with a name."""
-    visit, known = visit_of(call.request), dict[str, bool]()
+    visit = visit_of(call.request)
+    known = dict[str, bool]()
 
     def sees(name: str) -> bool:
         if name not in known:

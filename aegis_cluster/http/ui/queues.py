@@ -50,7 +50,9 @@ HIDDEN: Final = "This user has no permission on the topic of the dead letters."
 
 
 async def listed(watch: Watch, call: Call) -> shapes.Queues:
-    text, sees, sees_queue = wanted(call), visibility(call), visibility(call, Kind.QUEUE)
+    text = wanted(call)
+    sees = visibility(call)
+    sees_queue = visibility(call, Kind.QUEUE)
     rows = [
         row
         for row in await watch.shared(_queues)
@@ -117,7 +119,8 @@ def _letters(call: Call, handle: PersistentSubscription) -> DeadLetters:
 
 async def describe(watch: Watch, call: Call) -> shapes.Queue:
     queue = await _handle(call, Operation.DESCRIBE).describe()
-    row, config = await _with_letters(watch, call, _row(queue)), queue.config
+    row = await _with_letters(watch, call, _row(queue))
+    config = queue.config
     return shapes.Queue(
         **structs.asdict(row),
         consumer_list=[
@@ -136,7 +139,8 @@ async def describe(watch: Watch, call: Call) -> shapes.Queue:
 
 
 async def running(watch: Watch, call: Call) -> shapes.RunningJobs:
-    calls, text = _handle(call, Operation.DESCRIBE).calls, wanted(call)
+    calls = _handle(call, Operation.DESCRIBE).calls
+    text = wanted(call)
     request = DescribeSubscription(*calls.key, running=RUNNING_LISTED_MAX)
     state = await calls.ask(request, call.engine.deadline(None))
     if state.running is None:
@@ -158,8 +162,12 @@ async def running(watch: Watch, call: Call) -> shapes.RunningJobs:
 
 
 async def dead(watch: Watch, call: Call) -> shapes.Letters:
-    limit, text, codec = count(call), wanted(call), Codec(call)
-    conditions, skip, size = Conditions(text=text), call.number("skip") or 0, 0
+    limit = count(call)
+    text = wanted(call)
+    codec = Codec(call)
+    conditions = Conditions(text=text)
+    skip = call.number("skip") or 0
+    size = 0
     handle = _handle(call, Operation.READ)
     is_allowed = await _reads_letters(call, handle)
     result = shapes.Letters(more=False, letters=[], unknown=None if is_allowed else HIDDEN)
@@ -189,7 +197,8 @@ async def _failed(
 ) -> AsyncGenerator[tuple[shapes.Letter, Content]]:
     """Yield parked messages, then dead letters, each with a function that reads its message."""
     is_newest = call.choice("sort", "newest", "oldest") == "newest"
-    reader, deadline = RecordReader(call.engine.cluster, handle.topic), call.engine.deadline
+    reader = RecordReader(call.engine.cluster, handle.topic)
+    deadline = call.engine.deadline
     for unwritten in (False, True):
         rows = await handle.calls.all_parked(deadline(None), unwritten=unwritten)
         for row in sorted(rows, key=attrgetter("time_ms"))[::-1] if is_newest else rows:
@@ -217,7 +226,8 @@ async def _reads_letters(call: Call, handle: PersistentSubscription) -> bool:
 
 
 async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
-    handle, (asked,) = _handle(call, Operation.READ), await call.written(shapes.Replay)
+    handle = _handle(call, Operation.READ)
+    (asked,) = await call.written(shapes.Replay)
     if asked.all == bool(asked.messages):
         raise Misuse(
             'Give either `messages`, each with `partition` and `offset`, or `"all": true`.'
@@ -236,7 +246,8 @@ async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
             letters = await _letters(call, handle).replay(
                 lambda letter: asked.all or (letter.partition, letter.offset) in positions
             )
-            total, remarks = total + letters.count, letters.remarks(handle.topic)
+            total = total + letters.count
+            remarks = letters.remarks(handle.topic)
     except AegisError as error:
         problem = problem_of(error, is_write=True)
         return answer(problem, problem.error_code)
@@ -258,9 +269,13 @@ async def _counts(watch: Watch) -> list[shapes.WaitingRow]:
 
 
 async def waiting(watch: Watch, call: Call) -> shapes.WaitingMessages:
-    codec, messages, size = Codec(call), [], 0
+    codec = Codec(call)
+    messages = []
+    size = 0
     for each in await call.engine.list_waiting(call.topic_name, count(call)):
-        key, payload, headers = each.message.key, each.message.payload, each.message.headers
+        key = each.message.key
+        payload = each.message.payload
+        headers = each.message.headers
         stored = ReceivedMessage(key, payload, headers, each.due, each.topic, -1, -1)
         fields = content_of(stored, await codec.decoded(stored))
         for name in ("topic", "partition", "offset", "timestamp"):

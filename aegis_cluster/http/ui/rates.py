@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 
 async def rates(watch: Watch, call: Call) -> shapes.Rates:
-    plot, points = _Plot(call, await watch.groups_soon()), []
+    plot = _Plot(call, await watch.groups_soon())
+    points = []
     await watch.survey_soon()
     if plot.queue:
         await watch.queues.get()
@@ -36,7 +37,8 @@ class _Plot:
 
     def __init__(self, call: Call, groups: Groups) -> None:
         self._topic, self._group = map(call.request.query_params.get, ("topic", "group"))
-        self._sees, self._sees_group = visibility(call), visibility(call, Kind.GROUP)
+        self._sees = visibility(call)
+        self._sees_group = visibility(call, Kind.GROUP)
         self.queue = call.request.query_params.get("queue")
         if self.queue:
             if self._group or not self._topic:
@@ -86,7 +88,8 @@ class _Plot:
             return None, "A leader or a coordinator does not answer."
         if self._group and not self._lacks and self._group not in sample.groups:
             return None, "The group did not exist."
-        known, why = sum(filter(None, lags.values())), self._lacks
+        known = sum(filter(None, lags.values()))
+        why = self._lacks
         if not lags.keys().isdisjoint(sample.unknown):
             why = "Some partitions have no committed offset."
         return (None if why and not known else known), why

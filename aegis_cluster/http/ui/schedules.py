@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 
 async def listed(watch: Watch, call: Call) -> shapes.Schedules:
-    text, sees = wanted(call), visibility(call)
+    text = wanted(call)
+    sees = visibility(call)
     seen = [row for row in await watch.shared(_by_topic) if sees(SCHEDULES_PREFIX + row[0])]
     rows = [
         shapes.ScheduleRow(**asdict(schedule))

@@ -84,7 +84,10 @@ def _line(line: shapes.Line) -> bytes:
 
 
 class _Reader(Searcher):
-    """A search for the user of a request. ranges: where, if not as the search says."""
+    """A search for the user of a request.
+
+    ranges: where, if not as the search says.
+    """
 
     def __init__(
         self, call: Call, codec: Codec, search: Search, ranges: Ranges | None = None
@@ -93,7 +96,8 @@ class _Reader(Searcher):
             return call.engine.deadline(None)
 
         super().__init__(call.engine.cluster, search, codec, deadline)
-        self._given, self._codec = ranges, codec
+        self._given = ranges
+        self._codec = codec
 
     async def _after_batch(self) -> None:
         await self._codec.take_turns()
@@ -162,7 +166,8 @@ class _Oldest(_Reader):
 
 def _search_in(call: Call, info: TopicInfo) -> Search:
     """Raises `Misuse`, `Refusal`."""
-    query, partition = call.request.query_params, call.number("partition")
+    query = call.request.query_params
+    partition = call.number("partition")
     if partition is not None and partition >= len(info.partitions):
         raise Misuse(f"{info.name} has the partitions 0 to {len(info.partitions) - 1}.")
     conditions = Conditions(
@@ -227,7 +232,8 @@ async def at_offset(watch: Watch, call: Call) -> shapes.Shown:
 
 async def search(watch: Watch, call: Call) -> following.Items:
     asked = _search_in(call, await call.topic())
-    codec, first = Codec(call), count(call, "first", 0)
+    codec = Codec(call)
+    first = count(call, "first", 0)
     if first and asked.last:
         raise Misuse("Give either `first` or `last`.")
     reader = _Oldest(call, codec, asked, first) if first else _Reader(call, codec, asked)
@@ -235,7 +241,8 @@ async def search(watch: Watch, call: Call) -> following.Items:
     await reader.check_start()
 
     async def lines() -> following.Items:
-        hits, is_complete = 0, True
+        hits = 0
+        is_complete = True
         async with aclosing(reader.with_pauses()) as matches:
             async for message in matches:
                 if message is None:
@@ -255,7 +262,9 @@ async def search(watch: Watch, call: Call) -> following.Items:
 async def keys(watch: Watch, call: Call) -> following.Items:
     """Conditions choose among the newest records, so they never bring back an older one. Only the
     places are kept, and the records that are shown are read again."""
-    info, codec, limit = await call.topic(), Codec(call), count(call, default=FOUND)
+    info = await call.topic()
+    codec = Codec(call)
+    limit = count(call, default=FOUND)
     asked = replace(_search_in(call, info), last=None)
     reader = _Reader(call, codec, replace(asked, conditions=Conditions(asked.conditions.key)))
     await reader.check_start()
@@ -280,7 +289,8 @@ async def keys(watch: Watch, call: Call) -> following.Items:
                             " partition, begin at a later time, or use SQL."
                         )
         positions = [where for where in newest.values() if where[-1]]
-        chosen, hits = [where[1:3] for where in heapq.nlargest(limit, positions)], 0
+        chosen = [where[1:3] for where in heapq.nlargest(limit, positions)]
+        hits = 0
         for start in range(0, len(chosen), FOUND):
             for message in await _all_at(call, codec, chosen[start : start + FOUND]):
                 hits += 1
@@ -292,7 +302,8 @@ async def keys(watch: Watch, call: Call) -> following.Items:
 
 async def _all_at(call: Call, codec: Codec, positions: list[tuple[int, int]]) -> list[FoundMessage]:
     """The messages that are still at these partitions and offsets, in this order."""
-    engine, info = call.engine, await call.topic()
+    engine = call.engine
+    info = await call.topic()
     records = await records_at(engine.cluster, info, positions, lambda: engine.deadline(None))
     stored = [message_of(info.name, at[0], records[at]) for at in positions if at in records]
     return [FoundMessage(message, await codec.decoded(message)) for message in stored]
@@ -300,8 +311,11 @@ async def _all_at(call: Call, codec: Codec, positions: list[tuple[int, int]]) ->
 
 async def tail(watch: Watch, call: Call) -> following.Items:
     """A live tail, which skips messages while more arrive than it shows, and says how many."""
-    info, codec, cluster = await call.topic(), Codec(call), call.engine.cluster
-    asked, text = _search_in(call, info), following.last_id(call)
+    info = await call.topic()
+    codec = Codec(call)
+    cluster = call.engine.cluster
+    asked = _search_in(call, info)
+    text = following.last_id(call)
     following.check_width(len(info.partitions))
     search = Search(info.name, asked.conditions)
     most = TAIL_MAX if search.conditions == Conditions() else TAIL_SEARCHED_MAX
@@ -335,7 +349,8 @@ async def tail(watch: Watch, call: Call) -> following.Items:
             await asyncio.sleep(pause_s)
             stored = await bounds()
             new = {n: range(max(offsets.get(n, 0), r.start), r.stop) for n, r in stored.items()}
-            arrived, new = sum(map(len, new.values())), _ends_of(new, most)
+            arrived = sum(map(len, new.values()))
+            new = _ends_of(new, most)
             pause_s = FLOODED_S if arrived / pause_s > most / TAIL_S else TAIL_S
             if skipped := arrived - sum(map(len, new.values())):
                 offsets.update({number: span.start for number, span in new.items()})

@@ -53,11 +53,13 @@ async def send(publishing: Publishing, watch: Watch, call: Call) -> Receipt | Re
 
 
 async def _drafted(call: Call) -> NewMessage:
-    (draft,), codec = await call.written(shapes.Draft), Codec(call)
+    (draft,) = await call.written(shapes.Draft)
+    codec = Codec(call)
     given = sum(field is not UNSET for field in (draft.payload, draft.json, draft.text))
     if given > 1 or not (given or draft.like):
         raise Misuse("Give one of `payload`, `json` and `text`.")
-    message, original = NewMessage(None), None
+    message = NewMessage(None)
+    original = None
     if draft.like is not None:
         visit_of(call.request).require(Need(Operation.READ, Kind.TOPIC, draft.like.topic))
         original = await searching.at(call, codec, await call.topic(draft.like.topic), draft.like)
@@ -68,12 +70,17 @@ async def _drafted(call: Call) -> NewMessage:
     key = edit.key()
     if draft.partition is not None or bytes_of(key) != bytes_of(message.key):
         message.partition = draft.partition
-    message.key, message.payload, message.headers = key, edit.payload(), edit.headers()
+    message.key = key
+    message.payload = edit.payload()
+    message.headers = edit.headers()
     return message
 
 
 class _Edit:
-    """The parts of the message to send. before: the original, or an empty message."""
+    """The parts of the message to send.
+
+    before: the original, or an empty message.
+    """
 
     def __init__(
         self,
@@ -83,7 +90,10 @@ class _Edit:
         original: FoundMessage | None,
         schema: TopicSchema,
     ) -> None:
-        self._draft, self._before, self._original, self._schema = draft, before, original, schema
+        self._draft = draft
+        self._before = before
+        self._original = original
+        self._schema = schema
         self._is_moved = before.topic not in (None, topic)
         self._is_home = topic in (before.topic, before.headers.get(letter_headers.TOPIC))
 
@@ -94,7 +104,9 @@ class _Edit:
         return headers
 
     def key(self) -> str | Binary | None:
-        key, original, encode = self._draft.key, self._original, self._schema.encoder("key")
+        key = self._draft.key
+        original = self._original
+        encode = self._schema.encoder("key")
         if key is UNSET or key == self._before.key:
             return self._before.key
         if original is not None and original.key != original.stored.key:
@@ -104,7 +116,9 @@ class _Edit:
         return Binary(_of_text(encode, key))
 
     def payload(self) -> Any:
-        draft, original, stored = self._draft, self._original, self._before.payload
+        draft = self._draft
+        original = self._original
+        stored = self._before.payload
         encode = self._schema.encoder("value")
         has_schema = original is not None and original.payload is not original.stored.payload
         if has_schema and (self._is_home or encode is None):

@@ -26,18 +26,25 @@ NEWEST: Final = 8
 
 
 class TopicSchema:
-    """The schemas of a topic. newest: the last messages that have a payload."""
+    """The schemas of a topic.
+
+    newest: the last messages that have a payload.
+    """
 
     def __init__(self, topic: str, codec: Codec, newest: list[FoundMessage]) -> None:
-        self._topic, self._codec, self._newest = topic, codec, newest
+        self._topic = topic
+        self._codec = codec
+        self._newest = newest
 
     @classmethod
     async def of(cls, call: Call, codec: Codec) -> TopicSchema:
         """The gateway reads the messages, because a writer need not have the permission to."""
-        topic, newest = (await call.topic()).name, []
+        topic = (await call.topic()).name
+        newest = []
         await codec.load()
         if codec.has_schemas:
-            search, deadline = Search(topic, last=NEWEST), partial(call.engine.deadline, None)
+            search = Search(topic, last=NEWEST)
+            deadline = partial(call.engine.deadline, None)
             found = Searcher(call.own_cluster, search, codec, deadline).run()
             newest = [message async for message in found if message.payload is not None]
         return cls(topic, codec, newest)

@@ -32,11 +32,9 @@ SKIPPED_MAX: Final = 100
 
 async def listed(watch: Watch, call: Call) -> shapes.Topics:
     order = call.choice("sort", "name", "messages", "bytes", "rate")
-    kind, text, sees = (
-        call.choice("kind", "", "topic", "events", "cdc"),
-        wanted(call),
-        visibility(call),
-    )
+    kind = call.choice("kind", "", "topic", "events", "cdc")
+    text = wanted(call)
+    sees = visibility(call)
     survey = await watch.survey()
     rows = [
         _row(watch, survey, name)
@@ -53,7 +51,8 @@ async def listed(watch: Watch, call: Call) -> shapes.Topics:
 
 
 def _row(watch: Watch, survey: Survey, name: str) -> shapes.TopicRow:
-    settings, partitions = survey.infos[name].settings, survey.topics[name]
+    settings = survey.infos[name].settings
+    partitions = survey.topics[name]
     led = [row.report for row in partitions if row.report]
     leaderless = len(partitions) - len(led)
     return shapes.TopicRow(
@@ -78,9 +77,12 @@ def _partition(survey: Survey, number: int, row: PartitionStatus) -> shapes.Part
 
 
 async def describe(watch: Watch, call: Call) -> shapes.TopicDetails:
-    info, sees = await call.topic(), visibility(call, Kind.GROUP)
-    name, permits = info.name, visit_of(call.request).permits
-    survey, groups = await watch.survey_of([name]), await watch.groups_soon()
+    info = await call.topic()
+    sees = visibility(call, Kind.GROUP)
+    name = info.name
+    permits = visit_of(call.request).permits
+    survey = await watch.survey_of([name])
+    groups = await watch.groups_soon()
     if name not in survey.infos:
         raise NotReady(f"The nodes have not reported on {name} yet.")
     row = _row(watch, survey, name)
@@ -116,7 +118,8 @@ async def _queues_of(watch: Watch, call: Call, topic: str) -> list[str] | None:
 
 
 async def feeds(watch: Watch, call: Call) -> shapes.Feeds:
-    sees, survey = visibility(call), await watch.survey()
+    sees = visibility(call)
+    survey = await watch.survey()
     names = (name for name in survey.topics if survey.infos[name].settings.kind == "cdc")
     rows = [_row(watch, survey, name) for name in names if sees(name)]
     visit = visit_of(call.request)

@@ -87,7 +87,8 @@ class Watch:
         cluster = self.engine.cluster
         if not cluster.metadata.is_complete:
             await cluster.catch_up(None, self.engine.deadline(None))
-        control, nodes = cluster.metadata.routes.control, cluster.metadata.nodes.values()
+        control = cluster.metadata.routes.control
+        nodes = cluster.metadata.nodes.values()
         await together(self._dial, [control(it, n) for it in nodes for n in range(it.shards)])
         pulse = await take_survey(
             cluster, cluster.deadline_in(ANSWER_S), (), lambda _, at: not cluster.link(at).is_ready
@@ -154,7 +155,8 @@ class Watch:
 
     async def _ask_groups(self) -> Groups:
         survey = await self.survey()
-        self._groups, self._surveyed = await self._collector.groups_at(survey), survey
+        self._groups = await self._collector.groups_at(survey)
+        self._surveyed = survey
         self.history.note_groups(self._groups)
         return self._groups
 
@@ -172,7 +174,8 @@ class Watch:
     # ---- the history
 
     async def _ask_queues(self) -> None:
-        cluster, bounds = self.engine.cluster, (await self.survey()).bounds
+        cluster = self.engine.cluster
+        bounds = (await self.survey()).bounds
         deadline = cluster.deadline_in(SURVEY_S)
 
         async def length(key: tuple[str, str]) -> int | None:

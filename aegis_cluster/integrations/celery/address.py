@@ -34,7 +34,11 @@ _making: Final = greenlets.ProcessLock()
 
 
 class Address(NamedTuple):
-    """bootstrap: None: that of the environment. prefix: the beginning of all topics."""
+    """Where the cluster is, and how its topics are named.
+
+    bootstrap: None: that of the environment.
+    prefix: the beginning of all topics.
+    """
 
     bootstrap: str | None
     prefix: str = "celery"
@@ -42,7 +46,13 @@ class Address(NamedTuple):
 
     @classmethod
     def of(cls, urls: Sequence[str], options: Mapping[str, Any]) -> Address:
-        """urls: of the same cluster. options: the transport options. Raises `ConfigError`."""
+        """Read an address from URLs and the transport's options.
+
+        urls: of the same cluster.
+        options: the transport options.
+
+        Raises `ConfigError`.
+        """
         places = []
         query: dict[str, str] = {}
         for url in urls:

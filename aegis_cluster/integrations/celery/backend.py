@@ -119,7 +119,8 @@ class Backend(KeyValueStoreBackend):
         **_: object,
     ) -> object:
         meta = self._get_result_meta(result, state, traceback, request)
-        key, value = self._key(task_id), _bytes(self.encode(meta | {"task_id": _text(task_id)}))
+        key = self._key(task_id)
+        value = _bytes(self.encode(meta | {"task_id": _text(task_id)}))
         ttl_s = self._failure_ttl_s if state == states.FAILURE else self._ttl_s
         if getattr(request, "chord", None):
             ttl_s = _longest(ttl_s, self._chord_ttl_s)
@@ -168,7 +169,10 @@ class Backend(KeyValueStoreBackend):
         on_interval: Callable[[], object] | None = None,
         **_: object,
     ) -> Iterator[tuple[str, Meta]]:
-        """Yield each task when it has finished. on_message: gets all its states."""
+        """Yield each task when it has finished.
+
+        on_message: gets all its states.
+        """
         self._ensure_not_eager()
         left = {self._key(task_id): task_id for task_id in task_ids}
         if not left:
@@ -219,7 +223,8 @@ class Backend(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: object) -> None:
         if not (request.group and request.id):
             return
-        chord, index = request.group, request.group_index
+        chord = request.group
+        index = request.group_index
         member = f"{request.id} {index}"  # a frozen signature may be in a header twice
         value = _bytes(self.encode([index, request.id, state, self.encode_result(result, state)]))
         try:

@@ -19,7 +19,11 @@ MAILBOXES: Final = ""
 
 
 class Binding(NamedTuple):
-    """kind: that of the exchange. key: a routing key, or for the kind `topic` a pattern."""
+    """Ties a queue to an exchange.
+
+    kind: that of the exchange.
+    key: a routing key, or for the kind `topic` a pattern.
+    """
 
     exchange: str
     kind: str
@@ -37,11 +41,12 @@ class Binding(NamedTuple):
 def matches(pattern: Sequence[str], words: Sequence[str]) -> bool:
     """As in AMQP, `*` stands for one word, and `#` for any number of them."""
     matched = {0}  # the numbers of words for which the pattern so far can stand
-    for part in pattern if pattern != [""] else []:
-        if part == "#":
-            matched = set(range(min(matched, default=len(words) + 1), len(words) + 1))
-        else:
-            matched = {n + 1 for n in matched if n < len(words) and part in ("*", words[n])}
+    if pattern != [""]:
+        for part in pattern:
+            if part == "#":
+                matched = set(range(min(matched, default=len(words) + 1), len(words) + 1))
+            else:
+                matched = {n + 1 for n in matched if n < len(words) and part in ("*", words[n])}
     return len(words) in matched
 
 
@@ -56,7 +61,10 @@ class Bindings:
         self._reading = asyncio.Lock()
 
     async def all(self, *, age_s: float = 0, timeout: float | None = None) -> list[Binding]:
-        """age_s: how old the copy may be. Callers go on in the order in which they have come."""
+        """Return all bindings.
+
+        age_s: how old the copy may be. Callers go on in the order in which they have come.
+        """
         now = asyncio.get_running_loop().time
         asked_at = now()
         async with self._reading:

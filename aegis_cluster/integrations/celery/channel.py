@@ -166,7 +166,8 @@ class Channel(base.StdChannel):
         timeout: float | None = None,
         **_: object,
     ) -> None:
-        exchange, key = exchange or "", routing_key or ""
+        exchange = exchange or ""
+        key = routing_key or ""
         route = {"delivery_info": {"exchange": exchange, "routing_key": key}}
         message = message._replace(properties=message.properties | route)
         if exchange and message.is_notice:  # an outage must not stop a worker's event loop

@@ -54,7 +54,8 @@ class Chord:
 
     async def count(self, member: str, value: bytes) -> Outcome | None:
         """Return the outcome if the caller has to start the callback, and then to `finish`."""
-        values, ttl = self._values, self._ttl_s
+        values = self._values
+        ttl = self._ttl_s
         slot = await values.count(self._name("slots"), member, ttl=ttl)
         await values.store(self._name(slot), value, ttl=ttl, is_sealed=True)
         number = await values.count(self._name("returned"), member, ttl=ttl)

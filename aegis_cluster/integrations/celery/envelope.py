@@ -20,7 +20,10 @@ REDIS_STEP: Final = 3
 
 
 class Envelope(NamedTuple):
-    """properties: those of AMQP, with the `delivery_info` that names exchange and routing key."""
+    """A message of Celery, with its properties.
+
+    properties: those of AMQP, with the `delivery_info` that names exchange and routing key.
+    """
 
     body: bytes
     content_type: str | None
@@ -58,7 +61,7 @@ class Envelope(NamedTuple):
         """Return the name for its number. No two tasks swap their order by that.
 
         highest: the queue's `x-max-priority`, with which numbers count as on RabbitMQ. Otherwise
-        they count as on Redis, where 0 is the first and also the default.
+            they count as on Redis, where 0 is the first and also the default.
         """
         try:
             number = int(self.properties.get("priority") or 0)

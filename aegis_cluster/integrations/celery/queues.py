@@ -93,11 +93,13 @@ class Queue:
             async with self.subscription() as subscription:
                 while left and (messages := await subscription.poll(min(left, AT_ONCE), ARRIVAL_S)):
                     await subscription.ack(messages)
-                    dropped, left = dropped + len(messages), left - len(messages)
+                    dropped = dropped + len(messages)
+                    left = left - len(messages)
         return dropped
 
     async def _cancel_delayed(self) -> int:
-        engine, cancelled = self._engine, 0
+        engine = self._engine
+        cancelled = 0
         while waiting := await engine.list_waiting(self.topic, AT_ONCE):
             done = sum(await together(engine.cancel, [message.id for message in waiting]))
             if not done:  # they are arriving

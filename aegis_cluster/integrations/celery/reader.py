@@ -40,8 +40,8 @@ log = logging.getLogger(__name__)
 class Reader:
     """Belongs to the event loop, but any thread may call `take`, `settle` and `nudge`.
 
-    room: returns how many more messages the channel takes. wake: called when there are messages, or
-    a `failure`.
+    room: returns how many more messages the channel takes.
+    wake: called when there are messages, or a `failure`.
     """
 
     def __init__(

@@ -79,7 +79,8 @@ class Results:
         values = await outlast(self.values)
 
         async def watch_one(key: str) -> None:
-            wait, value = partial(values.wait, name_of(key)), None
+            wait = partial(values.wait, name_of(key))
+            value = None
             while each_change:
                 tell(key, value := await outlast(partial(wait, unlike=value)))
             tell(key, await outlast(wait))

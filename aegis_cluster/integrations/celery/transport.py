@@ -71,7 +71,8 @@ class Transport(base.Transport):
     def close_connection(self, connection: object) -> None:
         for channel in tuple(self._channels):
             channel.close()
-        bell, self._bell = self._bell, None
+        bell = self._bell
+        self._bell = None
         if bell is not None:
             if self._hub is not None and not self.portal.is_inherited:
                 self._hub.remove(bell.fileno())

@@ -65,7 +65,8 @@ class TaskAdmin(admin.ModelAdmin):
         backend = topics.get(topic) or next(is_any_name, None)
         if backend is None or state not in (None, *STATUSES):
             raise Http404("There is no such queue or state.")
-        found, problem = [], ""
+        found = []
+        problem = ""
         try:
             found = backend.engine.list_tasks(
                 topic, state=state, limit=PAGE, before=asked.get("before"), timeout=TIMEOUT_S

@@ -190,7 +190,8 @@ class TaskBackend(BaseTaskBackend):
             run_after=run_after,
             enqueued_at=datetime.now(UTC),
         )
-        topic, own = self.topic_of(record.queue), options_of(task)
+        topic = self.topic_of(record.queue)
+        own = options_of(task)
         try:
             handle = self.engine.enqueue(
                 topic,

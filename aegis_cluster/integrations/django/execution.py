@@ -159,7 +159,8 @@ class Executor:
         if letter_headers.TASK not in headers:
             LegacyAttempts(self._backend, "").record_dead_letter(letter)
             return
-        task_id, line = str(headers[letter_headers.TASK]), str(headers.get(letter_headers.ERROR))
+        task_id = str(headers[letter_headers.TASK])
+        line = str(headers.get(letter_headers.ERROR))
         status = self._backend.engine.task(task_id).status()
         if (record := record_of(status, self._backend.prefix)) is not None:
             if status.state == "failed" and status.history[-1].error_class in UNREPORTED:

@@ -17,7 +17,10 @@ _ATTRIBUTE: Final = "aegis_options"
 
 
 class OwnOptions(NamedTuple):
-    """terms: keywords of `engine.enqueue`."""
+    """The options of a task that Django's interface does not have.
+
+    terms: keywords of `engine.enqueue`.
+    """
 
     terms: dict[str, Any]
     give_up_on: tuple[type[BaseException], ...] = ()

@@ -31,14 +31,18 @@ def command_line(command: str) -> dict[str, Any]:
     """Describe how this process was started. Empty unless that was for this command: another
     program that calls it may do anything before, and must not run again."""
     main = sys.modules["__main__"]
-    module, file = getattr(main.__spec__, "name", None), getattr(main, "__file__", None)
+    module = getattr(main.__spec__, "name", None)
+    file = getattr(main, "__file__", None)
     if sys.argv[1:2] != [command] or not (module or file):
         return {}
     return {"module": module, "file": file, "words": sys.argv}
 
 
 def set_up(started_by: Mapping[str, Any], *, skip_checks: bool) -> None:
-    """started_by: the parent's `command_line`."""
+    """Set Django up in a worker's process, and import its tasks.
+
+    started_by: the parent's `command_line`.
+    """
     if started_by:
         _repeat(**started_by)
     if not apps.ready:
@@ -51,7 +55,8 @@ def set_up(started_by: Mapping[str, Any], *, skip_checks: bool) -> None:
 def _repeat(module: str | None, file: str, words: list[str]) -> None:
     """`manage.py` may patch libraries, or make the settings."""
     global is_repeating
-    own_words, sys.argv = sys.argv, words
+    own_words = sys.argv
+    sys.argv = words
     is_repeating = True
     try:
         with suppress(CommandReached):

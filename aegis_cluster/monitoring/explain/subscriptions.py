@@ -24,8 +24,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionFacts:
-    """The facts about a subscription. partitions: those of its topic. settled: the number of
-    messages settled between the two looks."""
+    """The facts about a subscription.
+
+    partitions: those of its topic.
+    settled: the number of messages settled between the two looks.
+    """
 
     state: SubscriptionDescription
     partitions: tuple[PartitionFacts, ...]

@@ -18,8 +18,10 @@ _TOTALS: Final = ("count", "sum", "avg", "min", "max")
 
 
 def aggregates(compiler: Sources, source: Relation, keys: int, calls: Sequence[Tree]) -> Relation:
-    """Return a relation with the key of each group, and then the results of these calls. keys: how
-    many of the input's first columns are the key."""
+    """Return a relation with the key of each group, and then the results of these calls.
+
+    keys: how many of the input's first columns are the key.
+    """
     types = compiler.tables.types(f"FROM {source.name}")
     totals = [_total(call, types) for call in calls]
     exact = [total for total in totals if total is not None and total.is_exact]

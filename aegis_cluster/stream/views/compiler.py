@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 class Compiler:
     """Makes the relations of one view, as empty tables; see `Sources`.
 
-    Its queries read only the tables that `define` has named. only_whole: a reason to split none.
+    Its queries read only the tables that `define` has named.
+
+    only_whole: a reason to split none.
     """
 
     def __init__(self, tables: Tables, *, only_whole: str = "") -> None:
@@ -93,7 +95,8 @@ class Compiler:
         definitions = query["cte_map"]["map"]
         while definitions:
             definition = definitions.pop(0)
-            name, value = definition["key"], definition["value"]
+            name = definition["key"]
+            value = definition["value"]
             if value["query_node"]["type"] == "RECURSIVE_CTE_NODE":
                 raise Unsupported("WITH RECURSIVE")
             source = _with_names(self.source(value["query_node"]), value["aliases"])

@@ -60,7 +60,10 @@ class Freshness:
 
 
 class _Place(NamedTuple):
-    """Where a view says how far it has come. name: without its application."""
+    """Where a view says how far it has come.
+
+    name: without its application.
+    """
 
     partition: TopicPartition
     name: str
@@ -127,7 +130,10 @@ class MaterializedView:
             ) from None
 
     async def _wait(self, awaited: list[str], seconds: float) -> None:
-        """awaited: gets what it waits for, in words."""
+        """Wait until the view has caught up.
+
+        awaited: gets what it waits for, in words.
+        """
         place = await self._place()
         start = Offset.at((await stored_offsets(self._engine, place.partition)).stop)
         async with self._engine.subscribe(place.partition.topic, start=start) as news:

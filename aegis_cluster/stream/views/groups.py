@@ -40,8 +40,9 @@ def _in_groups(rows: str, keys: Sequence[str], groups: str, how: str = "SEMI") -
 class Groups(Relation):
     """Computes each changed group again.
 
-    keys: how many of the input's first columns are the key. selected, clauses: the parts of a query
-    over `input_columns`. reasons: what in it needs whole groups.
+    keys: how many of the input's first columns are the key.
+    selected, clauses: the parts of a query over `input_columns`.
+    reasons: what in it needs whole groups.
     """
 
     def __init__(
@@ -86,8 +87,11 @@ class Groups(Relation):
 
 
 class Total(NamedTuple):
-    """A `count`, `sum`, `avg`, `min` or `max`. value, condition: SQL over the input's columns.
-    kind: DuckDB's type of the value."""
+    """A `count`, `sum`, `avg`, `min` or `max`.
+
+    value, condition: SQL over the input's columns.
+    kind: DuckDB's type of the value.
+    """
 
     function: str
     value: str
@@ -137,6 +141,7 @@ class Totals(Relation):
     read again.
 
     Its columns are the key and the results; without totals, it has the distinct keys.
+
     keys: the numbers of the input's columns that are the key.
     """
 

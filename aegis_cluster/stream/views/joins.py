@@ -46,7 +46,10 @@ class Joined(Relation):
         return self._over({})
 
     def _over(self, sources: Mapping[Item, str]) -> str:
-        """sources: the rows to use for some items, instead of all."""
+        """Return the joining query, as the `FROM` of another one.
+
+        sources: the rows to use for some items, instead of all.
+        """
         items = []
         for item in (*self._preserved, *self._others):
             ids = [f"id AS {quoted(item.id_name)}"] if item.has_id else []
@@ -59,7 +62,8 @@ class Joined(Relation):
         affected = self._affected(changed)
         if affected is None:
             return super().change(changed)
-        stale, fresh = [], []
+        stale = []
+        fresh = []
         for item, rows, earlier in self._turns(affected):
             stale.append(f"{self._origins[item]} IN (SELECT id FROM {rows})")
             fresh.append(self._over({**earlier, item: f"{rows} WHERE w >= 0"}))
@@ -127,7 +131,8 @@ class Joined(Relation):
         affected: dict[Item, str] = {}
         linked: dict[Item, list[str]] = {}
         for number, item in enumerate((*self._others, *self._preserved)):
-            relation, delta = item.relation, item.relation.delta
+            relation = item.relation
+            delta = item.relation.delta
             if item in linked:
                 distinct = "DISTINCT ON (id)" if len(linked[item]) > 1 else ""
                 rows = f"SELECT {distinct} *, 0 AS w FROM ({_all_of(linked[item])})"

@@ -127,7 +127,8 @@ class _Described:
 
 
 def _part_of(rows: Sequence[Any]) -> Part:
-    records, more = [], []
+    records = []
+    more = []
     for message in map(StoredMessage._make, rows):
         headers = [(name, value) for name, value in message.headers]
         records.append(Record(message.offset, message.time_ms, message.key, message.value, headers))

@@ -74,8 +74,9 @@ class ResultStep(QueriedStep):
             key = self._key_of(result)
             name = key_bytes(key)
             is_update = name in removed
-            for other in () if is_update else removed.values():
-                await self._put(other, None)
+            if not is_update:
+                for other in removed.values():
+                    await self._put(other, None)
             removed = {}
             if result.weight < 0:
                 removed = {name: key}
@@ -97,7 +98,8 @@ class ResultStep(QueriedStep):
         await self._page()
 
     async def _send(self) -> None:
-        records, self._records = self._records, []
+        records = self._records
+        self._records = []
         if records and not self.context.rebuild.is_suspended:  # a fill runs a copy of it
             self.context.publish(self.node, records)
         await super()._send()
@@ -139,7 +141,10 @@ def _digest(result: Result) -> str:
 
 
 def _numbered(result: Result, seen: SqliteStore) -> str:
-    """Return the key of a row without one. seen: counts its duplicates so far."""
+    """Return the key of a row without one.
+
+    seen: counts its duplicates so far.
+    """
     digest = _digest(result)
     number = int(seen.get(digest.encode()) or 0) + 1
     seen.put(digest.encode(), str(number).encode())

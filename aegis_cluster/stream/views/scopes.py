@@ -52,8 +52,11 @@ class Sources(Protocol):
 
 @dataclass(eq=False)
 class Item:
-    """One use of a relation in a query. is_nullable: whether an outer join may leave it out.
-    has_id: whether the query can read the ids of its rows."""
+    """One use of a relation in a query.
+
+    is_nullable: whether an outer join may leave it out.
+    has_id: whether the query can read the ids of its rows.
+    """
 
     relation: Relation
     columns: Sequence[str]
@@ -80,7 +83,10 @@ class Item:
 
 class Link(NamedTuple):
     """A row of an item matters only together with rows of `target` for which these expressions are
-    equal: its own, and the target's. is_membership: they are the two sides of IN."""
+    equal: its own, and the target's.
+
+    is_membership: they are the two sides of IN.
+    """
 
     target: Item
     equal: list[tuple[Tree, Tree]]
@@ -89,7 +95,10 @@ class Link(NamedTuple):
 
 @dataclass
 class Scope:
-    """The names that the expressions of one `SELECT` can use. aliases: those of its results."""
+    """The names that the expressions of one `SELECT` can use.
+
+    aliases: those of its results.
+    """
 
     outer: Scope | None
     aliases: Collection[str]
@@ -210,7 +219,8 @@ class Reader:
                 scope.items.append(item)
                 return [item], [syntax.column(item.alias, name) for name in item.columns]
             _check_join(table)
-            (left, left_shown), (right, right_shown) = read(table["left"]), read(table["right"])
+            (left, left_shown) = read(table["left"])
+            (right, right_shown) = read(table["right"])
             both = [*left, *right]
             optional = {"LEFT": right, "RIGHT": left, "FULL": both}.get(table["join_type"], [])
             nullable = {item for item in both if item.is_nullable}
@@ -253,7 +263,8 @@ class Reader:
             if part["type"] != "COMPARE_EQUAL":
                 continue
             for own, other in ((part["left"], part["right"]), (part["right"], part["left"])):
-                source, target = scope.only_item(own), scope.only_item(other)
+                source = scope.only_item(own)
+                target = scope.only_item(other)
                 if source is None or target is None or source is target:
                     continue
                 is_strict = _is_strict(own, source in nullable)

@@ -39,7 +39,10 @@ class SourceRows(Relation):
         return f"SELECT * EXCLUDE (id) FROM {self.rows()}"
 
     def load(self, arrays: Sequence[Any]) -> None:
-        """Add rows before `fill`. arrays: the columns, and the ids."""
+        """Add rows before `fill`.
+
+        arrays: the columns, and the ids.
+        """
         self._append(self.name, arrays)
 
     def fill(self) -> None:
@@ -60,7 +63,8 @@ class SourceRows(Relation):
         self.tables.connection.from_arrow(pa.table(arrays, names)).insert_into(table)
 
     def refresh(self, changed: Collection[Relation]) -> bool:
-        first, self._first_page = self._first_page, self._pages
+        first = self._first_page
+        self._first_page = self._pages
         if first == self._pages:
             return False
         has_changed = bool(self.tables.store(self.delta, self._difference(first)))

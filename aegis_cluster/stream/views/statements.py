@@ -115,7 +115,8 @@ def _sources(
 ) -> tuple[set[ViewSource], list[View]]:
     """Return the sources and the views of a query. Afterwards it names each source by its path."""
     by_small = {other.lower(): view for other, view in earlier.items()}
-    sources, views = set(), set()
+    sources = set()
+    views = set()
     for table in [*tables_in(query)]:
         path = table["qualified_name"]["path"]
         if len(path) == 1 and path[0].lower() in by_small:

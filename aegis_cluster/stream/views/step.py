@@ -114,7 +114,8 @@ class ViewStep(ResultStep):
                 self.drop_database()
 
     async def _hand_over(self) -> None:
-        waiting, self._changes = self._changes, defaultdict(list)
+        waiting = self._changes
+        self._changes = defaultdict(list)
         for side, changes in waiting.items():
             assert self._database is not None
             source = self._inputs_now[side]

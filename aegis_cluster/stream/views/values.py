@@ -21,7 +21,8 @@ from aegis_cluster.stream.tables.column_types import Field, widest
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Column
 
-_LOCAL, _INSTANT = "timestamp without time zone", "timestamp with time zone"
+_LOCAL = "timestamp without time zone"
+_INSTANT = "timestamp with time zone"
 _DUCKDB: Final = {
     "bigint": "BIGINT", "double precision": "DOUBLE", "numeric": "DOUBLE", "boolean": "BOOLEAN",
     "bytea": "BLOB", "uuid": "UUID", "jsonb": "JSON", "date": "DATE", _LOCAL: "TIMESTAMP",
@@ -45,8 +46,12 @@ _WHOLE: Final = ("SMALLINT", "INTEGER", "BIGINT")
 
 
 class Incoming(NamedTuple):
-    """A column of a captured table. kind: DuckDB's type. is_padded: its texts end in spaces that do
-    not count. is_rounded: it has decimals that no DECIMAL is sure to hold."""
+    """A column of a captured table.
+
+    kind: DuckDB's type.
+    is_padded: its texts end in spaces that do not count.
+    is_rounded: it has decimals that no DECIMAL is sure to hold.
+    """
 
     name: str
     kind: str
@@ -58,7 +63,8 @@ class Incoming(NamedTuple):
         general = widest(Field(column, connector)).removesuffix("[]")
         kind = _OWN[connector].get(column.base) or _DUCKDB.get(general, "VARCHAR")
         if general == "numeric" and connector != SQLITE and (size := _DIGITS.search(column.type)):
-            digits, scale = int(size[1]), int(size[2] or 0)
+            digits = int(size[1])
+            scale = int(size[2] or 0)
             kind = f"DECIMAL({digits}, {scale})" if scale <= digits <= _DIGITS_MAX else kind
         elif column.base == "bigint" and "unsigned" in column.type and connector == MYSQL:
             kind = "UBIGINT"
@@ -145,8 +151,11 @@ _FROM_TEXT: Final[dict[str, tuple[str, Callable[[str], Any]]]] = {
 
 
 class Outgoing(NamedTuple):
-    """A column of a view. declared: its type in PostgreSQL. parse: takes its values as text, unless
-    they come as they are."""
+    """A column of a view.
+
+    declared: its type in PostgreSQL.
+    parse: takes its values as text, unless they come as they are.
+    """
 
     name: str
     declared: str

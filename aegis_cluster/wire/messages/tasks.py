@@ -152,7 +152,11 @@ class TaskView(Message, gc=False):
 
 
 class LedgerRequest(SubscriptionRequest[R]):
-    """name: the queue that has the ledger. log: the first one of the topic."""
+    """A request to the queue that keeps the states of tasks.
+
+    name: the queue that has the ledger.
+    log: the first one of the topic.
+    """
 
     log: Log
 
@@ -305,7 +309,10 @@ class ChangeValues(LedgerRequest[Counted]):
 
 
 class Noted(Message):
-    """is_held: false if the consumer has lost its lock, and nothing was stored."""
+    """The reply to `NoteProgress`.
+
+    is_held: false if the consumer has lost its lock, and nothing was stored.
+    """
 
     is_held: bool
 
@@ -349,7 +356,10 @@ class FileFacts(Request[Nothing]):
 
 
 class FiledFacts(Message):
-    """facts: as `FACTS` reads them."""
+    """Stored facts about tasks.
+
+    facts: as `FACTS` reads them.
+    """
 
     facts: bytes
 

@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 
 
 def view_of(key: str, facts: tuple[Fact, ...], ledger: Ledger, queue: Queue | None) -> TaskView:
-    """facts: all that are not forgotten. Whether a position has a task at all is not known here."""
+    """Return the state of one task.
+
+    facts: all that are not forgotten. Whether a position has a task at all is not known here.
+    """
     view = TaskView(key, WAITING, facts)
     outcome = view.fact(OUTCOME)
     position = position_in(key)

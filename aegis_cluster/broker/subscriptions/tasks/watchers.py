@@ -29,7 +29,10 @@ READY_BYTES: Final = 4 * MIB
 
 @dataclass(slots=True, eq=False)
 class Watcher:
-    """until_ms: when its request is answered, or else when it is forgotten."""
+    """A client that waits for news of tasks.
+
+    until_ms: when its request is answered, or else when it is forgotten.
+    """
 
     name: str
     origin: object
@@ -42,7 +45,10 @@ class Watcher:
 
 
 class Watchers:
-    """answer: sends a reply once all that it depends on is committed."""
+    """The clients that wait for news of tasks.
+
+    answer: sends a reply once all that it depends on is committed.
+    """
 
     def __init__(self, answer: Callable[[Exchange, Watched], None]) -> None:
         self._answer = answer

@@ -47,7 +47,10 @@ class LegacyAttempts:
         self._limit_s = None if limit is None else arguments.seconds(limit, "time_limit")
 
     def run(self, job: Any) -> None:
-        """Make one attempt. job: a message with blocking calls."""
+        """Make one attempt.
+
+        job: a message with blocking calls.
+        """
         record = self._completed(job.payload, job.timestamp, job.topic, job.partition, job.offset)
         if job.delivery_count > 1:
             record = self._load(record)
@@ -105,7 +108,10 @@ class LegacyAttempts:
         )
 
     def _late(self, cause: BaseException | None = None) -> TimeLimitExceeded:
-        """cause: what has ended the task, and shows where."""
+        """Return the error of a task that has exceeded its time limit.
+
+        cause: what has ended the task, and shows where.
+        """
         error = TimeLimitExceeded.after(self._limit_s or 0)
         return error.with_traceback(None if cause is None else cause.__traceback__)
 
@@ -165,7 +171,10 @@ def _begun(record: TaskRecord, delivery: int) -> TaskRecord:
 
 
 def _with_lost_attempt(record: TaskRecord, message: Any, error: Exception) -> TaskRecord:
-    """Note an attempt whose process was killed. message: one with the trace of the task."""
+    """Note an attempt whose process was killed.
+
+    message: one with the trace of the task.
+    """
     if tracing.tracer is not None and record.last_attempted_at is not None:
         topic = str(message.headers.get(letter_headers.TOPIC, message.topic))
         tracing.tracer.lost_job(message, topic, record.task, record.last_attempted_at, error)

@@ -49,7 +49,10 @@ def id_for(origin: str) -> str:
 
 
 class TaskStore:
-    """The topics of one backend, which are created at their first use. ttl: None: no results."""
+    """The topics of one backend, which are created at their first use.
+
+    ttl: None: no results.
+    """
 
     def __init__(self, engine: StreamingEngine, prefix: str, ttl: timedelta | None) -> None:
         self._engine = engine
@@ -91,7 +94,8 @@ class TaskStore:
         return None
 
     async def _store(self, number: int) -> EventStore:
-        store, engine = self._stores[number], self._engine
+        store = self._stores[number]
+        engine = self._engine
         kept = self._kept + timedelta(days=DEFERRED_DAYS[number])
         await provide_topic(
             engine, store.topic, kind=EVENT_STORE, retention=kept, max_message_size="4MB"
