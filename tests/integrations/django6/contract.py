@@ -33,7 +33,7 @@ def entry(**options):
     }
 
 
-TICK = {"task": f"{__name__}.echo", "args": ["tick"], "every": 0.5}
+TICK = {"task": f"{__name__}.echo", "args": ["tick"], "every": 0.5, "overlap": "skip"}
 settings.configure(
     TASKS={
         "default": entry(schedules={"often": TICK}),
