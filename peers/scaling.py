@@ -10,7 +10,7 @@ from aegis_cluster.bench.figures import FSYNC, less_is_better
 from aegis_cluster.bench.run import Plan, run
 from aegis_cluster.bench.scenarios import GROWTH
 from aegis_cluster.cli.connection import cluster_status
-from peers import asking, events, later
+from peers import asking, backlog, events, later
 from peers.later import Figure
 from peers.ours import nodes_in
 
@@ -19,7 +19,13 @@ if TYPE_CHECKING:
 
     from peers.compare import How
 
-NAMES: Final = (*(scenario.name for scenario in GROWTH), "later", "sql_memory", "event_costs")
+NAMES: Final = (
+    *(scenario.name for scenario in GROWTH),
+    "later",
+    "backlog",
+    "sql_memory",
+    "event_costs",
+)
 SCENARIOS: Final = (
     "read_batches", "partitions", "exactly_once", "rebalance", "subscription",
     "subscription_ordered", "scale", "cdc", "events", "stream",
@@ -38,6 +44,8 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
         return {"report": report.to_json(), "frozen_s": frozen_s}
     if name == "later":
         figures = await later.figures(place, rounds, how.tell)
+    elif name == "backlog":
+        figures = await backlog.figures(place, how.tell)
     elif name == "sql_memory":
         figures = await asking.memory(place)
     elif name == "event_costs":

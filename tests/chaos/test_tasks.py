@@ -4,14 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.allowance import Allowance
+from aegis_cluster.broker.subscriptions.commands import Record, Settle
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+from aegis_cluster.broker.subscriptions.live import LiveSubscriptions
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks import outcomes
-from aegis_cluster.broker.subscriptions.tasks.filing import Filing
 from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
 from aegis_cluster.broker.subscriptions.turns import TurnQueue
 from aegis_cluster.testing.simulation import Verdict
-from aegis_cluster.wire.messages.tasks import FileFacts
 from chaos.tasks import run_seed
 from tests.planted import find
 
@@ -26,14 +26,18 @@ def the_end_of_a_cancelled_task_replaces_its_state(patch):
     )
 
 
-def results_leave_their_ledger_although_filing_has_failed(patch):
-    right = Filing.call
+def an_acknowledgement_commits_without_its_result(patch):
+    right = LiveSubscriptions.write
 
-    def call(self, log, request, done, parts=()):
-        is_filing = isinstance(request, FileFacts)
-        right(self, log, request, (lambda _: done(None)) if is_filing else done, parts)
+    def write(self, commands, *rest, **options):
+        if any(isinstance(command, Settle) for command in commands):
+            commands = [
+                replace(command, facts=()) if isinstance(command, Record) else command
+                for command in commands
+            ]
+        return right(self, commands, *rest, **options)
 
-    patch.setattr(Filing, "call", call)
+    patch.setattr(LiveSubscriptions, "write", write)
 
 
 def a_new_coordinator_does_not_count_running_tasks(patch):
@@ -65,7 +69,7 @@ def a_key_at_its_limit_holds_up_the_others(patch):
 
 MISTAKES = [
     (the_end_of_a_cancelled_task_replaces_its_state, "one result", "several final states"),
-    (results_leave_their_ledger_although_filing_has_failed, "one result", "lost its result"),
+    (an_acknowledgement_commits_without_its_result, "one result", "lost its result"),
     (a_new_coordinator_forgets_recent_starts, "limits", "rate_limit"),
     (a_new_coordinator_does_not_count_running_tasks, "limits", "at one time"),
     (a_ledger_moves_without_its_cancellations, "cancelling", "after its cancellation"),
@@ -86,7 +90,7 @@ def test_some_seed_finds_the_planted_mistake(mistake, promise, says, monkeypatch
 
 @pytest.mark.simulation
 @pytest.mark.sampled
-@pytest.mark.parametrize("seed", [4, *range(10, 20)])
+@pytest.mark.parametrize("seed", [5, *range(10, 20)])
 def test_without_a_mistake_all_promises_are_kept(seed):
     report = run_seed(seed)
     assert report.verdict is Verdict.OK, report.problems

@@ -92,6 +92,8 @@ class Consumers(dict[str, Consumer]):
     """The consumers of one subscription, by name."""
 
     _joined = 0
+    _removed = ("", "")
+    """The name and process of the last one that has left, whose messages are released next."""
 
     @property
     def is_full(self) -> bool:
@@ -106,7 +108,14 @@ class Consumers(dict[str, Consumer]):
 
     def remove(self, name: str) -> None:
         if consumer := self.pop(name, None):
+            self._removed = name, consumer.poll.client
             consumer.refuse_poll(NotReady("The consumer has left."))
+
+    def client_of(self, name: str) -> str:
+        """Return the host and process of a consumer; "" if they are not known."""
+        if name in self:
+            return self[name].poll.client
+        return self._removed[1] if name == self._removed[0] else ""
 
     def expire(self, now_ms: int) -> Iterator[tuple[str, bool]]:
         """Yield each consumer that is gone, silent or newly blocked, and whether it may live."""

@@ -131,9 +131,8 @@ class LiveSubscription:
     def attempt_under(self, lock: Lock) -> tuple[str, int]:
         """Return the process that has a lock, and since when by the log's clock; "" and 0 if that
         is not known."""
-        consumer = self.consumers.get(lock.consumer)
         since_ms = 0 if lock.since_ms is None else self.log_ms - self.now_ms + lock.since_ms
-        return "" if consumer is None else consumer.poll.client, since_ms
+        return self.consumers.client_of(lock.consumer), since_ms
 
     @property
     def now_ms(self) -> int:

@@ -3,12 +3,14 @@
 import random
 import sys
 from collections import Counter, deque
+from types import SimpleNamespace
 
 import pytest
 
 from aegis_cluster.broker.subscriptions import turns
 from aegis_cluster.broker.subscriptions.allowance import MARGIN_MS, Allowance
 from aegis_cluster.broker.subscriptions.commands import HandOut, Key, Rules, Run, Settle
+from aegis_cluster.broker.subscriptions.consumers import Consumers
 from aegis_cluster.broker.subscriptions.lines import Line
 from aegis_cluster.broker.subscriptions.table import Subscription
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
@@ -179,3 +181,11 @@ def test_ten_times_the_backlog_costs_two_bytes_a_task_and_no_more_work(keys, lay
     assert large - small <= (90 * keys * 3 if layout == "mixed" else 0)
     assert large < 1.25 * small
     assert many < 1.05 * few
+
+
+def test_a_worker_that_has_died_is_known_while_its_tasks_are_released():
+    consumers = Consumers()
+    for name in "ab":
+        consumers.join(SimpleNamespace(consumer=name, client=f"host:{name}"), 0)
+    known = [consumers.client_of(name) for name, _ in consumers.expire(10**9)]
+    assert (known, consumers.client_of("c"), len(consumers)) == (["host:a", "host:b"], "", 0)
