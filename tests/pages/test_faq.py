@@ -27,14 +27,14 @@ QUESTIONS = {
     # Celery
     "Why aren't my tasks processed?": "aegis explain subscription",
     "How do I purge all waiting tasks?": "--to latest",
-    "How do I get the result of a task if I have the ID that points there?": "Result backends",
+    "How do I get the result of a task if I have the ID that points there?": "engine.task(task.id)",
     "Isn't using pickle a security concern?": "Pickle is never used",
     "Can messages be encrypted?": "encrypted in transit",
     "Is it safe to run celery worker as root?": "unprivileged user",
-    "Can I cancel the execution of a task?": "until it is due",
-    "Does celery support task priorities?": "Priorities and rate limits are not supported",
+    "Can I cancel the execution of a task?": "delayed, waiting or running",
+    "Does celery support task priorities?": "There are three [priorities]",
     # NATS
-    "What is the difference between Request() and Publish()?": "correlation ID",
+    "What is the difference between Request() and Publish()?": "return value is the reply",
     "How can I monitor my NATS cluster?": "Prometheus:",
     "Does NATS do queuing? Does NATS do load balancing?": "load-balances",
     "Does NATS support subject wildcards?": "wildcard pattern",

@@ -83,6 +83,9 @@ LETTERS_S: Final = 5.0
 """How long a consumer that closes goes on to write dead letters."""
 TASKS_AHEAD_S: Final = 0.025
 """Tasks are fetched ahead only for this time, because an urgent one cannot pass them."""
+TASKS_AHEAD_S_MAX: Final = 0.25
+BUSY_TASKS: Final = 10
+"""A reply with so many tasks, and all that were wanted, has not waited for them."""
 TASKS_FETCH_BYTES: Final = 16 * KIB
 """Keys take turns, so the next task is seldom near the last one."""
 
@@ -523,6 +526,11 @@ class SubscriptionSession:
         since = now if now - self._polled_at < POLL_S else self._polled_at
         self._runs += [(run, since) for run in reply.runs]
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
+        if self._has_tasks and not reply.rules.is_limited:
+            # Short tasks also have to last until the next reply, or the workers would idle.
+            is_busy = self._want >= BUSY_TASKS and not self._is_all
+            refill_s = 2 * (now - self._polled_at) if is_busy else 0.0
+            self._held.ahead_s = min(TASKS_AHEAD_S + refill_s, TASKS_AHEAD_S_MAX)
         if reply.cancelled:
             self._stop(set(reply.cancelled))
         if reply.dead_letters:
