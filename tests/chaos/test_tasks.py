@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.allowance import Allowance
 from aegis_cluster.broker.subscriptions.commands import Record, Settle
-from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.subscriptions.live import LiveSubscriptions
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks import outcomes
@@ -40,8 +39,21 @@ def an_acknowledgement_commits_without_its_result(patch):
     patch.setattr(LiveSubscriptions, "write", write)
 
 
-def a_new_coordinator_does_not_count_running_tasks(patch):
-    patch.setattr(TaskDispatcher, "_take_up", Dispatcher._take_up)
+def a_slot_is_free_as_soon_as_its_task_has_started(patch):
+    right = Allowance.take
+    release = Allowance.release
+
+    def take(self, key):
+        right(self, key)
+        release(self, key)
+
+    patch.setattr(Allowance, "take", take)
+    patch.setattr(Allowance, "release", lambda *_: None)
+
+
+def a_waiting_task_keeps_its_turn_when_it_is_cancelled(patch):
+    patch.setattr(TaskDispatcher, "cancel", lambda *_: None)
+    patch.setattr(TaskDispatcher, "_admits", lambda self, message: not self._count(message))
 
 
 def a_new_coordinator_forgets_recent_starts(patch):
@@ -71,7 +83,8 @@ MISTAKES = [
     (the_end_of_a_cancelled_task_replaces_its_state, "one result", "several final states"),
     (an_acknowledgement_commits_without_its_result, "one result", "lost its result"),
     (a_new_coordinator_forgets_recent_starts, "limits", "rate_limit"),
-    (a_new_coordinator_does_not_count_running_tasks, "limits", "at one time"),
+    (a_slot_is_free_as_soon_as_its_task_has_started, "limits", "at one time"),
+    (a_waiting_task_keeps_its_turn_when_it_is_cancelled, "cancelling", "after its cancellation"),
     (a_ledger_moves_without_its_cancellations, "cancelling", "after its cancellation"),
     (a_key_at_its_limit_holds_up_the_others, "starving", "starve"),
     (a_freed_slot_does_not_wake_its_key, "starving", "starve"),
