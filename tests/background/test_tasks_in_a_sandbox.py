@@ -106,6 +106,7 @@ def test_the_commands_enqueue_show_list_and_cancel_tasks(aegis, engine, capsys):
     assert "has not finished" in says(f"task result {good} --wait 0.01", code=1)
     aegis.run_until_idle(Worker("jobs", "workers", double, max_deliveries=1), allow_failures=True)
     assert says(f"task result {good}") == "42\n"
+    assert json.loads(says(f"task result {good} --json")) == {"id": good, "result": 42}
     assert (
         json.loads(says(f"task show {good} --json")).items() >= {"result": 42, "key": "k"}.items()
     )

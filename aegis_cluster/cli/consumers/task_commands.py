@@ -119,14 +119,18 @@ async def show_command(engine: StreamingEngine, task_id: str, as_json: bool) -> 
 @click.argument("task_id", metavar="ID")
 @_duration("--wait", help="Give up after this time. Default: never.")
 @on_cluster(with_json=False)
-async def result(engine: StreamingEngine, task_id: str, wait: Seconds | None) -> None:
+@json_option
+async def result(
+    engine: StreamingEngine, task_id: str, wait: Seconds | None, as_json: bool
+) -> None:
     """Wait for a task, and print its result as JSON. It fails if the task has none.
 
     \b
     Example:
       aegis task result reports:4.17.d6b2a3f0 --wait 30s
     """
-    write_exactly(jsonable(await engine.task(task_id).result(wait)))
+    value = jsonable(await engine.task(task_id).result(wait))
+    write_exactly({"id": task_id, "result": value} if as_json else value)
 
 
 @task.command()

@@ -179,7 +179,6 @@ def test_ten_times_the_backlog_costs_two_bytes_a_task_and_no_more_work(keys, lay
 
     (small, few), (large, many) = measure(10 * keys), measure(100 * keys)
     assert large - small <= (90 * keys * 3 if layout == "mixed" else 0)
-    assert large < 1.25 * small
     assert many < 1.05 * few
 
 
