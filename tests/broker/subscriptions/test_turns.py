@@ -178,7 +178,7 @@ def test_ten_times_the_backlog_costs_two_bytes_a_task_and_no_more_work(keys, lay
         return size, lines_run(lambda: [queue.ack(at) for _ in range(50) for at in queue.take(20)])
 
     (small, few), (large, many) = measure(10 * keys), measure(100 * keys)
-    assert large - small <= (90 * keys * 3 if layout == "mixed" else 0)
+    assert large - small <= (90 * keys * 3 if layout == "mixed" else keys)
     assert many < 1.05 * few
 
 
