@@ -212,8 +212,10 @@ def test_results_of_any_size_or_kind_end_their_tasks(run, topic):
             assert "MessageTooLarge" in (await too_large.wait()).error
             assert "UnsupportedPayload" in (await odd.wait()).error
         assert calls == {"large": 2, "too large": 1, "odd": 1}
+        delayed = await engine.enqueue(topic, returned["large"], delay="1h")
+        assert (await engine.task(delayed.id).status()).payload == returned["large"]
 
-    run(main)
+    run(main, max_message_size="4MB")
 
 
 def test_a_consumer_without_a_handler_stores_a_result(run, topic):

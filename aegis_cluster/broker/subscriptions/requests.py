@@ -168,9 +168,9 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         count = sum(mark.end - mark.first for mark in request.marks)
         if count > SUBSCRIPTION_IN_FLIGHT_MAX:
             raise PeerViolation("A request settles too many messages.", have=count)
-        if exchange.parts and len(exchange.parts[0]) > TASK_VALUE_BYTES_MAX + MIB // 2:
+        if sum(map(len, exchange.parts)) > TASK_VALUE_BYTES_MAX + MIB // 2:
             raise PeerViolation("A request has too many bytes of results.")
-        results = read_part(RESULTS, exchange.parts[0]) if exchange.parts else ()
+        results = read_part(RESULTS, b"".join(exchange.parts)) if exchange.parts else ()
         self._live(request).settle(exchange, request, results)
 
     # ---- queries

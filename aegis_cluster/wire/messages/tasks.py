@@ -28,7 +28,7 @@ from aegis_cluster.wire.messages.base import (
     TopicName,
 )
 from aegis_cluster.wire.messages.subscriptions import ConsumerRequest, SubscriptionRequest
-from aegis_cluster.wire.protocol import Api, Part
+from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX, Api, Part
 
 R = TypeVar("R", bound=Message)
 T = TypeVar("T")
@@ -121,6 +121,13 @@ class Failure(NamedTuple):
 RESULTS: Final = msgspec.msgpack.Decoder(list[tuple[Log, Number, bytes]])
 """Reads the raw part of `SettleMessages`: what the handlers of acknowledged tasks have returned."""
 BLOBS: Final = msgspec.msgpack.Decoder(list[bytes])
+
+
+def in_pieces(data: bytes) -> list[bytes]:
+    """Return the raw parts of a request with this data. A coordinator's port takes only small
+    ones, and the coordinator joins them."""
+    size = REQUEST_CONTROL_BYTES_MAX // 2
+    return [data[start : start + size] for start in range(0, len(data), size)]
 
 
 def read_part(decoder: "msgspec.msgpack.Decoder[T]", part: Part) -> T:

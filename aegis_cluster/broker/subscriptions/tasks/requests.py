@@ -157,7 +157,7 @@ class TaskRequests:
 
     def _blobs(self, exchange: Exchange, count: int) -> list[bytes]:
         """Return the data that a request wants to store. Raises `Refused`."""
-        part = take_part(exchange.parts, 0, "data")
+        part = b"".join(exchange.parts)
         if self._env.store.space.is_full:
             raise DiskFull("The disk of the node that keeps the states of these tasks is full.")
         if len(part) > TASK_VALUE_BYTES_MAX + KIB:
