@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError, Forbidden, PeerViolation, TopicExists
 from aegis_cluster.ids import INTERNAL_TOPICS
 from aegis_cluster.wire.codes import Code
+from aegis_cluster.wire.messages.delayed import SCHEDULE, Schedule
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import batch, topic_fields
 from tests.broker.test_strangers import SHAPES
@@ -39,6 +42,7 @@ def cases(log):
 
     data, creating = [batch(b"x")], (need("create", "cluster"),)
     queue = ["t", "s"]
+    tasks = [msgspec.msgpack.encode([SCHEDULE.encode(Schedule(log, 1, None, 0, None, b"", []))])]
     return [
         *each("INTERNAL_TOPIC STATUS CLUSTER_VIEW NODE_STATE"),
         *each("GROUP_LIST SUBSCRIPTION_LIST TRANSACTION_LIST"),
@@ -117,7 +121,8 @@ def cases(log):
         case(Api.SUBSCRIPTION_DEAD_LETTERS, QUEUE, READ, fields=[*queue, "k", "c", 1, 0, []]),
         case(Api.SUBSCRIPTION_RESET, QUEUE, READ, fields=[*queue, "k", []]),
         case(Api.SUBSCRIPTION_REPLAY_LETTERS, QUEUE, READ, fields=[*queue, "k", 0, log, 0, []]),
-        *each("TASK_USE TASK_ENQUEUE TASK_VALUES", WRITE),
+        case(Api.TASK_USE, WRITE),
+        *each("TASK_ENQUEUE TASK_VALUES", WRITE, parts=tasks),
         *each("TASK_DESCRIBE TASK_WATCH", READ),
         *each("TASK_BIND TASK_PROGRESS", QUEUE, READ),
         case(Api.TASK_END, WRITE, READ),
