@@ -87,6 +87,24 @@ def test_each_task_is_settled_by_itself_and_stays_locked_until_then(run):
     run(work)
 
 
+def test_a_worker_that_reconnects_creates_a_deleted_topic_again(place):
+    async def work():
+        async with place.new_engine() as engine, place.new_engine() as operator:
+            broker = Broker(engine, "celery")
+            first = await Consumer(5).start(broker, "q")
+            await operator.delete_topic("celery.q")
+            await asyncio.sleep(15)
+            assert first.sources[0].failure is not None
+            await first.sources[0].close()
+            await broker.reach(None)
+            second = await Consumer(5).start(broker, "q")
+            await send(broker, "a")
+            await asyncio.sleep(3)
+            assert second.seen == ["a"]
+
+    place.run(work())
+
+
 def test_a_busy_worker_hoards_nothing_of_its_other_queues(run):
     async def work(broker):
         for queue in "xyz":
