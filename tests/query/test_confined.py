@@ -13,7 +13,7 @@ def no_topic(name):
 
 
 def ask(query, **more):
-    source = SimpleNamespace(topic=no_topic)
+    source = SimpleNamespace(topic=no_topic, names=list)
     return sql.run_query(source, query, None, lambda result: result.read_all(), **more)[0]
 
 

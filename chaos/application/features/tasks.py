@@ -20,11 +20,11 @@ class Invoices(Feature):
     needs = ("producer",)
     source = "orders"
     group = "billing"
-    topics = ("invoice-tasks", "invoices")
+    topics = ("invoice-tasks", "bills")
     acls = (
         "--consumer --topic orders --group billing",
         "--producer --consumer --topic invoice-tasks --queue clerks",
-        "--producer --topic invoices",
+        "--producer --topic bills",
     )
 
     async def run(self, engine: StreamingEngine) -> None:
@@ -35,7 +35,7 @@ class Invoices(Feature):
                     task = await engine.enqueue(
                         "invoice-tasks", order.payload, key=order.key, unique=unique
                     )
-                    await engine.publish("invoices", await task.result(), key=order.key)
+                    await engine.publish("bills", await task.result(), key=order.key)
 
         async def write(job: LeasedMessage) -> int:
             return int(job.payload)
@@ -45,4 +45,4 @@ class Invoices(Feature):
             await background.wait()
 
     def result(self) -> Iterable[Fact]:
-        return set(facts_in(self.cluster, "invoices"))
+        return set(facts_in(self.cluster, "bills"))
