@@ -88,7 +88,11 @@ class TestLayout:
 @pytest.mark.parametrize(
     ("typed", "guess"),
     [
-        ("status", "`aegis cluster status` or `aegis kafka status` or `aegis cdc status`"),
+        (
+            "status",
+            "`aegis cluster status` or `aegis kafka status` or `aegis view status` or"
+            " `aegis cdc status`",
+        ),
         ("stop", "`aegis cdc stop`"),
         ("produce orders", "`publish`"),
         ("topics", "`topic`"),
