@@ -226,6 +226,8 @@ class _Exchange:
     client: Any
     request: Any
 
+    parts = ()
+
     def __init__(self, future: asyncio.Future[list[Any]]) -> None:
         self.future = future
 
@@ -247,8 +249,9 @@ class _Calls(SubscriptionCalls):
         self._consumer = consumer
 
     async def ask(
-        self, request: SubscriptionRequest[Any], deadline: float, *, ask_s: float = 3.0
+        self, request: SubscriptionRequest[Any], deadline: float, *, ask_s: float = 3.0, parts=()
     ) -> Any:
+        assert not parts, "this world has no results of tasks"
         return await self._world.ask(self._consumer, request, deadline, ask_s)
 
     @property

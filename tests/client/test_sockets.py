@@ -183,8 +183,9 @@ def test_a_program_that_blocks_its_loop_keeps_its_connection(kind: str) -> None:
     run_on_sockets(test())
 
 
-def test_a_connection_that_nobody_reads_refuses_messages_and_loses_none() -> None:
+def test_a_connection_that_nobody_reads_refuses_messages_and_loses_none(monkeypatch) -> None:
     """A queue without a limit would take all memory."""
+    monkeypatch.setattr(PlainSocket, "silent_ms", 600_000)  # a node that reads nothing is silent
 
     async def test() -> None:
         with node(RCVHWM=1) as router:

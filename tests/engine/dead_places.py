@@ -45,6 +45,8 @@ LOCAL: Final = {
     "Subscriber.position", "Subscriber.ack", "Subscriber.nack", "Channel.persistent_subscription",
     "StreamingEngine.start",  # enters the engine, whose timeout is that of `open` or `connect`
     "Subscriber.batches",  # waits for messages as long as there are none, like the iterator
+    "StreamingEngine.task",
+    "Producer.send_row",  # for the package itself; `enqueue` uses it
     "StreamingEngine.lease",  # entering it asks; see tests/client/test_leases.py
 }  # fmt: skip
 """Public calls that send no request, or that only close something."""
@@ -169,6 +171,12 @@ CALLS: Final[dict[str, Call]] = {
     "StreamingEngine.publish_to_many": lambda e, s: e.publish_to_many(
         ["t", "u"], _MESSAGE, timeout=s
     ),
+    "StreamingEngine.enqueue": lambda e, s: e.enqueue("t", 1, timeout=s),
+    "StreamingEngine.enqueue_many": lambda e, s: e.enqueue_many("t", [1, 2], timeout=s),
+    "StreamingEngine.list_tasks": lambda e, s: e.list_tasks("t", timeout=s),
+    "Channel.enqueue": lambda e, s: e.channel("t").enqueue(1, unique="u", timeout=s),
+    "Channel.enqueue_many": lambda e, s: e.channel("t").enqueue_many([1, 2], timeout=s),
+    "Channel.list_tasks": lambda e, s: e.channel("t").list_tasks(timeout=s),
     "StreamingEngine.history": lambda e, s: e.history("t", 1, timeout=s),
     "StreamingEngine.history_after": lambda e, s: _all(
         aiter(e.history_after("t", _now(), timeout=s))

@@ -86,7 +86,7 @@ def test_blocking_classes_have_the_same_calls() -> None:
             if name.startswith(f"{owner.__name__}.")
         }
         missing = {name for name in wanted if not hasattr(twin, name)}
-        missing -= {"deadline"}
+        missing -= {"deadline", "send_row"}
         assert not missing, owner
 
 
@@ -234,6 +234,11 @@ ARGUMENTS: dict[str, list[str]] = {
     "stream reset": ["app"],
     "stream delete": ["app"],
     "worker": ["jobs:jobs"],
+    "task enqueue": ["t", "1"],
+    "task list": ["t"],
+    "task show": ["t:name"],
+    "task result": ["t:name"],
+    "task cancel": ["t:name"],
     "later cancel": ["t:1:1"],
     "txn abort": ["x"],
     "txn describe": ["x"],
