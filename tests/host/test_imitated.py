@@ -125,8 +125,12 @@ def test_a_node_with_keys_runs_on_macos_and_flushes_the_drive(tmp_path):
 IMPORT_ALL = """
 import importlib, pkgutil, aegis_cluster
 for module in pkgutil.walk_packages(aegis_cluster.__path__, "aegis_cluster."):
-    needs_project = module.name.endswith(("django.backend", "django.execution", "django.worker"))
-    if not (needs_project or module.name.endswith("__main__")):
+    of_django = module.name.partition("integrations.django.")[2]
+    needs_project = of_django in (
+        "admin", "backend", "calling", "execution", "legacy.attempts", "record", "worker"
+    )
+    is_celery = "integrations.celery" in module.name  # Celery does not support Windows
+    if not (needs_project or is_celery or module.name.endswith("__main__")):
         importlib.import_module(module.name)
 """
 
