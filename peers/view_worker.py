@@ -14,7 +14,7 @@ QUERY: Final = """
     FROM orders o JOIN users u ON u.id = o.user_id
     GROUP BY 1
 """
-MEMORY: Final = "128MiB"
+MEMORY: Final = "224MiB"
 
 
 def _view(feed: str, sink: str, state_dir: str) -> StreamProcessor:

@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 
 LOG = logging.getLogger(__name__)
 GROUP_ROWS: Final = 16_384
-"""The rows of a row group. A lookup reads one group for each key."""
+"""The rows of a row group. A lookup reads one group for each key. DuckDB keeps 256 KiB in memory
+for each group with deleted rows."""
 LISTED_KEYS: Final = 500
 """Up to so many keys of a join skip row groups one by one, and more only by their range."""
 _SLOW_OPTIMIZERS: Final = "statistics_propagation,compressed_materialization,common_subplan"
