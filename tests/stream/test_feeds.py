@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from datetime import timedelta
 from typing import Any
 
@@ -10,6 +11,7 @@ from aegis_cluster.client.read.subscriber import MessageBatch
 from aegis_cluster.stream import PROCESSING_TIME, Count, StreamProcessor, changes
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore
+from aegis_cluster.wire.records import RecordColumns
 
 MINUTE = timedelta(minutes=1)
 
@@ -27,7 +29,10 @@ def worked(rows: list[tuple[int, Any]], now_ms: int = 0, **source: Any) -> Task:
     task = Task(app.topology, "feed", 0, MemoryStore(), on_error="skip")
     times, values = [time for time, _ in rows], [value for _, value in rows]
     keys = ['{"id":1}'] * len(rows)
-    batch = MessageBatch("feed", 0, list(range(len(rows))), times, [*keys], values)
+    offsets = [*range(len(rows))]
+    encoded = [json.dumps(value).encode() for value in values]
+    stored = RecordColumns(offsets, times, [key.encode() for key in keys], encoded, None)
+    batch = MessageBatch("feed", 0, offsets, times, [*keys], values, stored)
     asyncio.run(task.process(batch, now_ms))
     return task
 
