@@ -23,7 +23,9 @@ from tests.durations import durations
 from tests.released.describe import commands
 from tests.waiting import PATIENCE_S
 
-ANNOTATIONS = {"Seconds", "Seconds | None", "Timeout", "Seconds | WindowKind"}
+ANNOTATIONS = {
+    "Seconds", "Seconds | None", "Timeout", "Seconds | WindowKind", "Seconds | datetime | None",
+}  # fmt: skip
 MADE_BY_ENGINES = {"Producer", "Subscriber", "ChangeSubscription", "Lease"}
 """Programs never call these classes."""
 
@@ -66,6 +68,7 @@ class Stage:
             "engine": engine, "count": 1, "message": 1, "messages": [], "events": [], "offset": 0,
             "timestamp": datetime.now(UTC), "to": Offset.EARLIEST, "type": Cart, "kind": Cart,
             "query": "SELECT 1", "size": "1h", "every": "1s", "aggregate": stream.Count(),
+            "value": 1, "payload": 1, "payloads": [1],
         }  # fmt: skip
 
     async def of(self, name):
@@ -97,7 +100,14 @@ class Stage:
             case "PersistentSubscription" | "LeasedMessage":
                 queue = await enter(engine.persistent_subscription("t", name, start="earliest"))
                 (job, *_) = await queue.poll(timeout=PATIENCE_S)
-                return (job if name == "LeasedMessage" else queue), {"messages": [job]}
+                more = {"messages": [job], "message": job}
+                return (job if name == "LeasedMessage" else queue), more
+            case "Task":
+                task = await engine.enqueue("t", 1)
+                await task.cancel()
+                return task, {}
+            case "MaterializedView":
+                return stream.MaterializedView(engine, "v"), {}
             case "Lease":
                 return await engine.lease(name), {}
             case "Leases":
@@ -137,6 +147,9 @@ WITH = {
     "Stream.join.within": {"function": max},
     "WindowedStream.aggregate.every": {"early": lambda results: results.sink("early")},
     "Schedule.grace": {"every": "1h"},
+    "Schedule.expires": {"every": "1h"},
+    "Schedule.time_limit": {"every": "1h"},
+    "Schedule.retry_delay": {"every": "1h"},
     "ProducerConfig.transaction_timeout": {"transactional_id": "y"},
     "StreamingEngine.producer.transaction_timeout": {"transactional_id": "y"},
     "StreamingEngine.connect.request_timeout": {"bootstrap": "tcp://127.0.0.1:7101"},

@@ -571,12 +571,12 @@ class PersistentSubscription(Generic[ModelT]):
     async def note_progress(self, message: LeasedMessage, value: object, timeout: Timeout) -> None:
         """See `LeasedMessage.progress`. It is for this package."""
         parts = [encode_value(value, "progress", TASK_PROGRESS_BYTES_MAX)]
+        deadline = self._session.deadline(timeout)
         if message.task is None:
             return
         if self._consumer is None:
             raise Misuse("The subscription is not open, so it cannot store a progress.")
         request = NoteProgress(*self._consumer.key[:3], *message.lock[:3])
-        deadline = self._session.deadline(timeout)
         if not (await self._consumer.calls.ask(request, deadline, parts=parts)).is_held:
             raise LockLost(f"The task {message.task.id} is settled, or its lock has ended.")
 
