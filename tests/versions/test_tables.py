@@ -14,6 +14,8 @@ from tests.versions.page import PAGE, renewed
 
 PACKAGE = Path(aegis_cluster.__file__).parent
 OTHERS = {
+    "cdc/mysql/binlog.py": "MySQL's binary log",
+    "node/local_cluster/kafka_probe.py": "Kafka's protocol",
     "cdc/envelope.py": "the field `version` of Debezium's messages",
     "security/admission.py": "ZAP's, which is ZeroMQ's",
     "integrations/eventsourcing.py": "the name of a field",
