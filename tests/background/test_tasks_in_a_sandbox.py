@@ -8,6 +8,8 @@ import pytest
 from aegis_cluster import Schedule, TaskCancelled, TaskExpired, Worker, sync
 from aegis_cluster.cli.app import run
 from aegis_cluster.client.subscriptions.handlers import Interrupted
+from aegis_cluster.client.tasks.values import Values
+from aegis_cluster.sync.engine import parts
 from tests.waiting import PATIENCE_S
 
 
@@ -54,6 +56,15 @@ def test_a_name_is_known_for_as_long_as_its_result(aegis, engine):
     assert not engine.enqueue("jobs", 3, id="first").is_new
     aegis.advance("2d", jump=True)
     assert states(tasks) == ["expired", "expired"]
+
+
+def test_a_fact_is_not_kept_for_as_long_as_those_that_were_filed_with_it(aegis, engine):
+    portal, inner = parts(engine)
+    values = Values(inner.session, "jobs")
+    portal.run(values.count("visits", "ann", ttl="30d"))  # with its member, which lasts 37 days
+    for time, count in (("719h", 1), ("2h", 0)):
+        aegis.advance(time, jump=True)
+        assert portal.run(values.counted("visits")) == count
 
 
 def test_time_passes_for_rate_limits(aegis, engine):

@@ -1,7 +1,7 @@
 """The filed facts of tasks, which a timetable keeps as messages that never arrive.
 
-Such a message has many facts, and is due when they are forgotten. So it is replicated, backed up
-and copied along its log like any other. The tables here find a fact by its task.
+Such a message has many facts, and is due when the last of them is forgotten. So it is replicated,
+backed up and copied along its log like any other. The tables here find a fact by its task.
 """
 
 from __future__ import annotations
@@ -82,21 +82,24 @@ def find(
     size: int,
     lived_ms: int,
 ) -> list[Fact]:
-    """Return the facts of tasks.
+    """Return the facts of tasks that are not forgotten by a time.
 
     size: see `FindFacts`.
     """
     query = (
-        "SELECT message, place FROM facts JOIN filed USING (message, target)"
+        "SELECT message, due, place FROM facts JOIN filed USING (message, target)"
         " WHERE target = ? AND key = ? AND due > ?"
     )
     if not size:
         query += f" AND slot != {PROGRESS} AND slot < {ATTEMPT}"
     rows = sorted(row for key in keys for row in db.execute(query, (target, key, lived_ms)))
     found = []
-    for message, its_rows in groupby(rows, key=lambda row: row[0]):
-        facts = facts_in(schedule_of(message))
-        for _, place in its_rows:
-            found.append(facts[place].within(size))
-            size -= len(found[-1].data or b"")
+    for (message, due_ms), its_rows in groupby(rows, key=lambda row: row[:2]):
+        schedule = SCHEDULE.decode(schedule_of(message))
+        facts = FACTS.decode(schedule.value)
+        age_ms = schedule.delay_ms - (due_ms - lived_ms)
+        for *_, place in its_rows:
+            if age_ms < facts[place].keep_ms:  # its neighbors may be kept for longer
+                found.append(facts[place].within(size))
+                size -= len(found[-1].data or b"")
     return found
