@@ -3,7 +3,8 @@
     app.conf.broker_transport = "aegis_cluster.integrations.celery:Transport"
     app.conf.broker_url = app.conf.result_backend = "aegis://127.0.0.1:7101"
 
-- `transport`, `channel` and `backend` are what kombu and Celery call. They block.
+- `transport`, `channel` and `backend` are what kombu and Celery call. They block, and within a task
+  with `patience`.
 - The others work on the engine's event loop. `broker` routes messages by `bindings`, to `queues`,
   whose `reader` holds their locks, and to `mailboxes`. `results` and `chords` store values.
 

@@ -26,11 +26,12 @@ from celery.result import ResultSet, allow_join_result, result_from_tuple
 from kombu.exceptions import EncodeError
 
 from aegis_cluster.client.connection.failures import is_transient
-from aegis_cluster.client.portal import result_of
 from aegis_cluster.errors import MessageTooLarge
+from aegis_cluster.integrations.celery import patience
 from aegis_cluster.integrations.celery.address import SCHEME, Address
 from aegis_cluster.integrations.celery.chords import Chord, Outcome
-from aegis_cluster.integrations.celery.results import Results, patiently
+from aegis_cluster.integrations.celery.results import Results
+from aegis_cluster.limits import TASK_VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -82,9 +83,7 @@ class Backend(KeyValueStoreBackend):
 
     def _run(self, call: Callable[[Results], Awaitable[T]], *, is_patient: bool = False) -> T:
         portal, results = self._address.open(Results)
-        attempt = partial(call, results)
-        done: T = portal.run(patiently(attempt) if is_patient else result_of(attempt))
-        return done
+        return patience.run(portal, partial(call, results), is_patient=is_patient)
 
     def _with_chord(
         self, id: str, call: Callable[[Chord], Awaitable[T]], *, is_patient: bool = False
@@ -120,7 +119,7 @@ class Backend(KeyValueStoreBackend):
     ) -> object:
         meta = self._get_result_meta(result, state, traceback, request)
         key = self._key(task_id)
-        value = _bytes(self.encode(meta | {"task_id": _text(task_id)}))
+        value = self._fitted(meta | {"task_id": _text(task_id)})
         ttl_s = self._failure_ttl_s if state == states.FAILURE else self._ttl_s
         if getattr(request, "chord", None):
             ttl_s = _longest(ttl_s, self._chord_ttl_s)
@@ -131,6 +130,25 @@ class Backend(KeyValueStoreBackend):
         except MessageTooLarge as error:  # after any other error, the task would stay PENDING
             raise EncodeError(f"The result cannot be stored: {error}") from error
         return result
+
+    def _fitted(self, meta: Meta) -> bytes:
+        """Encode a state, without what is too large and can be spared. A start that is not stored
+        keeps its task from running, and a failure that is not stored leaves it PENDING."""
+        value = _bytes(self.encode(meta))
+        spare = ["args", "kwargs"]
+        if meta["status"] in states.EXCEPTION_STATES:
+            spare += ["result", "traceback", "children"]
+        spare = [name for name in spare if meta.get(name)]
+        while spare and len(value) > TASK_VALUE_BYTES_MAX:
+            spare.remove(name := max(spare, key=lambda name: len(self.encode(meta[name]))))
+            log.warning("The state of the task %s has no room for its %s.", meta["task_id"], name)
+            meta[name] = self._short_error(meta[name]) if name == "result" else None
+            value = _bytes(self.encode(meta))
+        return value
+
+    def _short_error(self, encoded: object) -> Any:
+        error = self.exception_to_python(encoded)
+        return self.prepare_exception(EncodeError(f"The error cannot be stored: {error!r:.1000}"))
 
     def _key(self, task_id: str) -> str:
         return _text(self.get_key_for_task(task_id))
@@ -226,7 +244,10 @@ class Backend(KeyValueStoreBackend):
         chord = request.group
         index = request.group_index
         member = f"{request.id} {index}"  # a frozen signature may be in a header twice
-        value = _bytes(self.encode([index, request.id, state, self.encode_result(result, state)]))
+        returned = self.encode_result(result, state)
+        value = _bytes(self.encode([index, request.id, state, returned]))
+        if len(value) > TASK_VALUE_BYTES_MAX and state in states.EXCEPTION_STATES:
+            value = _bytes(self.encode([index, request.id, state, self._short_error(returned)]))
         try:
             outcome = self._with_chord(chord, lambda it: it.count(member, value), is_patient=True)
         except MessageTooLarge as error:  # Celery then reports the member as failed

@@ -6,6 +6,7 @@ import concurrent.futures
 import uuid
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -14,6 +15,7 @@ from kombu.exceptions import ChannelError
 from kombu.transport import base
 
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.integrations.celery import patience
 from aegis_cluster.integrations.celery.bindings import MAILBOXES
 from aegis_cluster.integrations.celery.envelope import Envelope
 from aegis_cluster.integrations.celery.reader import Reader
@@ -69,6 +71,10 @@ class Channel(base.StdChannel):
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return self._portal.run(work)
 
+    def _send(self, attempt: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Take a step that sending a task needs."""
+        return patience.run(self._portal, attempt, is_patient=patience.is_in_task())
+
     def close(self) -> None:
         if self.connection is None:
             return
@@ -108,10 +114,14 @@ class Channel(base.StdChannel):
     ) -> Declared:
         if not passive:
             queue = queue or f"amq.gen-{uuid.uuid4()}"
-            declaring = self._broker.declare(
-                queue, arguments or {}, exclusive=exclusive, auto_delete=auto_delete
+            declaring = partial(
+                self._broker.declare,
+                queue,
+                arguments or {},
+                exclusive=exclusive,
+                auto_delete=auto_delete,
             )
-            return Declared(queue, self._run(declaring))
+            return Declared(queue, self._send(declaring))
         if (size := self._run(self._broker.size(queue))) is None:
             raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "queue_declare", "404")
         return Declared(queue, size)
@@ -120,7 +130,7 @@ class Channel(base.StdChannel):
         self, queue: str, exchange: str = "", routing_key: str = "", **_: object
     ) -> None:
         if exchange:
-            self._run(self._broker.bind(queue, exchange, routing_key or ""))
+            self._send(partial(self._broker.bind, queue, exchange, routing_key or ""))
 
     def queue_unbind(
         self, queue: str, exchange: str = "", routing_key: str = "", **_: object
@@ -174,6 +184,8 @@ class Channel(base.StdChannel):
             sending = self._portal.submit(self._broker.notify(exchange, key, message))
             self._notices.add(sending)
             sending.add_done_callback(self._notices.discard)
+        elif timeout is None:
+            self._send(partial(self._broker.publish, exchange, key, message))
         else:
             self._run(self._broker.publish(exchange, key, message, timeout))
 

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import logging
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.message import from_ms, now_ms
-from aegis_cluster.errors import SubscriptionNotFound, TopicNotFound
+from aegis_cluster.errors import MessageTooLarge, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.integrations.celery.address import topic_part
 from aegis_cluster.integrations.topics import provide_topic, topic_exists
 from aegis_cluster.limits import LATER_DELAY_MS_MAX, MESSAGE_BYTES_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
@@ -28,6 +27,8 @@ DELAY_MAX: Final = timedelta(milliseconds=LATER_DELAY_MS_MAX, days=-1)
 AT_ONCE: Final = 1_000
 ARRIVAL_S: Final = 2.0
 """How long to wait for messages that a queue has counted. Other consumers may take them first."""
+
+log = logging.getLogger(__name__)
 
 
 class Queue:
@@ -54,10 +55,15 @@ class Queue:
         if due is not None:
             now = from_ms(now_ms())
             due = min(due, now + DELAY_MAX) if due > now else None
-        send: Callable[..., Awaitable[object]] = self._engine.publish
-        if priority != "normal":  # a plain message is cheaper, since nothing is kept of it
-            send = partial(self._engine.enqueue, priority=priority)
-        await send(self.topic, body, headers=headers, at=due, timeout=timeout)
+        options: dict[str, Any] = {"headers": headers, "at": due, "timeout": timeout}
+        if priority == "normal":  # a plain message is cheaper, since nothing is kept of it
+            await self._engine.publish(self.topic, body, **options)
+            return
+        try:
+            await self._engine.enqueue(self.topic, body, priority=priority, **options)
+        except MessageTooLarge as error:  # Celery drops a task whose retry is refused
+            await self._engine.publish(self.topic, body, **options)
+            log.warning("The task %s loses its priority. %s", envelope.headers.get("id"), error)
 
     def subscription(self, ack_timeout: Seconds | None = None) -> PersistentSubscription:
         """Deliveries have no limit: Celery counts retries itself, and prefetching is no attempt."""

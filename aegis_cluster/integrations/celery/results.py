@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.client.tasks.values import Values
-from aegis_cluster.errors import OutcomeUnknown
 from aegis_cluster.integrations.topics import provide_topic
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.task_header import NAME_CHARS_MAX
@@ -19,26 +17,12 @@ from aegis_cluster.wire.task_header import NAME_CHARS_MAX
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
 
-T = TypeVar("T")
-
-WORKER_PATIENCE_S: Final = 600.0
-"""How long a worker tries to store an outcome. Celery would acknowledge the task without it."""
-
 
 def name_of(key: str) -> str:
     """Celery's IDs may be any text."""
     if len(key) <= NAME_CHARS_MAX and key.isprintable():
         return key
     return hashlib.sha256(key.encode(errors="backslashreplace")).hexdigest()
-
-
-async def patiently(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat an attempt through an outage. Raises `OutcomeUnknown`."""
-    try:
-        async with asyncio.timeout(WORKER_PATIENCE_S):
-            return await outlast(attempt)
-    except TimeoutError:
-        raise OutcomeUnknown(f"The cluster has not answered for {WORKER_PATIENCE_S:g} s.") from None
 
 
 class Results:

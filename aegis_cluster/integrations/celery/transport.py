@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from kombu.transport import base
 
 from aegis_cluster import errors, versions
+from aegis_cluster.integrations.celery import patience
 from aegis_cluster.integrations.celery.address import SCHEME, Address
 from aegis_cluster.integrations.celery.bell import Bell
 from aegis_cluster.integrations.celery.broker import Broker
@@ -62,7 +64,8 @@ class Transport(base.Transport):
     def establish_connection(self) -> Transport:
         address = Address.of(self._urls, self.client.transport_options)
         self.portal, self.broker = address.open(Broker)
-        self.portal.run(self.broker.reach(self.client.connect_timeout))
+        reach = partial(self.broker.reach, self.client.connect_timeout)
+        patience.run(self.portal, reach, is_patient=patience.is_in_task())
         return self
 
     def verify_connection(self, connection: object) -> bool:

@@ -118,6 +118,19 @@ def test_a_busy_worker_hoards_nothing_of_its_other_queues(run):
     run(work)
 
 
+def test_a_large_task_with_a_priority_can_be_retried_later(run, caplog):
+    async def work(broker):
+        eta = from_ms(now_ms()) + timedelta(seconds=1)
+        name = "x" * 4_100_000
+        await broker.publish("", "q", task(name, 9, eta=eta.isoformat(), id="big"))
+        consumer = await Consumer(5).start(broker, "q")
+        await asyncio.sleep(10)
+        assert list(map(len, consumer.seen)) == [len(name)]
+
+    run(work)
+    assert "The task big loses its priority" in caplog.text
+
+
 def test_an_eta_waits_in_the_cluster_and_arrives_once(place, run):
     async def schedule(broker):
         eta = from_ms(now_ms()) + timedelta(days=30)

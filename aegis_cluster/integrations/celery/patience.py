@@ -1,0 +1,46 @@
+"""Lets a worker's tasks wait through an outage.
+
+Celery acknowledges a task even if its result was not stored, or its retry or successor not sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from celery import current_task
+
+from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.portal import result_of
+from aegis_cluster.errors import OutcomeUnknown
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.portal import Portal
+
+T = TypeVar("T")
+
+WORKER_PATIENCE_S: Final = 600.0
+
+
+def is_in_task() -> bool:
+    """Whether this thread runs a task that a worker has received."""
+    task = current_task.app.current_worker_task if current_task else None
+    return task is not None and not task.request.is_eager
+
+
+def run(portal: Portal, attempt: Callable[[], Awaitable[T]], *, is_patient: bool) -> T:
+    """Make an attempt on the engine's event loop.
+
+    is_patient: repeat it through an outage. Raises `OutcomeUnknown` if that lasts too long.
+    """
+    done: T = portal.run(_patiently(attempt) if is_patient else result_of(attempt))
+    return done
+
+
+async def _patiently(attempt: Callable[[], Awaitable[T]]) -> T:
+    try:
+        async with asyncio.timeout(WORKER_PATIENCE_S):
+            return await outlast(attempt)
+    except TimeoutError:
+        raise OutcomeUnknown(f"The cluster has not answered for {WORKER_PATIENCE_S:g} s.") from None
