@@ -2,6 +2,7 @@
 
 python -m tests.released.tasks store FOLDER     # at the date `STORED`
 python -m tests.released.tasks continue FOLDER  # prints the results before and after workers ran
+python -m tests.released.tasks grow FOLDER      # a running worker sees the directory finalized
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from django.tasks import default_task_backend, task
 
 from aegis_cluster import sync
 from aegis_cluster.integrations.django import TaskBackend, workers
+from aegis_cluster.sync.engine import parts
 from tests.released.dates import SOON, STORED, booted_at
 from tests.waiting import wait_until
 
@@ -105,15 +107,27 @@ def go_on() -> None:
     json.dump([before, results(ids)], sys.stdout)
 
 
+def grow() -> None:
+    def release_after(task) -> int:
+        result = task.enqueue()
+        wait_until(lambda: result.refresh() or result.status == "SUCCESSFUL", "the task has run")
+        return parts(default_task_backend.engine)[1].cluster.metadata.release
+
+    settings.TASKS["default"]["OPTIONS"]["result_ttl"] = "30d"
+    with sync.Background(default_task_backend.engine, *workers()):
+        releases = [release_after(echo), release_after(echo.using(priority=1))]
+    json.dump([releases, queue().describe().config.result_ttl], sys.stdout)
+
+
 def queue():
     return default_task_backend.engine.persistent_subscription("tasks.default", "django")
 
 
 def main(verb: str, folder: str) -> None:
     os.chdir(folder)
-    date, step = {"store": (STORED, store), "continue": (SOON, go_on)}[verb]
+    step = {"store": store, "continue": go_on, "grow": grow}[verb]
     with (
-        booted_at(date),
+        booted_at(STORED if step is store else SOON),
         patch("aegis_cluster.integrations.django.backend.datetime", Dated),
         patch("aegis_cluster.integrations.django.execution.datetime", Dated),
         default_task_backend.engine,

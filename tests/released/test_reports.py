@@ -178,3 +178,11 @@ def test_djangos_results_are_kept_and_its_tasks_run(folder):
         "waiting": ["SUCCESSFUL", 1, [], [["waiting"], {}]],
         "in an hour": ["SUCCESSFUL", 1, [], [["soon"], {}]],
     }
+
+
+@needs_django6
+@every("django.tar.gz")
+def test_only_a_new_option_of_djangos_tasks_finalizes_a_directory(file, folder):
+    releases, result_ttl = json.loads(record.with_django(TODAY, "grow", folder))
+    assert releases == [versions.release_of(file.parent.name), 5]
+    assert result_ttl == "30d"

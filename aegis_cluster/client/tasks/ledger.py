@@ -50,10 +50,17 @@ ROW_BYTES: Final = 50
 """About the size of a task in a request, without its names and data."""
 
 
-async def require_tasks(cluster: ClusterClient, deadline: float, what: str = "Tasks") -> None:
-    """Raise `UnsupportedVersion` while a node may run a release without them."""
+async def has_tasks(cluster: ClusterClient, deadline: float) -> bool:
+    """Whether the cluster is finalized at a release that has them."""
     if not versions.may_write(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
+    return versions.may_write(versions.TASKS, cluster.metadata.release)
+
+
+async def require_tasks(cluster: ClusterClient, deadline: float, what: str = "Tasks") -> None:
+    """Raise `UnsupportedVersion` while a node may run a release without them."""
+    if await has_tasks(cluster, deadline):
+        return
     if not await cluster.may_write(versions.TASKS, deadline):
         raise versions.not_finalized(what, cluster.metadata.release)
 

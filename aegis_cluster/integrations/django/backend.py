@@ -25,13 +25,14 @@ from django.tasks.signals import task_enqueued, task_finished
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
+from aegis_cluster import versions
 from aegis_cluster.background.scheduling.schedule import Schedule
 from aegis_cluster.background.worker import Worker
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import check_names, duration, refusal
 from aegis_cluster.client.portal import result_of
 from aegis_cluster.client.session import OBSERVERS
-from aegis_cluster.client.tasks.ledger import require_tasks
+from aegis_cluster.client.tasks.ledger import has_tasks
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
 from aegis_cluster.integrations.django.legacy.store import TaskStore, is_legacy, new_id
 from aegis_cluster.integrations.django.options import OwnOptions, options_of
@@ -192,7 +193,7 @@ class TaskBackend(BaseTaskBackend):
         )
         topic = self.topic_of(record.queue)
         own = options_of(task)
-        try:
+        if own.terms or own.unique or own.give_up_on or self.can_store_tasks():
             handle = self.engine.enqueue(
                 topic,
                 msgspec.to_builtins(record),
@@ -200,15 +201,12 @@ class TaskBackend(BaseTaskBackend):
                 at=run_after,
                 **_terms(own, record),
             )
-        except UnsupportedVersion:
-            if own.terms or own.unique or own.give_up_on:
-                raise
-            record.id = new_id(run_after)
-            self.with_legacy_store(TaskStore.enqueue, record)
-        else:
             record.id = handle.id
             if own.unique and not handle.is_new:
                 return self.result_of(self.load(handle.id) or record)
+        else:
+            record.id = new_id(run_after)
+            self.with_legacy_store(TaskStore.enqueue, record)
         result = self.result_of(record, task)
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -250,13 +248,12 @@ class TaskBackend(BaseTaskBackend):
         return topic
 
     def can_store_tasks(self) -> bool:
-        """Whether the cluster is finalized at a release that has them."""
+        """Whether the cluster is finalized at a release that has them. Asking does not finalize a
+        single node, so that an unchanged project keeps its way back."""
         portal, engine = parts(self.engine)
-        try:
-            portal.run(result_of(lambda: require_tasks(engine.cluster, engine.deadline(None))))
-        except UnsupportedVersion:
-            return False
-        return True
+        return versions.may_write(versions.TASKS, engine.cluster.metadata.release) or portal.run(
+            result_of(lambda: has_tasks(engine.cluster, engine.deadline(None)))
+        )
 
     def load(self, task_id: str) -> TaskRecord | None:
         """Return None for a task that is unknown, or whose result has expired."""

@@ -24,7 +24,7 @@ from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.failures import class_of, texts_of
 from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
-from aegis_cluster.errors import ConfigError, LockLost
+from aegis_cluster.errors import ConfigError, Forbidden, LockLost
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
 from aegis_cluster.integrations.django.calling import UNSTORABLE, call, is_late, wait_for_databases
 from aegis_cluster.integrations.django.legacy.attempts import LegacyAttempts
@@ -53,6 +53,8 @@ class Executor:
 
     def __init__(self, backend: TaskBackend) -> None:
         self._backend = backend
+        self._without_ttl: set[str] = set()
+        """The topics whose queues were opened before `finalize`, when they could not store it."""
 
     def jobs(self, queues: Sequence[str]) -> list[Worker | Schedule]:
         """Create the topics, and return what serves these queues; by default all."""
@@ -66,6 +68,8 @@ class Executor:
         options: dict[str, Any] = {"type": TaskRecord, "dead_letter": dead}
         if has_tasks:
             options["result_ttl"] = backend.result_ttl
+        else:
+            self._without_ttl = {*topics}
         return [
             *(
                 Worker(topic, QUEUE, self.run, **backend.worker_options(queue), **options)
@@ -85,6 +89,8 @@ class Executor:
         if job.task_id is None:
             LegacyAttempts(self._backend, job.topic).run(job)
             return
+        if job.topic in self._without_ttl:
+            self._store_result_ttl(job.topic)
         record = self._begun(job)
         final_errors: tuple[type[BaseException], ...] = ()
         try:
@@ -102,6 +108,14 @@ class Executor:
             raise
         if not is_late():
             self._succeed(job, record, value)
+
+    def _store_result_ttl(self, topic: str) -> None:
+        queue = self._backend.engine.persistent_subscription(topic, QUEUE)
+        try:
+            queue.update(result_ttl=self._backend.result_ttl)
+        except Forbidden as error:
+            log.warning("The queue of %s keeps its own result_ttl. %s", topic, error)
+        self._without_ttl.discard(topic)
 
     def _begun(self, job: Any) -> TaskRecord:
         if job.delivery_count > 1:

@@ -21,8 +21,7 @@ from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.security.acl.feed_topics import how_to_allow
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.captured import Reading
-from aegis_cluster.stream.tables.declared import MOMENT
-from aegis_cluster.stream.tables.shapes import Refusal, Shapes
+from aegis_cluster.stream.tables.shapes import Refusal, Shapes, steps_with_types
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -77,6 +76,8 @@ class Catalogs:
         self._readings: dict[int, Reading] = {}
         self._partitions: dict[str, int] = {}
         self._is_finalized = False
+        self._lacking_types: list[str] = []
+        """The steps whose results may be wrong until the cluster is finalized."""
         self._given: WeakKeyDictionary[Task, object] = WeakKeyDictionary()
         self._covered: WeakKeyDictionary[Task, int] = WeakKeyDictionary()
         self._ask_at = 0.0
@@ -112,7 +113,12 @@ class Catalogs:
             for feed, reader in self._readers.items()
             if reader.hidden
         ]
-        return [*hidden, *dict.fromkeys(self._shapes.warnings)]
+        early = [
+            f"{step} takes enums, intervals and the like as plain text, until you run"
+            " `aegis cluster finalize`."
+            for step in self._lacking_types
+        ]
+        return [*hidden, *early, *dict.fromkeys(self._shapes.warnings)]
 
     async def ways(self) -> dict[str, str]:
         """Return how each view follows changes. Raises `ConfigError` for a wrong one."""
@@ -172,8 +178,11 @@ class Catalogs:
             for number, table in self._shapes.tables.items()
         }
         self._is_finalized = self._is_released
-        if not self._is_finalized and any(map(_needs_release, self._readings.values())):
+        typed = steps_with_types(self._topology, self._readings)
+        # A single node gives up its way back only for results that would be wrong otherwise.
+        if typed or any(reading.is_indirect for reading in self._readings.values()):
             self._is_finalized = await self._cluster.may_write(versions.DECLARED_TABLES, deadline)
+        self._lacking_types = [] if self._is_finalized else typed
         if not self._is_finalized:
             for number, reading in self._readings.items():
                 if reading.is_indirect:
@@ -278,8 +287,3 @@ def _until_next_round() -> Iterator[None]:
     except AegisError as error:
         if not (is_transient(error) or isinstance(error, TopicNotFound)):
             raise
-
-
-def _needs_release(reading: Reading) -> bool:
-    """Whether results are likely to be wrong without the new forms of state."""
-    return reading.is_indirect or any(kind != MOMENT for kind, _ in reading.types.values())

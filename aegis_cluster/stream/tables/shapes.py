@@ -14,10 +14,12 @@ from aegis_cluster.schemas.catalog import POSTGRES, SQLITE, Column
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
 from aegis_cluster.stream.tables import column_types, specs
 from aegis_cluster.stream.tables.column_types import Field
+from aegis_cluster.stream.tables.declared import MOMENT
 from aegis_cluster.stream.topology import Port, Repartition, WriteTable
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
+    from aegis_cluster.stream.tables.captured import Reading
     from aegis_cluster.stream.topology import Node, Topology
 
 A_FUNCTION: Final = "a function"
@@ -291,6 +293,29 @@ class Shapes:
             declared = column_types.of_total(read, is_mean=kind is Avg)
         connector = read.connector if kind in (Min, Max) else POSTGRES
         return Field(Column(name, declared, column.members), connector, "", read.is_certain)
+
+
+def steps_with_types(topology: Topology, readings: Mapping[int, Reading]) -> list[str]:
+    """Return the steps that may order or add texts with a declared type, such as enums.
+
+    readings: of the captured tables, by node.
+    """
+    typed = {
+        number: {name for name, (kind, _) in reading.types.items() if kind != MOMENT}
+        for number, reading in readings.items()
+    }
+    plain = {name for it in readings.values() for name in it.columns}.difference(*typed.values())
+    reached = {number for number, names in typed.items() if names}
+    steps = []
+    for node in topology.nodes:
+        if any(port.node in reached for port in node.inputs):
+            reached.add(node.number)
+            aggregate = getattr(node.spec, "aggregate", None)
+            parts = aggregate.parts.values() if isinstance(aggregate, Together) else [aggregate]
+            read = (it._by for it in parts if isinstance(it, Sum | Avg | Min | Max))
+            if not all(isinstance(by, str) and by in plain for by in read):
+                steps.append(node.name)
+    return steps
 
 
 def _in_words(fields: Sequence[Field]) -> str:
