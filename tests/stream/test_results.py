@@ -11,6 +11,7 @@ import pytest
 
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import Avg, Count, Max, Min, Session, StreamProcessor, Sum, TableSink
+from aegis_cluster.stream.operators.write_table_step import WriteTableStep
 from aegis_cluster.testing import TopologyTestDriver
 from tests.stream.deploying import opened_shop
 from tests.stream.test_sinks import File
@@ -91,6 +92,15 @@ def test_a_table_that_has_no_room_for_windows_is_refused_unless_only_the_last_is
         write_windows(db, TableSink(db.path, "t"))
     write_windows(db, TableSink(db.path, "t"), lambda results: results.to_table())
     assert db.rows() == [("a", 3), ("b", 3)]
+
+
+def test_results_that_an_earlier_release_has_left_without_windows_get_no_row(tmp_path, monkeypatch):
+    db = File(tmp_path / "report.db")
+    monkeypatch.setattr(WriteTableStep, "_window", lambda *_: {})
+    db("CREATE TABLE t (key, window_start, value, PRIMARY KEY (key, window_start))")
+    with pytest.raises(ProcessingFailed, match=r"without their windows.*aegis stream reset"):
+        write_windows(db, TableSink(db.path, "t"))
+    assert db.rows() == []
 
 
 def test_early_results_of_sessions_have_no_rows():

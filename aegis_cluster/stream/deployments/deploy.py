@@ -27,7 +27,7 @@ from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.decisions import Facts
 from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
-from aegis_cluster.stream.deployments.layout import check_topics, laid_out, sources_of
+from aegis_cluster.stream.deployments.layout import check_topics, laid_out, may_store, sources_of
 from aegis_cluster.stream.deployments.plan import Comparison, Plan, StepPlan
 from aegis_cluster.stream.deployments.sink_checks import checked_sinks
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
@@ -59,7 +59,7 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         plan = comparison.plan
         await check_topics(engine, comparison.topology)
         await _require_views(engine, topology, is_preview=True)
-        catalogs = await check_catalogs(engine, topology)
+        catalogs = await check_catalogs(engine, topology, is_preview=True)
         ways = await catalogs.ways()
         steps = (_with_way(step, ways.get(step.name)) for step in plan.steps)
         plan = replace(plan, steps=tuple(steps), warnings=(*plan.warnings, *catalogs.warnings))
@@ -70,13 +70,12 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
 
 
 async def _require_views(engine: StreamingEngine, topology: Topology, *, is_preview: bool) -> None:
-    """Raise `UnsupportedVersion` for views before the cluster is finalized. A start finalizes a
-    single node."""
-    cluster = engine.cluster
-    if is_preview and len(cluster.metadata.nodes) < 2:
-        return
-    if topology.views and not await cluster.may_write(versions.VIEWS, engine.deadline(None)):
-        raise versions.not_finalized("Views in SQL", cluster.metadata.release)
+    """Raise `UnsupportedVersion` for views before the cluster is finalized."""
+    deadline = engine.deadline(None)
+    if topology.views and not await may_store(
+        engine, versions.VIEWS, deadline, is_preview=is_preview
+    ):
+        raise versions.not_finalized("Views in SQL", engine.cluster.metadata.release)
 
 
 def _with_way(step: StepPlan, way: str | None) -> StepPlan:
@@ -183,25 +182,28 @@ class _Survey:
         A start looks at the databases only if it would replace a deployment. Otherwise it has
         nothing to lose, and its workers find the same faults.
         """
-        comparison = await self._compare()
+        comparison = await self._compare(is_preview=is_preview)
         stored = self._stored
         is_change = stored.is_deployed and comparison.deployment != stored
         if is_preview or is_change:
             report = await checked_sinks(comparison.topology, stored)
             if report.blank:
-                comparison = await self._compare(frozenset(report.blank))
+                comparison = await self._compare(frozenset(report.blank), is_preview=is_preview)
             comparison.judge_sinks(report)
         return comparison
 
-    async def _compare(self, blank: frozenset[str] = frozenset()) -> Comparison:
+    async def _compare(
+        self, blank: frozenset[str] = frozenset(), *, is_preview: bool
+    ) -> Comparison:
         self._require_turn()
         stored = self._stored
-        cluster = self._engine.cluster
         deadline = self._engine.deadline(None)
         has_feeds = any(
             n.spec.reader and n.spec.reader.is_feed for n in self._topology.nodes if not n.inputs
         )
-        may_add = has_feeds and await cluster.may_write(versions.SNAPSHOT_STEPS, deadline)
+        may_add = has_feeds and await may_store(
+            self._engine, versions.SNAPSHOT_STEPS, deadline, is_preview=is_preview
+        )
         if any(isinstance(node.spec, TableSpec) for node in self._given.nodes):
             self._topology = distributed(
                 self._given, await sources_of(self._engine, self._topology)

@@ -94,7 +94,7 @@ async def laid_out(
     """Check all topics, and create the internal ones. Raises `TopicNotFound` for a source or sink
     that does not exist, `ConfigError` if a topic with state has another number of partitions than
     when its state began."""
-    await _require_release(engine, topology)
+    await _require_release(engine, topology, is_preview=False)
     partitions = await sources_of(engine, topology)
     message_bytes = {}
     keyed = set()
@@ -145,7 +145,7 @@ async def sources_of(engine: StreamingEngine, topology: Topology) -> dict[str, i
 
 async def check_topics(engine: StreamingEngine, topology: Topology) -> None:
     """Raise the errors of `laid_out`, and create nothing."""
-    await _require_release(engine, topology)
+    await _require_release(engine, topology, is_preview=True)
     _check_changelogs(topology)
     for topic in topology.source_topics:
         count = (await _existing(engine, topic, "reads")).partitions
@@ -167,11 +167,24 @@ async def make_progress_topic(engine: StreamingEngine, topology: Topology) -> No
     await create_internal(engine, topology.progress_topic, _PROGRESS)
 
 
-async def _require_release(engine: StreamingEngine, topology: Topology) -> None:
+async def may_store(
+    engine: StreamingEngine, addition: versions.Addition, deadline: float, *, is_preview: bool
+) -> bool:
+    """Whether a start may write an addition. It finalizes a single node, and a preview does not."""
+    if is_preview and len(engine.cluster.metadata.nodes) < 2:
+        return True
+    return await engine.cluster.may_write(addition, deadline)
+
+
+async def _require_release(
+    engine: StreamingEngine, topology: Topology, *, is_preview: bool
+) -> None:
     cluster = engine.cluster
     deadline = engine.deadline(None)
     is_needed = any(n.number in topology.with_metadata for n in topology.repartitions.values())
-    if is_needed and not await cluster.may_write(versions.RECORD_METADATA, deadline):
+    if is_needed and not await may_store(
+        engine, versions.RECORD_METADATA, deadline, is_preview=is_preview
+    ):
         what = "Headers and windows in repartition topics"
         raise versions.not_finalized(what, cluster.metadata.release)
 

@@ -19,6 +19,7 @@ from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.schemas.catalog import POSTGRES, may_be_indirect
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.security.acl.feed_topics import how_to_allow
+from aegis_cluster.stream.deployments.layout import may_store
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.captured import Reading
 from aegis_cluster.stream.tables.shapes import Refusal, Shapes, steps_with_types
@@ -41,9 +42,11 @@ MIGRATION_S: Final = 15.0
 """How long a worker waits for the rest of a migration that has taken away what it reads."""
 
 
-async def check_catalogs(engine: StreamingEngine, topology: Topology) -> Catalogs:
+async def check_catalogs(
+    engine: StreamingEngine, topology: Topology, *, is_preview: bool = False
+) -> Catalogs:
     """Return the catalogs of a topology. Raises `ConfigError` if it does not fit them."""
-    catalogs = Catalogs(engine, topology)
+    catalogs = Catalogs(engine, topology, is_preview=is_preview)
     begun = engine.cluster.now()
     while True:
         with suppress(TopicNotFound):  # which `laid_out` explains
@@ -63,7 +66,10 @@ def _refused(refusals: Iterable[Refusal]) -> ConfigError:
 class Catalogs:
     """The newest catalogs of a topology's feeds, and what follows from them."""
 
-    def __init__(self, engine: StreamingEngine, topology: Topology) -> None:
+    def __init__(
+        self, engine: StreamingEngine, topology: Topology, *, is_preview: bool = False
+    ) -> None:
+        self._is_preview = is_preview
         self._engine = engine
         self._cluster = engine.cluster
         self._topology = topology
@@ -181,7 +187,9 @@ class Catalogs:
         typed = steps_with_types(self._topology, self._readings)
         # A single node gives up its way back only for results that would be wrong otherwise.
         if typed or any(reading.is_indirect for reading in self._readings.values()):
-            self._is_finalized = await self._cluster.may_write(versions.DECLARED_TABLES, deadline)
+            self._is_finalized = await may_store(
+                self._engine, versions.DECLARED_TABLES, deadline, is_preview=self._is_preview
+            )
         self._lacking_types = [] if self._is_finalized else typed
         if not self._is_finalized:
             for number, reading in self._readings.items():

@@ -128,6 +128,8 @@ def test_an_enum_finalizes_a_directory_only_if_a_step_orders_it(tmp_path):
                 shown, app = {}, StreamProcessor(None, column)
                 top = app.table(changes("shop", "t")).group_by("team").aggregate(Max(column))
                 top.sink(shown.__setitem__, with_key=True)
+                assert not (await app.plan(engine)).refusals
+                assert engine.cluster.metadata.release == 4
                 await (await app.start(engine)).finish()
                 found.append((shown, engine.cluster.metadata.release))
         return found
