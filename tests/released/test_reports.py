@@ -12,7 +12,7 @@ import pytest
 from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.event import Event
-from chaos.rolling.programs import TODAY
+from chaos.rolling.programs import TODAY, released
 from tests.integration.golden import unpack
 from tests.needs import needs_django6, needs_postgres
 from tests.released import every, outputs, program, record, reports
@@ -186,3 +186,17 @@ def test_only_a_new_option_of_djangos_tasks_finalizes_a_directory(file, folder):
     releases, result_ttl = json.loads(record.with_django(TODAY, "grow", folder))
     assert releases == [versions.release_of(file.parent.name), 5]
     assert result_ttl == "30d"
+
+
+@needs_django6
+@pytest.mark.release
+@every("django.tar.gz")
+def test_a_worker_of_the_release_gives_results_to_the_tasks_of_a_finalized_directory(file, folder):
+    path = released(file.parent.name).environment["PYTHONPATH"]
+    (folder / "path of the release").write_text(path)
+    ids, results = json.loads(record.with_django(TODAY, "ask", folder))
+    assert all(id.startswith("tasks.default:") for id in ids.values())
+    assert {result["id"]: result["outcome"] for result in results.values()} == {
+        ids["done"]: ["SUCCESSFUL", 1, [], [[1], {}]],
+        ids["failed"]: ["FAILED", 2, ["builtins.ValueError"] * 2, None],
+    }

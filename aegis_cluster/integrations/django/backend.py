@@ -34,7 +34,7 @@ from aegis_cluster.client.portal import result_of
 from aegis_cluster.client.session import OBSERVERS
 from aegis_cluster.client.tasks.ledger import has_tasks
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
-from aegis_cluster.integrations.django.legacy.store import TaskStore, is_legacy, new_id
+from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for, is_legacy, new_id
 from aegis_cluster.integrations.django.options import OwnOptions, options_of
 from aegis_cluster.integrations.django.record import TaskRecord, record_of
 from aegis_cluster.integrations.topics import provide_topic
@@ -194,10 +194,12 @@ class TaskBackend(BaseTaskBackend):
         topic = self.topic_of(record.queue)
         own = options_of(task)
         if own.terms or own.unique or own.give_up_on or self.can_store_tasks():
+            name = secrets.token_urlsafe(ID_BYTES)
+            record.id = id_for(f"{topic}:{name}")  # see `_outcome`
             handle = self.engine.enqueue(
                 topic,
                 msgspec.to_builtins(record),
-                id=secrets.token_urlsafe(ID_BYTES),
+                id=name,
                 at=run_after,
                 **_terms(own, record),
             )
@@ -214,15 +216,17 @@ class TaskBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> TaskResult:
         if not self.supports_get_result:
             return super().get_result(result_id)
-        if (record := self.load(str(result_id))) is None:
+        if (record := self._outcome(str(result_id))) is None:
             raise TaskResultDoesNotExist(result_id)
         return self.result_of(record)
 
     def cancel(self, result_id: str) -> bool:
         """Cancel a task that is deferred, waiting or running, which makes it `FAILED`. Returns
         False if it has finished in another way. Raises `TaskResultDoesNotExist`."""
-        if (before := self.load(result_id := str(result_id))) is None:
+        if (before := self._outcome(result_id := str(result_id))) is None:
             raise TaskResultDoesNotExist(result_id)
+        if before.finished_at and before.delivery:  # only the legacy store knows of its end
+            return False
         if is_legacy(result_id):
             if before.finished_at:
                 return False
@@ -238,6 +242,18 @@ class TaskBackend(BaseTaskBackend):
     async def acancel(self, result_id: str) -> bool:
         """See `cancel`."""
         return bool(await sync_to_async(self.cancel, thread_sensitive=True)(result_id))
+
+    def _outcome(self, task_id: str) -> TaskRecord | None:
+        """As `load`, also for a task that a worker of release 0.4 has run. That one writes only
+        to the legacy store, under the id in the message."""
+        record = self.load(task_id)
+        is_untouched = record is None or not (record.worker_ids or record.finished_at)
+        lacks_value = record and record.status == "SUCCESSFUL" and record.return_value is None
+        if not is_legacy(task_id) and (is_untouched or lacks_value):
+            other = self.with_legacy_store(TaskStore.load, id_for(task_id))
+            if other and (is_untouched or other.status == "SUCCESSFUL"):
+                return msgspec.structs.replace(other, id=task_id)
+        return record
 
     # ---- for the workers
 
