@@ -278,8 +278,8 @@ class Shapes:
         kind = type(aggregate)
         if kind not in (Count, Sum, Avg, Min, Max):
             return Field(Column(name))
-        read = rows.value if aggregate._by is None else None
-        read = read or self._field(node, rows, aggregate._by, in_key=False)
+        by = aggregate._by
+        read = (rows.value if by is None else None) or self._field(node, rows, by, in_key=False)
         if kind is Count:
             return Field(Column(name, "bigint"), POSTGRES)
         column = read.column
