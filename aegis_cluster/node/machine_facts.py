@@ -30,8 +30,11 @@ LOW_BYTES_MIN: Final = 128 * MIB
 LOW_BYTES_MAX: Final = 20 * 1_024 * MIB
 
 
-def facts_of(config: NodeConfig) -> dict[str, Any]:
-    """Return plain values. Those about limits are this process's."""
+def facts_of(config: NodeConfig, *, is_embedded: bool = False) -> dict[str, Any]:
+    """Return plain values. Those about limits are this process's.
+
+    is_embedded: then nothing listens at the node's own address.
+    """
     return {
         **machine_facts(config.data, config.disk_warning_bytes),
         "shards": config.shards,
@@ -40,7 +43,7 @@ def facts_of(config: NodeConfig) -> dict[str, Any]:
             "limit_bytes": config.memory_limit,
             "least_bytes": sizing.least_bytes(config.shards, config.gateway_count),
         },
-        "doors": _listeners(config),
+        "doors": [it for it in _listeners(config) if not is_embedded or it["kind"] != "native"],
     }
 
 

@@ -123,7 +123,7 @@ def open_shard(
         listeners=listeners_of(config),
         rack=config.rack or "",
         group_retention_ms=config.group_retention_ms,
-        machine=partial(facts_of, config),
+        machine=partial(facts_of, config, is_embedded=embedded),
         gateway_keys=gateway_keys(config),
         has_secret=config.has_secret,
         has_gone_back=identity.has_gone_back,

@@ -102,6 +102,12 @@ def test_what_would_have_no_effect_is_refused(aegis, line, wanted, request):
 
 
 @pytest.mark.slow
+def test_a_directory_has_no_native_listener_to_warn_of(aegis, cluster, caplog):
+    code, said = aegis("acl enable --audit")
+    assert (code, "native listener" in said + caplog.text) == (0, False), said
+
+
+@pytest.mark.slow
 def test_enabling_names_the_doors_that_are_open(aegis, cluster, monkeypatch):
     async def status(*_):
         door = {"kind": "http", "host": "::1", "port": 8081, "has_login": False, "is_local": True}
