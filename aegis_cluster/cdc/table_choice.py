@@ -22,10 +22,12 @@ class TableChoice(NamedTuple):
 
     tables: names and patterns of the tables to capture; None: all.
     exclude: names and patterns of those among them that are left out.
+    descendants: a wanted table brings its partitions and heirs.
     """
 
     tables: Sequence[str] | None = None
     exclude: Sequence[str] = ()
+    descendants: bool = False
 
     @classmethod
     def of(

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.cdc.events import ChangeSource
-from aegis_cluster.cdc.names import Tables, table_hint
+from aegis_cluster.cdc.names import Tables, is_table, table_hint
 from aegis_cluster.cdc.postgres.basis import Basis, CapturedTable, Name
 from aegis_cluster.cdc.postgres.description import Sending, described, traces
 from aegis_cluster.cdc.postgres.publication import Sent
@@ -61,6 +61,15 @@ _TABLES: Final = (
     " AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND"
     " n.nspname NOT LIKE 'pg\\_%%' ORDER BY 1, 2"
 )
+_FAMILIES: Final = """
+WITH RECURSIVE family (above, below) AS (
+    SELECT oid, oid FROM pg_class WHERE relkind = 'p' OR relkind = 'r' AND relhassubclass
+    UNION SELECT above, inhrelid FROM family JOIN pg_inherits ON inhparent = below)
+SELECT an.nspname, a.relname, bn.nspname, b.relname FROM family
+JOIN pg_class a ON a.oid = above JOIN pg_namespace an ON an.oid = a.relnamespace
+JOIN pg_class b ON b.oid = below JOIN pg_namespace bn ON bn.oid = b.relnamespace
+"""
+"""Selects each parent with itself, and with its partitions and heirs at any depth."""
 _NO_TABLE: Final = (
     "no table that can be captured: the connector's user has to own the tables and see all their"
     " rows, and each needs a primary key or REPLICA IDENTITY FULL"
@@ -115,6 +124,8 @@ class Catalogue:
         self.database = database
         self._feed = feed
         self._wanted = wanted
+        self._descendants: set[Name] = set()
+        """The wanted parents with their partitions and heirs, if the choice includes these."""
         self._publication = publication
         self._warnings = warnings
         self._keyless: set[str] = set()
@@ -133,7 +144,10 @@ class Catalogue:
         self.there = {}
         self.present = set()
         self._sending = {}
-        for row in map(_Listed._make, self._ask(_TABLES)):
+        listed = [*map(_Listed._make, self._ask(_TABLES))]
+        if self._wanted.descendants:
+            self._find_descendants({(row.schema, row.table) for row in listed})
+        for row in listed:
             name = row.schema, row.table
             sent = tuple(
                 column if self._is_sent(row.oid, column, is_generated=bool(generated)) else None
@@ -158,6 +172,15 @@ class Catalogue:
                 log.warning("Table %s of %s %s", row.quoted, self.database, _KEYLESS)
         replace_warnings(self._warnings, warnings, log)
         return self._stamped(tables)
+
+    def _find_descendants(self, existing: set[Name]) -> None:
+        dropped = self._descendants - existing  # only a wanted table gets its `Truncate`
+        self._descendants = dropped | {
+            (schema, table)
+            for parents_schema, parent, schema, table in self._ask(_FAMILIES)
+            if self._wanted.has(self.source((parents_schema, parent)), "public")
+            and not is_table(self.source((schema, table)), self._wanted.exclude)
+        }
 
     def _obstacle(self, row: _Listed, sent: Iterable[str | None]) -> str | None:
         """Return why a table cannot be captured, or None."""
@@ -198,12 +221,13 @@ class Catalogue:
 
     def is_wanted(self, name: Name) -> bool:
         """Whether a table is to be captured."""
-        return self._wanted.has(self.source(name), "public")
+        return name in self._descendants or self._wanted.has(self.source(name), "public")
 
     def missing(self) -> list[str]:
         """Return the wanted tables that the database does not have."""
-        present = {f"{schema}.{table}" for schema, table in self.there}
-        present |= {table for schema, table in self.there if schema == "public"}
+        names = {*self.there, *self._descendants}
+        present = {f"{schema}.{table}" for schema, table in names}
+        present |= {table for schema, table in names if schema == "public"}
         return sorted(set(self._wanted.named) - present)
 
     def nothing(self, missing: Sequence[str]) -> SourceError:

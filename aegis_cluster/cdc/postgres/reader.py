@@ -202,6 +202,8 @@ class Reader:
                 self._stream.awaited = output.position[0]
             self._begin_stream()
             return
+        if not is_new:
+            log.warning("Changes of the slot %s are lost, so all rows are read again.", slot)
         output.progress = SnapshotProgress(
             server, number=0 if progress is None else progress.number
         )

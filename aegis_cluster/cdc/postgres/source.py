@@ -49,6 +49,7 @@ class PostgresSource(LogSource[Reader]):
     tables: patterns, or names with the schema where it is not `public`; None: all of the user's
         tables.
     exclude: names or patterns of tables to leave out.
+    descendants: also capture the partitions and heirs of `tables`, including later ones.
     name: the feed's name; None: the database's name.
     slot: the name of the slot and the publication; None: `aegis_` and the feed's name.
     on_lost_slot: what to do if the slot is lost: `"stop"`, or `"snapshot"` to create a new one and
@@ -65,6 +66,7 @@ class PostgresSource(LogSource[Reader]):
         *,
         tables: str | Sequence[str] | None = None,
         exclude: str | Sequence[str] = (),
+        descendants: bool = False,
         name: str | None = None,
         slot: str | None = None,
         on_lost_slot: str = "stop",
@@ -78,7 +80,7 @@ class PostgresSource(LogSource[Reader]):
             raise ConfigError(f"The address of PostgreSQL cannot be read: {text}.") from error
         database = str(parts.get("dbname") or parts.get("user") or "postgres")
         super().__init__(name or database, on_lost_slot)
-        wanted = TableChoice.of(tables, exclude)
+        wanted = TableChoice.of(tables, exclude)._replace(descendants=descendants)
         self._slot = slot or "aegis_" + re.sub(r"[^a-z0-9_]", "_", self._name.lower())[:50]
         if not re.fullmatch("[a-z0-9_]+", self._slot):
             raise ConfigError(

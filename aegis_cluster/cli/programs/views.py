@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc import engine as capturing
+from aegis_cluster.cdc.bad_changes import TO_SKIP
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
+from aegis_cluster.cdc.source import NEW_FEED
 from aegis_cluster.cli.output.bars import Meter
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.programs.connector import LOOK_S, ShownCapture
@@ -69,7 +71,10 @@ class ViewsProgram(Program):
             view.sink(TableSink(self._into, name))
         specs = (node.spec for node in self._processor.topology.nodes)
         tables = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
-        source = source_at(self._source, name=self._feed, tables=tables)
+        # Views need only the current rows, so no lost change matters once these are read again.
+        source = source_at(
+            self._source, name=self._feed, tables=tables, descendants=True, on_lost_slot="snapshot"
+        )
         self._config = ConnectorConfig(source, TopicConfig(retention=RETENTION), {})
 
     def _queries(self) -> dict[str, str]:
@@ -91,8 +96,16 @@ class ViewsProgram(Program):
         config = self._config
         capture = capturing.CDCEngine(engine, config.source, topic=config.topic)
         views = ShownViews(self._processor, capture)
-        with unlogged(capturing.log), unlogged(membership.LOG):
-            await host.serve(engine, [ShownCapture(capture, config), views])
+        try:
+            with unlogged(capturing.log), unlogged(membership.LOG):
+                await host.serve(engine, [ShownCapture(capture, config), views])
+        except AegisError as error:
+            if NEW_FEED in str(error) or TO_SKIP in str(error):
+                error.add_note(
+                    "This command has no such settings. Correct the source if necessary, and run"
+                    f" `aegis topic delete {self._feed}`. The next start reads all tables again."
+                )
+            raise
 
 
 class ShownViews(ShownProcessor):
