@@ -79,6 +79,8 @@ class Incoming(NamedTuple):
             return pa.array(self._only(values, kinds, {int}), pa.int64())
         if self.kind == "BLOB":
             return pa.array(self._only(values, kinds, {bytes}), pa.binary())
+        if self.kind == "BLOB[]":
+            return pa.array(self._only(values, kinds, {list}), pa.list_(pa.binary()))
         if self.kind == "DOUBLE" and kinds <= {float}:
             return pa.array(values, pa.float64())
         if self.kind == "VARCHAR" and kinds <= {str} and not self.is_padded:
@@ -109,6 +111,10 @@ class Incoming(NamedTuple):
             return f"{months} months {days} days {nanos // 1000} microseconds"
         if isinstance(value, bytes | list | dict):
             raise self._misfit(value)
+        if self.kind.startswith(("DATE", "TIMESTAMP")) and str(value).endswith(" BC"):
+            # DuckDB would take an era at the end for a time zone, and ignore it.
+            day, space, clock = value.removesuffix(" BC").partition(" ")
+            return f"{day} (BC){space}{clock}"
         return str(value).rstrip(" ") if self.is_padded else str(value)
 
     def _misfit(self, value: Any) -> ValueError:
@@ -123,19 +129,20 @@ def _moment(kind: Any, text: str) -> Any:
     try:
         return kind.fromisoformat(text)
     except ValueError:
-        return text
+        return f"{text.replace(' (BC)', '')} BC" if "(BC)" in text else text
+
+
+def _each(parse: Callable[[str], Any], texts: Sequence[str | None]) -> list[Any]:
+    return [None if text is None else parse(text) for text in texts]
 
 
 _AS_THEY_ARE: Final = {
     **dict.fromkeys(("tinyint", "smallint", "integer", "bigint"), "bigint"),
     **dict.fromkeys(("utinyint", "usmallint", "uinteger"), "bigint"),
-    **dict.fromkeys(("float", "double"), "double precision"),
     **dict.fromkeys(("decimal", "ubigint"), "numeric"),
     **dict.fromkeys(("list", "array", "struct", "map"), "jsonb"),
-    "boolean": "boolean", "varchar": "text", "blob": "bytea",
+    "double": "double precision", "boolean": "boolean", "varchar": "text", "blob": "bytea",
 }  # fmt: skip
-_ARRAYS: Final = ("SMALLINT", "INTEGER", "BIGINT", "DOUBLE", "BOOLEAN", "VARCHAR")
-"""The items whose lists become arrays. Other lists become documents."""
 _FROM_TEXT: Final[dict[str, tuple[str, Callable[[str], Any]]]] = {
     **dict.fromkeys(("hugeint", "uhugeint", "bignum"), ("numeric", int)),
     **dict.fromkeys(
@@ -145,37 +152,46 @@ _FROM_TEXT: Final[dict[str, tuple[str, Callable[[str], Any]]]] = {
     _INSTANT: (_INSTANT, partial(_moment, datetime)),
     "date": ("date", partial(_moment, date)),
     "time": ("time without time zone", partial(_moment, time)),
+    "float": ("double precision", float),  # as a double, its 0.1 is 0.10000000149011612
     "interval": ("interval", str),
     "uuid": ("uuid", str),
 }
+_NOT_BY_ARROW: Final = re.compile(r"\b(INTERVAL|JSON)\b")
+"""Within a document, Arrow has a class of its own for an interval, and text for JSON."""
 
 
 class Outgoing(NamedTuple):
     """A column of a view.
 
     declared: its type in PostgreSQL.
-    parse: takes its values as text, unless they come as they are.
+    parse: takes its values in that form.
+    form: the SQL for them, unless they come as they are.
     """
 
     name: str
     declared: str
-    parse: Callable[[str], Any] | None = None
+    parse: Callable[[Any], Any] | None = None
+    form: str = "{}"
 
     @classmethod
     def of(cls, name: str, kind: Any) -> Outgoing:
         if str(kind) == "JSON":
-            return cls(name, "jsonb", exact_document)
-        if kind.id == "list" and str(kind)[:-2] in _ARRAYS:
-            return cls(name, f"{_AS_THEY_ARE[str(kind)[:-2].lower()]}[]")
-        if kind.id in _AS_THEY_ARE:
-            return cls(name, _AS_THEY_ARE[kind.id])
-        return cls(name, *_FROM_TEXT.get(kind.id, ("text", str)))
+            return cls(name, "jsonb", exact_document, "{}::VARCHAR")
+        if kind.id == "list":
+            item = cls.of(name, kind.children[0][1])
+            if not item.declared.endswith(("jsonb", "[]")):  # other lists become documents
+                if item.parse is None:
+                    return cls(name, f"{item.declared}[]")
+                return cls(name, f"{item.declared}[]", partial(_each, item.parse), "{}::VARCHAR[]")
+        if kind.id not in _AS_THEY_ARE:
+            return cls(name, *_FROM_TEXT.get(kind.id, ("text", str)), "{}::VARCHAR")
+        if _NOT_BY_ARROW.search(str(kind)):
+            return cls(name, "jsonb", exact_document, "to_json({})::VARCHAR")
+        return cls(name, _AS_THEY_ARE[kind.id])
 
     def selected(self, column: str) -> str:
-        return column if self.parse is None else f"{column}::VARCHAR"
+        return self.form.format(column)
 
     def values(self, array: Any) -> Sequence[Any]:
         values: list[Any] = array.to_pylist(maps_as_pydicts="strict")
-        if (parse := self.parse) is None:
-            return values
-        return [None if text is None else parse(text) for text in values]
+        return values if self.parse is None else _each(self.parse, values)
