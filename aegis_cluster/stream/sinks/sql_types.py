@@ -80,6 +80,18 @@ def fitted(
     ]
 
 
+def retype(
+    target: PostgresTarget | SQLiteTarget, sink: TableSink, fields: Mapping[str, Field]
+) -> None:
+    """Give the columns of a view their types. One whose type has changed is text while it has old
+    and new values."""
+    if isinstance(target, PostgresTarget):
+        types = target.types_of(sink.table)
+        for column, field in fields.items():
+            if types.get(column) == "text" and widest(field) not in ("", "text"):
+                _Table(target, sink, []).narrow(column, widest(field))
+
+
 class _Table:
     """A table in PostgreSQL, and the rows that it has to store."""
 
@@ -107,6 +119,20 @@ class _Table:
             for column in unfit:
                 self._fit_column(column, types.get(column), kinds[column], comments.get(column))
         target.types_of(table, is_fresh=True)
+
+    def narrow(self, column: str, kind: str) -> None:
+        """Give a column of texts another type, unless it still has values of an earlier one."""
+        target = self._target
+        if dict(target.ask(_COMMENTS, self._name)).get(column) != GUESSED + "text":
+            return
+        name = quoted(column)
+        # The row of an earlier key has to be found by its text, when it is deleted.
+        is_key = any(column in key for key in target.unique_keys(self._sink.table))
+        fits = f"{name}::{kind}::text = {name}" if is_key else f"{name}::{kind} IS NOT NULL"
+        if self._is_true(f"SELECT bool_and({fits}) FROM {self._name} WHERE {name} IS NOT NULL"):
+            self._change_type(column, "text", kind)
+            self._mark(column, kind)
+            target.types_of(self._sink.table, is_fresh=True)
 
     def _create(self, kinds: dict[str, set[str]], key: Sequence[str]) -> None:
         types = {column: self._type_for(column, some) for column, some in kinds.items()}
@@ -149,9 +175,13 @@ class _Table:
         """Whether a type has values for all texts, such as `infinity`, which Python lacks."""
         texts = [text for row in self._rows if isinstance(text := row.get(column), str)]
         same = f"SELECT bool_and(t::{kind}::text = t) FROM unnest({PLACEHOLDER}::text[]) t"
+        return self._is_true(same, texts)
+
+    def _is_true(self, query: str, *values: Any) -> bool:
+        """Return False if a cast in the query fails."""
         self._run("SAVEPOINT aegis_type")
         try:
-            return bool(self._target.ask(same, texts)[0][0])
+            return bool(self._target.ask(query, *values)[0][0])
         except Exception as error:
             if classify(error) is not Trouble.ROW:
                 raise

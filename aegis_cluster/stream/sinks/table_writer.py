@@ -73,6 +73,8 @@ class TableWriter:
         """What the database had for a step, before the group confirmed its task."""
         self._again: dict[WriteTableStep, list[tuple[range, bytes]]] = {}
         """The pages that the database has lost."""
+        self._changed: set[WriteTableStep] = set()
+        """The steps whose rows this transaction has written."""
         self._one_by_one = False
         self._at: tuple[str, Any, dict[str, Any]] | None = None
         """The table, key and row that is being written one by one."""
@@ -170,6 +172,7 @@ class TableWriter:
                             await in_thread_to_end(partial(_call_all, calls, transaction))
                             calls = []
                             size = 0
+                    calls.append(partial(self._retype, step))
                 await in_thread_to_end(partial(_call_all, [*calls, transaction.close], transaction))
         except BaseException:
             self.close()
@@ -283,6 +286,12 @@ class TableWriter:
                     target.ask("SELECT 1")  # which sends the row
         self._at = None
         target.move_offset(self._key(step.sink), step.context.source.partition, number + 1)
+        self._changed.add(step)
+
+    def _retype(self, step: WriteTableStep) -> None:
+        if step in self._changed and step.shape.is_typed:
+            sql_types.retype(self._target, step.sink, step.shape.fields)
+        self._changed.discard(step)
 
 
 def target_of(place: Address) -> PostgresTarget | SQLiteTarget:

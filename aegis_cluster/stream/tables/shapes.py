@@ -33,6 +33,7 @@ class Shape(NamedTuple):
     key: None: unknown.
     value: that of a table whose rows are single values.
     source: the table whose keys it has.
+    is_typed: each value has its field's type, as in a view.
     """
 
     fields: Mapping[str, Field] = {}
@@ -40,6 +41,7 @@ class Shape(NamedTuple):
     key: tuple[Field, ...] | None = None
     value: Field | None = None
     source: CatalogTable | None = None
+    is_typed: bool = False
 
     def after_function(self) -> Shape:
         fields = {name: it._replace(is_certain=False) for name, it in self.fields.items()}
@@ -262,7 +264,8 @@ class Shapes:
         self.ways[node.name] = way
         fields = {it.name: Field(Column(it.name, it.declared), POSTGRES) for it in results}
         key = tuple(fields[name] for name in view.key)
-        return Shape(fields, True, key or (Field(Column(specs.ROW, "text"), POSTGRES),))
+        key = key or (Field(Column(specs.ROW, "text"), POSTGRES),)
+        return Shape(fields, True, key, is_typed=True)
 
     # ---- groups
 
