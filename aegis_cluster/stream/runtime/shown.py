@@ -34,11 +34,13 @@ class Shown(msgspec.Struct, frozen=True):
 
     log: that of its partition, which is another one if its topic is created again.
     commit: see `Consistency`.
+    generation: that of its worker's deployment.
     """
 
     log: int
     offset: int
     commit: list[Any] | None = None
+    generation: int = 0
 
 
 def key_of_task(partition: TopicPartition) -> str:
@@ -90,7 +92,8 @@ class ShownOffsets:
             return None
         offset, commit = task.shown
         is_idle = task.context.consistency.is_settled and not task.rebuild.progress.is_active
-        return Shown(task.log, max(offset, read) if is_idle else offset, commit)
+        generation = self._tasks.layout.deployment.generation
+        return Shown(task.log, max(offset, read) if is_idle else offset, commit, generation)
 
     async def publish(self) -> None:
         """Run until cancelled."""

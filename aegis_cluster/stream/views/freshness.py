@@ -13,9 +13,9 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import Offset, from_ms, now_ms
 from aegis_cluster.errors import RequestTimeout, SourceUnavailable, TopicNotFound
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.runtime.shown import Shown, key_of_task, key_of_view
-from aegis_cluster.stream.topology import Topology
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.view_topics import find_view, view_in
 
@@ -50,7 +50,7 @@ class Freshness:
     lag: the age in seconds of the oldest change or message that it does not show yet; 0 if there is
         none. That includes what a connector reports, and the time since one has fallen silent.
     lag_records: how many offsets of its sources it has yet to show.
-    is_loaded: False until it has shown a whole result.
+    is_loaded: False until it has shown a whole result of its present query.
     """
 
     commits: Mapping[str, SourceCommit]
@@ -63,10 +63,12 @@ class _Place(NamedTuple):
     """Where a view says how far it has come.
 
     name: without its application.
+    rebuilt: the generation from which the application has its present queries.
     """
 
     partition: TopicPartition
     name: str
+    rebuilt: int
 
 
 class MaterializedView:
@@ -97,6 +99,7 @@ class MaterializedView:
             logs = await self._logs(topic)
             shown = await self._shown(place, logs)
             is_loaded &= shown.keys() == logs.keys()
+            is_loaded &= all(it.generation >= place.rebuilt for it in shown.values())
             for partition in logs:
                 offset = shown[partition].offset if partition in shown else 0
                 count, age_s = await self._backlog(partition, offset)
@@ -145,7 +148,7 @@ class MaterializedView:
                 ends = await self._ends(topic, seconds)
                 awaited.append(f"the worker that reads {topic}")
                 shown = await self._shown(place, logs)
-                await _until_shown(news, logs, ends, shown)
+                await _until_shown(news, logs, ends, shown, place.rebuilt)
 
     async def _ends(self, topic: str, seconds: float) -> dict[TopicPartition, int]:
         """Return the offsets before which a topic has all that is committed now."""
@@ -168,7 +171,9 @@ class MaterializedView:
         if topic is None or (view := view_in(topic)) is None:
             raise TopicNotFound(f"There is no view {self.name!r}, or this user may not see it.")
         application_id, name = view
-        return _Place(TopicPartition(Topology(application_id, ()).shown_topic, 0), name)
+        app = Application(self._engine, application_id)
+        deployment = await app.deployment()
+        return _Place(TopicPartition(app.names.shown_topic, 0), name, deployment.rebuilt)
 
     async def _topics(self, place: _Place) -> list[str]:
         key = key_of_view(place.name).encode()
@@ -209,9 +214,13 @@ async def _until_shown(
     logs: Mapping[TopicPartition, int],
     ends: Mapping[TopicPartition, int],
     shown: dict[TopicPartition, Shown],
+    rebuilt: int,
 ) -> None:
     partitions = {key_of_task(partition): partition for partition in logs}
-    while any(it not in shown or shown[it].offset < ends[it] for it in logs):
+    while any(
+        it not in shown or shown[it].offset < ends[it] or shown[it].generation < rebuilt
+        for it in logs
+    ):
         message = await anext(news)
         partition = partitions.get(str(message.key))
         if partition and (found := _decoded(message.payload)) and found.log == logs[partition]:

@@ -14,7 +14,7 @@ import pytest
 
 from aegis_cluster import StreamingEngine, sync
 from aegis_cluster.cdc import CDCEngine, PostgresSource
-from aegis_cluster.stream import StreamProcessor, TableSink
+from aegis_cluster.stream import MaterializedView, StreamProcessor, TableSink
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import connect, run
 from chaos.servers.mariadb_server import mariadb
@@ -30,7 +30,11 @@ VALUES = {
     "date": "'infinity'", "timestamp": "'2026-02-03 04:05:06.789'", "time": "'23:59:59.5'",
     "timestamptz": "'2026-02-03 04:05:06+02'", "interval": "'1 year -3 days 04:00:00.5'",
     "jsonb": """'{"a": [1.5, null, "b"]}'""", "integer[]": "'{1,NULL}'",
-    "text[]": """'{"a,b",""}'""",
+    "text[]": """'{"a,b",""}'""", "float4": "0.1", "real[]": "'{0.1}'",
+    "DATE": "'0044-03-15 BC'", "TIMESTAMP": "'0044-03-15 10:00 BC'",
+    "TIMESTAMPTZ": "'0044-03-15 10:00+00 BC'", "date[]": "'{2026-02-03,infinity,0044-03-15 BC}'",
+    "interval[]": "'{-1 mon 2 days,NULL}'", "numeric(5, 2)[]": "'{1.50}'", "bytea[]": "'{a}'",
+    "uuid[]": "'{a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11}'", "timestamptz[]": "'{2026-02-03}'",
 }  # fmt: skip
 
 
@@ -52,7 +56,7 @@ def test_values_come_back_to_postgres_as_they_were(tmp_path):
             CDCEngine(engine, PostgresSource(dsn, name="shop", tables=["t"])),
             await app.start(engine),
         ):
-            await asyncio.to_thread(wait_until, lambda: len(rows_of(dsn, "v")) == 2, "its rows")
+            await MaterializedView(engine, "v").wait(timeout=PATIENCE_S)
 
     with postgres() as server:
         columns = ", ".join(f"{name} {kind}" for name, kind in zip(names, VALUES, strict=True))
@@ -60,6 +64,7 @@ def test_values_come_back_to_postgres_as_they_were(tmp_path):
         run(server.dsn, f"INSERT INTO t VALUES (1, {', '.join(VALUES.values())})")
         run(server.dsn, "INSERT INTO t VALUES (2)")
         asyncio.run(work(server.dsn))
+        assert ask(server.dsn, "SELECT id FROM v ORDER BY id") == [(1,), (2,)]
         for name, kind in zip(names, VALUES, strict=True):
             differing = f"t.{name}::text IS DISTINCT FROM v.{name}::text"
             query = (
@@ -85,6 +90,77 @@ def test_a_long_value_that_an_update_leaves_out_stays(tmp_path):
             sync.MaterializedView(engine, "v").wait(timeout=PATIENCE_S)
         wanted = [{"id": 3, "n": 2, "size": 9000}]
         assert engine.sql("FROM v").to_pylist() == engine.sql(query).to_pylist() == wanted
+
+
+@needs_postgres()
+def test_an_edit_gives_the_columns_of_its_table_their_new_types(tmp_path):
+    types = "SELECT DISTINCT concat_ws(' ', pg_typeof(d), pg_typeof(n), pg_typeof(x)) FROM v"
+    with postgres() as server, sync.StreamingEngine.open(tmp_path) as engine:
+        run(
+            server.dsn,
+            "CREATE TABLE t (id int PRIMARY KEY, d date, n text)",
+            "INSERT INTO t VALUES (1, '2026-01-01', '9'), (2, '2026-01-02', '10')",
+        )
+        with sync.CDCEngine(engine, PostgresSource(server.dsn, name="shop", tables=["t"])):
+            for columns, wanted in (
+                ("d, n, id > 1 AS x", "date text boolean"),
+                (
+                    "d + INTERVAL 1 HOUR AS d, n::int AS n, id / 1 AS x",
+                    "timestamp without time zone bigint double precision",
+                ),
+            ):
+                app = sync.StreamProcessor(engine, "app")
+                view = app.sql(f"SELECT {columns} FROM shop.t", name="v", key="d")
+                view.sink(TableSink(server.dsn, "v"))
+                with app.start():
+                    sync.MaterializedView(engine, "v").wait(timeout=PATIENCE_S)
+                assert ask(server.dsn, types) == [(wanted,)]
+        assert ask(server.dsn, "SELECT d::text, n, x FROM v ORDER BY n") == [
+            ("2026-01-01 01:00:00", 9, 1.0),
+            ("2026-01-02 01:00:00", 10, 2.0),
+        ]
+
+
+@needs_postgres()
+@pytest.mark.processes
+@pytest.mark.release
+def test_the_command_follows_partitions_and_heirs_and_survives_a_lost_slot(tmp_path):
+    query = "SELECT (SELECT sum(n) FROM parted) AS parts, (SELECT sum(n) FROM parent) AS heirs"
+    (tmp_path / "views.sql").write_text(f"CREATE MATERIALIZED VIEW v AS {query}")
+
+    def shows(*wanted):
+        def is_shown():
+            assert running.process.poll() is None, running.said
+            return [row[1:] for row in rows_of(server.dsn, "v")] == [wanted]
+
+        wait_until(is_shown, f"for {wanted}")
+
+    with postgres() as server:
+        words = "view", "run", "views.sql", "--source", server.dsn, "--into", server.dsn
+        run(
+            server.dsn,
+            "CREATE TABLE parted (n int PRIMARY KEY) PARTITION BY LIST (n)",
+            "CREATE TABLE one PARTITION OF parted FOR VALUES IN (1)",
+            "CREATE TABLE more PARTITION OF parted DEFAULT PARTITION BY LIST (n)",
+            "CREATE TABLE two PARTITION OF more FOR VALUES IN (2)",
+            "CREATE TABLE four (n int PRIMARY KEY)",
+            "CREATE TABLE parent (n int PRIMARY KEY)",
+            "CREATE TABLE heir (PRIMARY KEY (n)) INHERITS (parent)",
+            "INSERT INTO parted VALUES (1), (2); INSERT INTO four VALUES (4)",
+            "INSERT INTO parent VALUES (10); INSERT INTO heir VALUES (20)",
+        )
+        with program(tmp_path, "aegis_cluster.cli", *words, "--bootstrap=./data") as running:
+            shows(3, 30)
+            published = ask(server.dsn, "SELECT tablename FROM pg_publication_tables ORDER BY 1")
+            assert published == [("heir",), ("one",), ("parent",), ("two",)]
+            run(
+                server.dsn,
+                "ALTER TABLE more ATTACH PARTITION four FOR VALUES IN (4); DROP TABLE one;"
+                " ALTER TABLE heir NO INHERIT parent",
+            )
+            shows(6, 10)
+            run(server.dsn, "DROP PUBLICATION aegis_views_source; DELETE FROM two")
+            shows(4, 10)
 
 
 def rows_of(address, table):

@@ -137,6 +137,16 @@ def test_a_view_says_which_commit_it_shows_and_who_is_behind(engine, shop):
         view.wait()
 
 
+def test_the_result_before_an_edit_does_not_end_a_wait(engine, shop):
+    view = sync.MaterializedView(engine, "v")
+    with capturing(engine, shop):
+        with viewing(engine, "SELECT count(*) FROM shop.users").start():
+            assert shown(engine) == [(2,)]
+        with viewing(engine, "SELECT count(*) + 5 FROM shop.users").start():
+            assert shown(engine) == [(7,)]
+            assert view.freshness().is_loaded
+
+
 def test_a_query_reads_views_by_their_names_with_their_types(engine, shop):
     query = """
         SELECT id AS "a""b", id::DECIMAL(4, 1) AS d, {'in': [country, 'a,"]', NULL]} AS s,
