@@ -358,8 +358,8 @@ def _source(directory: Path, values: dict[str, Any]) -> Source:
     if "databases" in values and not wanted.startswith(MYSQL):
         raise ConfigError("`cdc.databases` is for MySQL and MariaDB.")
     if wanted.startswith(POSTGRES):
-        options |= {name: values[name] for name in ("keeps_max", "descendants") if name in values}
-        return PostgresSource(wanted, **options)
+        own = {name: values[name] for name in ("keeps_max", "descendants") if name in values}
+        return PostgresSource(wanted, **options, **own)
     if "keeps_max" in values:
         raise ConfigError("`cdc.keeps_max` is for PostgreSQL, which keeps its log for each feed.")
     if wanted.startswith(MYSQL):
