@@ -28,7 +28,6 @@ SKIPPED: Final = "skipped"
 """The kind of the records in the topic."""
 KEY_CHARS: Final = 200
 """The most characters of a key that are shown."""
-TO_SKIP: Final = "To go on without this change, start again with skip"
 log = logging.getLogger(__name__)
 
 
@@ -132,7 +131,7 @@ class Skips:
 
 def how_to_skip(bad: BadChange) -> str:
     """Return the sentence that ends the error about a bad change."""
-    return f'{TO_SKIP} = ["{bad.id}"].'
+    return f'To go on without this change, start again with skip = ["{bad.id}"].'
 
 
 def bad_record(message: ReceivedMessage, change: ChangeEvent, reason: str) -> BadChange:

@@ -27,6 +27,7 @@ from aegis_cluster.http.ui.routes import dashboard_routes
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.schemas.decoder import Decoder
 from aegis_cluster.schemas.jobs import Source
+from aegis_cluster.stream.deployments.layout import create_internal
 from aegis_cluster.wire.messages.moves import ChangeNode
 from tests.http.route_table import all_but
 from tests.http.visitors import Visitor, visit
@@ -96,6 +97,16 @@ def test_each_route_refuses_who_lacks_its_right():
         assert (await admin("GET /ui/api/topics", sec_fetch_site="cross-site")).status == 403
         assert (await admin("POST /ui/api/topics/x/messages", origin="http://b.test")).status == 403
         assert "/ui/api/topics/{topic}/search" in (await admin("GET /openapi.json")).json["paths"]
+
+    look(test)
+
+
+def test_the_topic_of_a_view_is_queried_as_that_view():
+    async def test(site, admin):
+        await create_internal(site.engine, "app.best.view", TopicConfig(1))
+        await site.engine.create_topic("web.page.view")
+        listed = await until(admin, "/topics?q=.view", lambda it: it["total"] == 2)
+        assert [row["table"] for row in listed["topics"]] == ["web.page.view", "app.best"]
 
     look(test)
 

@@ -117,9 +117,11 @@ class Work(Struct):
 
 
 class TopicRow(Struct):
-    """A topic. `messages` counts offsets, also those that compaction has left empty."""
+    """A topic. `messages` counts offsets, also those that compaction has left empty. `table` is
+    its name in SQL, or that of the view whose rows it holds."""
 
     name: str
+    table: str
     kind: str
     holds_events: bool
     compacted: bool

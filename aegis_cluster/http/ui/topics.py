@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import asdict
 
-from aegis_cluster.basics.topic_roles import is_internal_topic
+from aegis_cluster.basics.topic_roles import PROCESSOR, is_internal_topic
 from aegis_cluster.cdc.commands import status_in, why_no_status
 from aegis_cluster.cdc.control_topic import feed_in, known_topic_of
 from aegis_cluster.client.admin.status import partition_json
@@ -21,6 +21,7 @@ from aegis_cluster.http.ui.watch import ANSWER_S
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.monitoring.explain.topics import settings_in_words
 from aegis_cluster.security.acl.model import Kind, Operation
+from aegis_cluster.wire.view_topics import view_in
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.survey import PartitionStatus, Survey
@@ -55,8 +56,10 @@ def _row(watch: Watch, survey: Survey, name: str) -> shapes.TopicRow:
     partitions = survey.topics[name]
     led = [row.report for row in partitions if row.report]
     leaderless = len(partitions) - len(led)
+    view = view_in(name) if survey.infos[name].role is PROCESSOR else None
     return shapes.TopicRow(
         name,
+        ".".join(view) if view else name,
         settings.kind,
         settings.holds_events,
         settings.compacts,

@@ -97,9 +97,9 @@ export function sql(page) {
     editor.value = firstRows(name);
     run();
   };
-  const tables = ({ topics }) => h("div.actions", topics.length > 0 && muted("Look into"), topics.map(({ name }) => button(name, () => begin(name), "tag")));
+  const tables = ({ topics }) => h("div.actions", topics.length > 0 && muted("Look into"), topics.map(({ table: name }) => button(name, () => begin(name), "tag")));
   return [
-    heading("SQL", { about: "Topics, event stores and feeds are tables. SHOW TABLES lists them, and DESCRIBE shows the columns of one." }),
+    heading("SQL", { about: "Topics, event stores, feeds and views are tables. SHOW TABLES lists them, and DESCRIBE shows the columns of one." }),
     h("section.card.editor", editor, types, h("footer",
       live(page, withQuery(api`/topics`, { sort: "messages", limit: TABLES_MAX }), tables),
       button(["Run", h("kbd", "Ctrl ↵")], run, "primary"))),

@@ -104,7 +104,7 @@ export function topic(page, name) {
     const mayWrite = topic.may.write;
     fill(actions,
       topic.holds_events && h("a.button", { href: to`/streams/${name}` }, icon("streams"), "Streams"),
-      page.me.sql && h("a.button", { href: queryAddress(name) }, icon("sql"), "Query"),
+      page.me.sql && h("a.button", { href: queryAddress(topic.table) }, icon("sql"), "Query"),
       mayWrite && button([icon("send"), "Publish"], () => send(name)),
       topic.may_alter && button("Edit settings", () => alterTopic(page, newest)),
       topic.may_delete && button("Delete topic", () => deleteTopic(page, newest)));
