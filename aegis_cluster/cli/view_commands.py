@@ -55,6 +55,12 @@ def view() -> None:
     metavar="SIZE",
     help="What DuckDB may use for all views together, such as 200MiB. The rest is kept in files.",
 )
+@click.option(
+    "--skip",
+    multiple=True,
+    metavar="ID",
+    help="Skip the bad change whose id an error has named, and record that.",
+)
 @long_running
 def run(
     *,
@@ -64,6 +70,7 @@ def run(
     name: str | None,
     refresh: Seconds | None,
     memory: str | None,
+    skip: tuple[str, ...],
 ) -> Launch:
     """Capture the tables of some views, and keep their results in a database.
 
@@ -76,9 +83,8 @@ def run(
     """
     from aegis_cluster.cli.programs.views import ViewsProgram
 
-    return Launch(
-        ViewsProgram(file, source, into, name or file.stem, refresh=refresh, memory=memory)
-    )
+    name = name or file.stem
+    return Launch(ViewsProgram(file, source, into, name, refresh=refresh, memory=memory, skip=skip))
 
 
 @view.command()
@@ -94,9 +100,12 @@ async def status(engine: StreamingEngine, names: tuple[str, ...]) -> Output:
       aegis view status revenue
     """
     from aegis_cluster.stream import MaterializedView
+    from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.view_topics import view_in
 
-    found = filter(None, map(view_in, await engine.list_topics()))
+    topics = await engine.list_topics()
+    # Any topic may have a name like `web.page.view`.
+    found = [it for it in map(view_in, topics) if it and Topology(it[0], ()).shown_topic in topics]
     chosen = names or sorted(map(".".join, found))
     views = [_as_json(name, await MaterializedView(engine, name).freshness()) for name in chosen]
     header = "view", "lag", "records behind", "source commit"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc import engine as capturing
-from aegis_cluster.cdc.bad_changes import TO_SKIP
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
 from aegis_cluster.cdc.source import NEW_FEED
 from aegis_cluster.cli.output.bars import Meter
@@ -40,6 +40,7 @@ class ViewsProgram(Program):
     """Runs the views of a file.
 
     source, into: addresses of databases.
+    skip: the ids of bad changes to continue without.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class ViewsProgram(Program):
         *,
         refresh: Seconds | None,
         memory: str | None,
+        skip: Sequence[str],
     ) -> None:
         super().__init__(str(file))
         self.files = [file]
@@ -59,6 +61,7 @@ class ViewsProgram(Program):
         self._into = into
         self._refresh = refresh
         self._memory = memory
+        self._skip = skip
         self._application_id = application_id
         self._feed = f"{application_id}-source"
         """Its own, since another feed would lose the tables that no view names."""
@@ -94,16 +97,16 @@ class ViewsProgram(Program):
 
     async def run(self, engine: StreamingEngine, host: Host) -> None:
         config = self._config
-        capture = capturing.CDCEngine(engine, config.source, topic=config.topic)
+        capture = capturing.CDCEngine(engine, config.source, topic=config.topic, skip=self._skip)
         views = ShownViews(self._processor, capture)
         try:
             with unlogged(capturing.log), unlogged(membership.LOG):
                 await host.serve(engine, [ShownCapture(capture, config), views])
         except AegisError as error:
-            if NEW_FEED in str(error) or TO_SKIP in str(error):
+            if NEW_FEED in str(error):
                 error.add_note(
-                    "This command has no such settings. Correct the source if necessary, and run"
-                    f" `aegis topic delete {self._feed}`. The next start reads all tables again."
+                    f"To keep the name and the tables, run `aegis topic delete {self._feed}` and"
+                    f" `aegis stream reset {self._application_id}`, and start again."
                 )
             raise
 

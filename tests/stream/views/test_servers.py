@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -161,6 +162,28 @@ def test_the_command_follows_partitions_and_heirs_and_survives_a_lost_slot(tmp_p
             shows(6, 10)
             run(server.dsn, "DROP PUBLICATION aegis_views_source; DELETE FROM two")
             shows(4, 10)
+
+
+@pytest.mark.processes
+@pytest.mark.release
+def test_the_command_can_go_on_after_a_row_that_was_too_large(tmp_path):
+    shop = f"sqlite:{tmp_path}/shop.db"
+    into = f"sqlite:{tmp_path}/report.db"
+    words = "view", "run", "views.sql", "--source", shop, "--into", into, "--bootstrap=./data"
+    (tmp_path / "views.sql").write_text("CREATE MATERIALIZED VIEW v AS SELECT sum(id) AS n FROM t")
+    run(
+        shop, "CREATE TABLE t (id INTEGER PRIMARY KEY, file BLOB)", "INSERT INTO t VALUES (1, NULL)"
+    )
+    with program(tmp_path, "aegis_cluster.cli", *words) as running:
+        wait_until(lambda: rows_of(into, "v"), "for the first result")
+        run(shop, "INSERT INTO t VALUES (2, zeroblob(9000000))")
+        assert running.code() == 1
+        (bad,) = re.findall(r'skip = \["(.+)"\]', running.said)
+    run(shop, "UPDATE t SET file = NULL")
+    with program(tmp_path, "aegis_cluster.cli", *words, "--skip", bad) as running:
+        running.until_it_says("is running")
+        wait_until(lambda: running.process.poll() or rows_of(into, "v")[0][1] == 3, "for both rows")
+        assert running.process.poll() is None, running.said
 
 
 def rows_of(address, table):

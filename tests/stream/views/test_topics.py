@@ -10,6 +10,7 @@ import pytest
 
 from aegis_cluster import sync
 from aegis_cluster.cdc import SQLiteSource
+from aegis_cluster.cli import app as cli
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import (
     ConfigError,
@@ -145,6 +146,13 @@ def test_the_result_before_an_edit_does_not_end_a_wait(engine, shop):
         with viewing(engine, "SELECT count(*) + 5 FROM shop.users").start():
             assert shown(engine) == [(7,)]
             assert view.freshness().is_loaded
+
+
+def test_a_topic_that_is_named_like_a_view_has_no_status(tmp_path, capsys):
+    with sync.StreamingEngine.open(tmp_path) as engine:
+        engine.create_topic("web.page.view")
+    assert cli.run(["view", "status", "--bootstrap", str(tmp_path)]) == 0
+    assert capsys.readouterr().out == "There is no view.\n"
 
 
 def test_a_query_reads_views_by_their_names_with_their_types(engine, shop):
