@@ -79,6 +79,8 @@ NOT_IN = "SELECT id FROM shop.a WHERE k NOT IN (SELECT y FROM shop.b WHERE k = 1
 SELF = "SELECT l.id, r.x FROM shop.a l JOIN shop.a r ON l.k = r.k"
 SUMS = "SELECT k, sum(x), avg(x * 0.25), count(x) FILTER (id > 1) FROM shop.a GROUP BY k"
 FIRST = "SELECT a.x, b.y FROM shop.a JOIN shop.b USING (k) ORDER BY x + y DESC, x, y LIMIT 1"
+SEEDS = {FIRST: 5}
+"""Few seeds bring a row behind the stored ones to the top."""
 INCREMENTAL = [
     FIRST,
     "SELECT -k AS k FROM shop.a GROUP BY a.k ORDER BY k LIMIT 2 OFFSET 1",
@@ -158,7 +160,7 @@ def test_tables_are_sorted_again_and_logs_applied(monkeypatch):
 
 def test_the_first_rows_are_found_again_when_the_stored_ones_have_gone(monkeypatch):
     monkeypatch.setattr(top, "SPARE_ROWS", 0)
-    assert follow(FIRST, commits=40) == []
+    assert follow(FIRST, SEEDS[FIRST], commits=40) == []
 
 
 MISTAKES = {
@@ -182,7 +184,7 @@ def test_a_planted_mistake_is_found(mistake, monkeypatch):
 
     monkeypatch.setattr(owner, method, mistaken)
     with pytest.raises(AssertionError, match="commit"):
-        follow(query, commits=60)
+        follow(query, SEEDS.get(query, 0), commits=60)
 
 
 def test_a_function_of_a_row_that_may_be_missing_links_nothing(monkeypatch):
