@@ -96,11 +96,12 @@ def test_a_table_that_has_no_room_for_windows_is_refused_unless_only_the_last_is
 
 def test_results_that_an_earlier_release_has_left_without_windows_get_no_row(tmp_path, monkeypatch):
     db = File(tmp_path / "report.db")
-    monkeypatch.setattr(WriteTableStep, "_window", lambda *_: {})
+    windows = iter([{"window_start": "noon"}])  # this release has written one result before
+    monkeypatch.setattr(WriteTableStep, "_window", lambda *_: next(windows, {}))
     db("CREATE TABLE t (key, window_start, value, PRIMARY KEY (key, window_start))")
     with pytest.raises(ProcessingFailed, match=r"without their windows.*aegis stream reset"):
         write_windows(db, TableSink(db.path, "t"))
-    assert db.rows() == []
+    assert db("SELECT * FROM t WHERE window_start IS NULL") == []
 
 
 def test_early_results_of_sessions_have_no_rows():

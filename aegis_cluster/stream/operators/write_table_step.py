@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.errors import SourceError
 from aegis_cluster.limits import KIB
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.steps import Step
@@ -117,6 +118,13 @@ class WriteTableStep(Step):
         return self.context.state.get(self._prefix + time_bytes(number)) or b""
 
     def changes_in(self, page: bytes) -> list[tuple[Any, dict[str, Any] | None]]:
-        """Return the keys and rows of a page. A field that only other rows had is None."""
-        changes = map(unpack, unpack(page))
+        """Return the keys and rows of a page. A field that only other rows had is None.
+        Raises `SourceError`."""
+        changes = [*map(unpack, unpack(page))]
+        if self.is_windowed and any(WINDOW_COLUMNS[0] not in (row or ()) for _, row in changes):
+            raise SourceError(
+                "Release 0.4 has left results without their windows. Stop the workers, and run"
+                f" `aegis stream reset {self.context.topology.application_id}`, which computes"
+                " them again."
+            )
         return [(key, None if row is None else self._nulls | row) for key, row in changes]

@@ -262,11 +262,6 @@ class TableWriter:
         own = [name for name in names if not (step.is_windowed and name in WINDOW_COLUMNS)]
         rows = []
         for key, row in page:
-            if step.is_windowed and WINDOW_COLUMNS[0] not in (row or ()):
-                raise SourceError(
-                    "Release 0.4 has left results without their windows. Stop the workers, and run"
-                    f" `aegis stream reset {self._application}`, which computes them again."
-                )
             known = {name: row[name] for name in own if row and row.get(name) is not None}
             columns = key_columns(own, key, known)
             rows.append(columns | (row or {}) | columns)
