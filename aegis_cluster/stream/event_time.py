@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from typing import Any, Final
 
@@ -82,13 +82,25 @@ def all_milliseconds(moments: list[Any]) -> list[int] | None:
         elif kinds <= {float, int}:
             times = [round(moment * 1000) for moment in moments]
         elif kinds in ({str}, {datetime}):
-            parsed = map(datetime.fromisoformat, moments) if str in kinds else moments
-            times = [(moment - EPOCH) // _MILLISECOND for moment in parsed]
+            times = _of_texts(moments) if str in kinds else _of_times(moments)
         else:
             return None
         return times if min(times) > TIME_MS_MIN and max(times) < TIME_MS_MAX else None
     except Exception:  # noqa: BLE001 - a time zone may be the application's
         return None
+
+
+def _of_times(moments: Iterable[datetime]) -> list[int]:
+    return [(moment - EPOCH) // _MILLISECOND for moment in moments]
+
+
+def _of_texts(texts: list[str]) -> list[int]:
+    """Records of a batch often have the same second or hour, which is parsed once."""
+    distinct = set(texts)
+    if 2 * len(distinct) > len(texts):
+        return _of_times(map(datetime.fromisoformat, texts))
+    times = dict(zip(distinct, _of_times(map(datetime.fromisoformat, distinct)), strict=True))
+    return list(map(times.__getitem__, texts))
 
 
 def milliseconds(moment: Any, what: str) -> int:

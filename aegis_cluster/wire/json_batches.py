@@ -7,11 +7,11 @@ with the same values, it gives up, and the caller reads them one by one.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypedDict
 
 import msgspec
 
@@ -33,10 +33,26 @@ class Fields(msgspec.Struct, gc=False):
         return self.getters[name](self)
 
 
+class DictKeys(frozenset[str]):
+    """Fields that the application's functions look up, so that objects have to come as dicts."""
+
+    __slots__ = ()
+
+
+def joined_fields(needs: Iterable[frozenset[str] | None]) -> frozenset[str] | None:
+    """Return the fields of several readers. None stands for all."""
+    given = list(needs)
+    named = [fields for fields in given if fields is not None]
+    if len(named) < len(given):
+        return None
+    names = frozenset[str]().union(*named)
+    return DictKeys(names) if DictKeys in map(type, named) else names
+
+
 def read_all(texts: Sequence[bytes], fields: frozenset[str] | None = None) -> list[Any] | None:
     """Return the values, or None.
 
-    fields: if all values have these, they may be `Fields`.
+    fields: if all values have these, they may come without the others.
     """
     joined = _BETWEEN.join(texts)
     values = None
@@ -50,8 +66,11 @@ def read_all(texts: Sequence[bytes], fields: frozenset[str] | None = None) -> li
     return values if values and _are_shallow(joined, values) else None
 
 
-@lru_cache(256)
+@lru_cache(256, typed=True)
 def _reader_of(fields: frozenset[str]) -> Callable[[bytes], Any]:
+    if isinstance(fields, DictKeys):
+        typed_dict: Any = TypedDict
+        return msgspec.json.Decoder(typed_dict("Some", dict.fromkeys(fields, Any))).decode
     names = {f"field_{number}": name for number, name in enumerate(sorted(fields))}
     own = {"getters": {name: attrgetter(attribute) for attribute, name in names.items()}}
     kind = msgspec.defstruct("Some", list(names), bases=(Fields,), rename=names, namespace=own)

@@ -8,7 +8,7 @@ JSON's types comes back with the base type, as it does from a topic.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
@@ -41,6 +41,8 @@ _BY_NAME: Final = 11
 """Any other type of the table, as its name and its text."""
 _MODEL_WITH_REST: Final = 12
 _TYPED_TEXT: Final = 13
+_LIST: Final = b"\xdd"
+"""Begins a list in MessagePack, before its length."""
 _MILLION: Final = 1_000_000
 _DEPTH_MAX: Final = 64
 """The most tuples and sets within each other. Reading one takes 40 KiB of the stack, and a process
@@ -218,6 +220,12 @@ def unpack(data: bytes) -> Any:
         msgpack.UnpackException,
     ) as why:
         raise CorruptRecord(f"The state of a processor does not decode: {why}") from why
+
+
+def unpack_all(items: Sequence[bytes]) -> list[Any]:
+    """As `unpack` for each, in one pass."""
+    values: list[Any] = unpack(b"".join([_LIST, len(items).to_bytes(4, "big"), *items]))
+    return values
 
 
 def _extension(convert: Callable[[Any], Any], depth: int, value: Any) -> Any:

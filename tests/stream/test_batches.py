@@ -89,6 +89,7 @@ def topology_of(rng, model, unit):
     app = StreamProcessor(None, "app")
     stream = app.source("in", timestamp=rng.choice(["at", "at", None]), type=model)
     parts = [Sum("n"), Avg("n"), Min("n"), Max("n"), Count(), Count("m"), Doubled("n")]
+    parts += [Sum(lambda value: value["n"] * 2), Count(lambda value: value.get("m"))]
     aggregate = rng.choice([*parts, *[dict(zip("abc", rng.sample(parts, 3), strict=True))] * 3])
     match rng.randrange(10):
         case 0:
@@ -99,6 +100,8 @@ def topology_of(rng, model, unit):
             stream.sink("copy")
         case 3 | 4:
             stream.aggregate(aggregate).sink("running")
+        case 5:
+            stream = stream.filter(lambda value: value.get("m") is None)
     kinds = ["10s", Hopping("10s", "4s"), Tumbling("10s", offset="3500ms")]
     kind = rng.choice(kinds) if unit == 1 else Tumbling("1d", zone="Europe/Berlin")
     early = {"early": lambda early: early.sink("early"), "every": f"{3 * unit}s"}

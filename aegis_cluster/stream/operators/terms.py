@@ -24,7 +24,9 @@ from aegis_cluster.stream.aggregates import (
     Together,
     exact_add_all,
 )
+from aegis_cluster.stream.bytecode import is_pure, keys_looked_up
 from aegis_cluster.stream.runtime.columns import UNKNOWN, column_of
+from aegis_cluster.wire.json_batches import DictKeys, joined_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -52,15 +54,20 @@ class Folding(NamedTuple):
 
 
 def folding_of(aggregate: Any) -> Folding | None:
-    """Return None for an aggregate that runs the application's code, as a subclass may."""
+    """Return None for an aggregate that runs the application's code, as a subclass may, unless that
+    is a pure function."""
     kind = type(aggregate)
     if kind is Together:
         parts = [folding_of(part) for part in aggregate.parts.values()]
         return None if None in parts else _together(aggregate, [part for part in parts if part])
-    if kind not in _WAYS or callable(by := aggregate._by):
+    if kind not in _WAYS or (callable(by := aggregate._by) and not is_pure(by)):
         return None
     terms, takes, add = _WAYS[kind]
     rest = aggregate.initial, takes, add
+    if callable(by):
+        keys = keys_looked_up(by)
+        fields = None if keys is None else DictKeys(keys)
+        return Folding(fields, lambda values: terms(_results_of(by, values)), *rest)
     if by is not None:
         return Folding(frozenset({by}), lambda values: terms(column_of(values, by)), *rest)
     if kind is Count:
@@ -80,9 +87,15 @@ def _together(aggregate: Together, parts: list[Folding]) -> Folding:
         columns = zip(parts, state, zip(*rows, strict=True), strict=True)
         return [part.add(own, column) for part, own, column in columns]
 
-    named = [part.fields for part in parts if part.fields is not None]
-    fields = frozenset().union(*named) if len(named) == len(parts) else None
+    fields = joined_fields(part.fields for part in parts)
     return Folding(fields, terms, aggregate.initial, takes, add)
+
+
+def _results_of(function: Callable[[Any], Any], values: list[Any]) -> list[Any]:
+    try:
+        return [function(value) for value in values]
+    except Exception:  # noqa: BLE001 - it fails again, with its record
+        return [UNKNOWN] * len(values)
 
 
 def _numbers(column: list[Any]) -> list[Any]:

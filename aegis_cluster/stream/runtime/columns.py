@@ -120,6 +120,20 @@ class Columns:
         if self.windows is not None:
             self.windows.append(window)
 
+    def extend(
+        self, keys: list[Any], values: list[Any], times: list[int], mark: int, origins: list[int]
+    ) -> None:
+        """Append records that have one watermark, and neither windows nor headers."""
+        self.keys += keys
+        self.values += values
+        self.times += times
+        self.marks += [mark] * len(values)
+        self.origins += origins
+        if self.windows is not None:
+            self.windows += [None] * len(values)
+        if self.headers is not None:
+            self.headers += [None] * len(values)
+
     def metadata(self, index: int) -> tuple[WindowBounds | None, Headers | None]:
         """Return the window and the headers of a record, as `add` takes them."""
         window = None if self.windows is None else self.windows[index]

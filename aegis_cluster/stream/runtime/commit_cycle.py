@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import replace
 from functools import lru_cache
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import Message, now_ms, to_row
@@ -61,6 +62,8 @@ if TYPE_CHECKING:
 _HELD_BYTES: Final = 64
 """What a record grows by in the changelog while it is held."""
 _KEYS_REMEMBERED: Final = 4_096
+_RESULTS_TOGETHER_MIN: Final = 4
+"""With fewer for each window, single messages are quicker."""
 _TIME_MS_LEAST: Final = 0
 
 
@@ -227,10 +230,9 @@ class Cycle:
         writer = self._layout.topology.nodes[sent.node.inputs[0].node]
         has_null = isinstance(writer.spec, TableOutput) and None in sent.batch.keys
         has_headers = sent.node.spec.with_record and any(sent.batch.headers or ())
-        columns = None if has_null or has_headers else result_columns(sent.batch)
-        is_small = columns is not None and columns.largest <= limit
-        if columns is not None and is_small and not self._messages[topic]:
-            self._results_in[topic].append(columns)
+        parts = None if has_null or has_headers else result_columns(sent.batch)
+        if parts and max(part.largest for part in parts) <= limit and not self._messages[topic]:
+            self._results_in[topic] += parts
             self.counts["written"] += len(sent.batch)
             return
         batch = sent.batch
@@ -347,22 +349,33 @@ def result_message(key: Any, value: Any, time: int, window: WindowBounds | None)
     return Message(message_key(key), value, _headers(window), moment_of(max(time, _TIME_MS_LEAST)))
 
 
-def result_columns(batch: Batch) -> Columns | None:
-    """Encode results for a sink's topic, if all keys are text, all values have the same type and
-    all windows are the same. Otherwise returns None, and each result has to be encoded on its
+def result_columns(batch: Batch) -> list[Columns] | None:
+    """Encode results for a sink's topic, in a part for each window, if all keys are text and all
+    values have the same type. Otherwise returns None, and each result has to be encoded on its
     own."""
-    windows = batch.windows
-    if windows is not None and windows.count(windows[0]) != len(windows):
+    windows = [(None, len(batch))] if batch.windows is None else _runs(batch.windows)
+    if len(windows) > 1 + len(batch) // _RESULTS_TOGETHER_MIN:
         return None
     keys = encode_keys(batch.keys)
-    values = encode_payloads(batch.values)
     if keys is None and batch.keys.count(None) < len(batch):
         return None
-    if values is None:
+    if (encoded := encode_payloads(batch.values)) is None:
         return None
-    headers = values[1] + _header_rows(windows[0] if windows else None)
+    values, headers = encoded
     times = [time if time > _TIME_MS_LEAST else _TIME_MS_LEAST for time in batch.times]
-    return Columns(_TIME_MS_LEAST, keys, values[0], headers, times)
+    parts = []
+    start = 0
+    for window, count in windows:
+        some = slice(start, start + count)
+        own = headers + _header_rows(window)
+        parts.append(Columns(_TIME_MS_LEAST, keys and keys[some], values[some], own, times[some]))
+        start += count
+    return parts
+
+
+def _runs(windows: list[WindowBounds | None]) -> list[tuple[WindowBounds | None, int]]:
+    """Return each window with the number of its results in a row."""
+    return [(window, len(list(run))) for window, run in groupby(windows)]
 
 
 def _header_rows(window: WindowBounds | None) -> list[tuple[str, bytes | None]]:

@@ -2,40 +2,79 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from typing import Any, TypeAlias
+
 from aegis_cluster.client.read.message_batch import UNDECODED
+from aegis_cluster.stream.bytecode import keys_looked_up
 from aegis_cluster.stream.operators.terms import folding_of
-from aegis_cluster.stream.topology import Node, Port, RunningAggregate, Topology, WindowAggregate
+from aegis_cluster.stream.runtime.columns import Columns
+from aegis_cluster.stream.topology import (
+    Call,
+    FlatMap,
+    Node,
+    Port,
+    RunningAggregate,
+    Topology,
+    WindowAggregate,
+)
 from aegis_cluster.stream.windows import Hopping, Tumbling
+from aegis_cluster.wire.json_batches import DictKeys, joined_fields
+
+Needs: TypeAlias = "frozenset[str] | None"
+"""None: the whole value."""
 
 
 def needed_fields(topology: Topology) -> dict[str, frozenset[str]]:
     """Return the fields by topic. Other topics are needed whole."""
     found = {}
     for topic in topology.source_topics:
-        needs = [need for root in topology.roots(topic) for need in _of_source(topology, root)]
+        needs = joined_fields(_of_source(topology, root) for root in topology.roots(topic))
         if topology.is_read_as_changes(topic):
             found[topic] = UNDECODED
-        elif None not in needs:
-            found[topic] = frozenset(name for need in needs for name in need or ())
+        elif needs is not None:
+            found[topic] = needs
     return found
 
 
-def _of_source(topology: Topology, node: Node) -> list[frozenset[str] | None]:
+def _of_source(topology: Topology, node: Node) -> Needs:
     source = node.spec
     if source.model is not None:  # it reads the stored bytes
-        return []
-    if source.reader is not None or callable(source.timestamp):
-        return [None]
-    time = frozenset([source.timestamp] if isinstance(source.timestamp, str) else [])
-    return [time, *(_of_step(topology, step) for step in topology.fed_by(Port(node.number)))]
+        return frozenset()
+    if source.reader is not None:
+        return None
+    time: Needs = frozenset([source.timestamp] if isinstance(source.timestamp, str) else [])
+    if callable(source.timestamp):
+        time = _of_function(source.timestamp)
+    return joined_fields([time, *_of_followers(topology, node)])
 
 
-def _of_step(topology: Topology, node: Node) -> frozenset[str] | None:
-    """Return None if a step stores values, passes them on, or shows them to a function."""
-    keeps_no_values = isinstance(node.spec, RunningAggregate) or (
-        isinstance(node.spec, WindowAggregate)
-        and isinstance(node.spec.window, Tumbling | Hopping)
+def _of_followers(topology: Topology, node: Node) -> Iterable[Needs]:
+    return (_of_step(topology, step) for step in topology.fed_by(Port(node.number)))
+
+
+def _of_step(topology: Topology, node: Node) -> Needs:
+    """A step that stores values or sends them on needs them whole."""
+    spec = node.spec
+    if isinstance(spec, Call | FlatMap) and spec.with_record:
+        return None
+    if isinstance(spec, FlatMap):
+        return _of_function(spec.function)
+    if isinstance(spec, Call):
+        own = _of_function(spec.function, position=int(spec.with_key))
+        if spec.key_field:
+            own = DictKeys([spec.key_field])
+        replaces_values = spec.apply is Columns.with_values
+        return own if replaces_values else joined_fields([own, *_of_followers(topology, node)])
+    keeps_no_values = isinstance(spec, RunningAggregate) or (
+        isinstance(spec, WindowAggregate)
+        and isinstance(spec.window, Tumbling | Hopping)
         and not topology.fed_by(Port(node.number, 1))
     )
     folding = folding_of(node.aggregator) if keeps_no_values else None
     return None if folding is None else folding.fields
+
+
+def _of_function(function: Callable[..., Any], position: int = 0) -> Needs:
+    keys = keys_looked_up(function, position)
+    return None if keys is None else DictKeys(keys)

@@ -17,6 +17,8 @@ MARK: Final = -1
 """The kind of a watermark in a repartition topic. Other kinds are records, and give the number of
 the input."""
 
+PLAIN_FIELDS: Final = 4
+"""The fields of a record without a window, headers or an epoch."""
 ONLY_A_STAMP: Final = pack([MARK, "", NO_TIME])
 """A message that only carries its writer's stamp. Earlier releases take it for an old watermark."""
 OF_FIRST_INPUT: Final = b"\x94\x00", b"\x96\x00", b"\x97\x00"

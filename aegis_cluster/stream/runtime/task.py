@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from aegis_cluster.ids import TopicPartition
@@ -38,6 +39,7 @@ from aegis_cluster.stream.runtime.repartition import (
     MARK,
     OF_FIRST_INPUT,
     ONLY_A_STAMP,
+    PLAIN_FIELDS,
     Repartitions,
     ready_in,
 )
@@ -59,7 +61,7 @@ from aegis_cluster.stream.tables.groups import GroupStep
 from aegis_cluster.stream.tables.join import JoinStep
 from aegis_cluster.stream.tables.output import OutputStep
 from aegis_cluster.stream.tables.rebuild import GUARD
-from aegis_cluster.wire.values import pack, unpack
+from aegis_cluster.wire.values import pack, unpack, unpack_all
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.checkpoint import Point
@@ -280,26 +282,39 @@ class Task:
         (root,) = self.roots
         self.context.origin = offsets[-1]
         parts = [Columns.empty() for _ in root.node.inputs]
-        progress = self.rebuild.progress
         has_rows = self.context.topology.carries_rows(root.node)
-        for value, origin in zip(values, offsets, strict=True):
-            row = unpack(value)
-            if row[0] == MARK:
-                self.time.note(*row[1:])
-                ready = ready_in(row[1])
-                if ready and self._is_current(ready[1]) and progress.is_active:
-                    progress.writers += [ready[0]]
-            elif has_rows and not self._is_current(row[6] if len(row) > 6 else 0):
-                continue
-            elif len(row) == 4 or not (row[4] or row[5]):
-                parts[row[0]].add(row[1], row[2], row[3], self.time.watermark, origin)
-            else:
-                kind, key, payload, time, window, headers = row[:6]
-                more = window, decoded_headers(headers)
-                parts[kind].add(key, payload, time, self.time.watermark, origin, *more)
+        start = 0
+        for (kind, size), run in groupby(unpack_all(values), lambda row: (row[0], len(row))):
+            rows = list(run)
+            origins = offsets[start : start + len(rows)]
+            start += len(rows)
+            if kind == MARK:
+                self._take_marks(rows)
+            elif size > PLAIN_FIELDS:
+                self._take_with_metadata(rows, origins, parts[kind], has_rows=has_rows)
+            elif not has_rows or self._is_current(0):
+                keys, payloads, times = ([row[at] for row in rows] for at in (1, 2, 3))
+                parts[kind].extend(keys, payloads, times, self.time.watermark, origins)
         for output, batch in enumerate(parts):
             await root.emit(batch, output)
         await self._finish()
+
+    def _take_marks(self, rows: list[Any]) -> None:
+        progress = self.rebuild.progress
+        for row in rows:
+            self.time.note(*row[1:])
+            ready = ready_in(row[1])
+            if ready and self._is_current(ready[1]) and progress.is_active:
+                progress.writers += [ready[0]]
+
+    def _take_with_metadata(
+        self, rows: list[Any], origins: list[int], batch: Columns, *, has_rows: bool
+    ) -> None:
+        for row, origin in zip(rows, origins, strict=True):
+            _, key, payload, time, window, headers, *epoch = row
+            if not has_rows or self._is_current(epoch[0] if epoch else 0):
+                more = (window, decoded_headers(headers)) if window or headers else ()
+                batch.add(key, payload, time, self.time.watermark, origin, *more)
 
     def _is_current(self, epoch: int) -> bool:
         """Whether a record is not from before the task's rebuild. Release 0.4 writes no epoch."""
