@@ -55,6 +55,7 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_HEADERS: Final = ("aegis", "aegis-key", "aegis-types", TASK_HEADER)
 NO_HEADERS: Final[Mapping[str, str | bytes]] = MappingProxyType({})
 """Stands for the headers of a message without any, until the program asks for them."""
+_NO_ROWS: Final[list[Any]] = []
 _TOGETHER_MIN: Final = 4
 _TOGETHER_MAX: Final = 256
 """Messages that are decoded at a time. Many more would start the garbage collector."""
@@ -172,14 +173,12 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     """A message that was read, with its topic, partition and offset.
 
     It behaves as a frozen dataclass, and is created three times as fast: it has plain private
-    fields with read-only properties, and creates the `datetime` only on request.
+    fields with read-only properties, and creates the `datetime` and the headers only on request.
 
     time_ms: milliseconds since 1970, in place of `timestamp`.
     """
 
-    __slots__ = (
-        "_headers", "_key", "_offset", "_partition", "_payload", "_source", "_time_ms", "_topic",
-    )  # fmt: skip
+    __slots__ = ("_headers", "_key", "_offset", "_payload", "_place", "_time_ms")
     # The properties have no setters. Both lines are needed, since the two methods share one slot of
     # the type: otherwise `__init__` assigns through the `__setattr__` of `Message`, four times as
     # slow.
@@ -200,12 +199,11 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     ) -> None:
         self._key = key
         self._payload = payload
-        self._headers = headers
+        self._headers: Any = headers
+        """A mapping, or the record's list until they are asked for."""
         self._time_ms = time_ms if timestamp is None else to_ms(timestamp)
-        self._topic = topic
-        self._partition = partition
         self._offset = offset
-        self._source = source
+        self._place = topic, partition, source
 
     @property
     def key(self) -> str | bytes | None:
@@ -222,7 +220,9 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         """The headers, as they were published."""
         if self._headers is NO_HEADERS:
             self._headers = {}
-        return self._headers
+        elif type(self._headers) is list:
+            self._headers = _shown(self._headers)
+        return self._headers  # type: ignore[no-any-return]
 
     @property
     def timestamp(self) -> datetime | None:
@@ -232,12 +232,12 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     @property
     def topic(self) -> str:
         """The topic from which it was read."""
-        return self._topic
+        return self._place[0]
 
     @property
     def partition(self) -> int:
         """The partition from which it was read."""
-        return self._partition
+        return self._place[1]
 
     @property
     def offset(self) -> int:
@@ -247,65 +247,70 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     @property
     def source(self) -> Redelivery | None:
         """The subscriber that has delivered it, and can deliver it again."""
-        return self._source
+        return self._place[2]
 
     @staticmethod
     def _many(
         topic: str, partition: int, columns: RecordColumns, source: Redelivery | None
     ) -> Iterable[ReceivedMessage]:
         """Assigns the fields itself, which takes a third of the time of `ReceivedMessage(…)`."""
-        decoded = _keys_and_payloads(columns)
-        if decoded is None:
+        count = len(columns.offsets)
+        headers = columns.headers if columns.has_headers else [_NO_ROWS] * count
+        try:
+            keys = decode_keys(columns.keys, headers)
+            payloads = decode_payloads(columns.values, headers)
+        except Corruption:  # the messages before the damaged one are delivered
             return map(partial(from_record, topic, partition, source=source), columns.records())
-        keys, payloads = decoded
         messages: list[ReceivedMessage] = list(
-            starmap(object.__new__, repeat((ReceivedMessage,), len(keys)))
+            starmap(object.__new__, repeat((ReceivedMessage,), count))
         )
-        rows = zip(messages, keys, payloads, columns.offsets, columns.timestamps, strict=True)
+        place = topic, partition, source
+        rows = zip(
+            messages, keys, payloads, headers, columns.offsets, columns.timestamps, strict=True
+        )
         message: ReceivedMessage
-        for message, key, payload, offset, time_ms in rows:
+        for message, key, payload, stored, offset, time_ms in rows:
             message._key = key
             message._payload = payload
-            message._headers = NO_HEADERS
+            message._headers = stored
             message._time_ms = time_ms
-            message._topic = topic
-            message._partition = partition
             message._offset = offset
-            message._source = source
+            message._place = place
         return messages
 
     def _made_of(self, source: Redelivery | None = None) -> tuple[Any, ...]:
         """The arguments of `__init__` for an equal message with this source."""
+        topic, partition, _ = self._place
         return (
-            self._key, self._payload, self._headers, None, self._topic, self._partition,
-            self._offset, source, self._time_ms,
+            self._key, self._payload, self._headers, None, topic, partition, self._offset, source,
+            self._time_ms,
         )  # fmt: skip
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, ReceivedMessage):
             return NotImplemented
-        return self._made_of() == other._made_of()
+        return ReceivedMessage.__reduce__(self) == ReceivedMessage.__reduce__(other)
 
     __hash__ = Message.__hash__
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Copies and pickles have no `source`, so they cannot be acknowledged."""
-        key, payload, headers, *where = self._made_of()
-        return ReceivedMessage, (key, payload, dict(headers), *where)
+        key, payload, _, *where = self._made_of()
+        return ReceivedMessage, (key, payload, dict(self.headers), *where)
 
     def __repr__(self) -> str:
         return (
             f"ReceivedMessage(key={self._key!r}, payload={self._payload!r},"
-            f" headers={self.headers!r}, timestamp={self.timestamp!r}, topic={self._topic!r},"
-            f" partition={self._partition}, offset={self._offset})"
+            f" headers={self.headers!r}, timestamp={self.timestamp!r}, topic={self.topic!r},"
+            f" partition={self.partition}, offset={self._offset})"
         )
 
     async def ack(self) -> None:
         """Mark the message as handled. The group's position moves once all messages before it are
         handled, too. It is committed in the background, so this call returns at once. Without a
         group it has no effect."""
-        if self._source is not None:
-            self._source.consumer.handled(self)
+        if self.source is not None:
+            self.source.consumer.handled(self)
 
     async def nack(self, delay: Seconds | None = None) -> None:
         """Have the message delivered again, before any later one of its partition.
@@ -316,10 +321,10 @@ class ReceivedMessage(Message, Generic[PayloadT]):
 
         Raises `Misuse` for a message that was not read by a subscriber.
         """
-        if self._source is None:
+        if self.source is None:
             raise Misuse("This message was not read by a subscriber, so it cannot be given back.")
         wait_s = None if delay is None else arguments.seconds(delay, "delay")
-        self._source.consumer.hand_out_again(self, wait_s)
+        self.source.consumer.hand_out_again(self, wait_s)
 
 
 class Redelivery(Protocol):
@@ -484,11 +489,12 @@ def to_row(
         timestamp = message.timestamp if timestamp is None else timestamp
         message = message.payload
     tracer = tracing.tracer
-    if type(message) is bytes and timestamp is None and not (headers or tracer):
-        if key is None:
-            return now_ms, None, message, ()  # a tuple of bytes and numbers costs no collection
-        if type(key) is str and key.isascii():
-            return now_ms, key.encode(), message, ()
+    is_plain = type(message) is bytes and timestamp is None and not tracer
+    if is_plain and (key is None or (type(key) is str and key.isascii())):
+        if not headers:  # a tuple of bytes and numbers costs no collection
+            return now_ms, None if key is None else key.encode(), message, ()
+        if type(headers) is dict:
+            return now_ms, None if key is None else key.encode(), message, _headers(headers)
     value, rows = encode_payload(message)
     encoded = None
     if key is not None:
@@ -508,8 +514,9 @@ def to_row(
 
 def _headers(headers: Mapping[str, str | bytes]) -> list[tuple[str, bytes | None]]:
     rows: list[tuple[str, bytes | None]] = []
-    hint = "give a mapping of names to str or bytes"
-    for name, content in arguments.instance(headers, Mapping, "headers", hint).items():
+    if type(headers) is not dict:
+        arguments.instance(headers, Mapping, "headers", "give a mapping of names to str or bytes")
+    for name, content in headers.items():
         if not isinstance(name, str) or name in RESERVED_HEADERS or not is_unicode(name):
             raise Misuse(f"{name!r} cannot be the name of a header.")
         if isinstance(content, str) and is_unicode(content):
@@ -532,17 +539,20 @@ def from_record(
 ) -> ReceivedMessage:
     """Decode a record to a message. Raises `CorruptRecord`."""
     offset, time_ms, key, value, headers = record
-    payload: Any = value
-    shown = NO_HEADERS
-    if headers:
-        payload = decode(value, headers)
-        shown = {n: header_from(c) for n, c in headers if n not in RESERVED_HEADERS} or NO_HEADERS
-        if shown is not NO_HEADERS:
-            last = dict(headers)
-            if len(last) < len(headers) or None in last.values():
-                shown = StoredHeaders(shown, headers)
+    payload = decode(value, headers) if headers else value
     name = None if key is None else decode_key(key, headers)
-    return ReceivedMessage(name, payload, shown, None, topic, partition, offset, source, time_ms)
+    stored: Any = headers if type(headers) is list else list(headers)
+    return ReceivedMessage(name, payload, stored, None, topic, partition, offset, source, time_ms)
+
+
+def _shown(stored: list[tuple[str, bytes | None]]) -> Mapping[str, str | bytes]:
+    """Decode the headers of a record, without those of this package."""
+    shown = {name: header_from(text) for name, text in stored if name not in RESERVED_HEADERS}
+    if shown:
+        last = dict(stored)
+        if len(last) < len(stored) or None in last.values():
+            return StoredHeaders(shown, stored)
+    return shown
 
 
 def from_columns(
@@ -550,6 +560,8 @@ def from_columns(
 ) -> Iterator[ReceivedMessage]:
     """Decode records to messages, a few at a time. A step raises `CorruptRecord` if its record
     does not decode."""
+    if len(columns.offsets) < _TOGETHER_MIN:
+        return map(partial(from_record, topic, partition, source=source), columns.records())
     messages = ReceivedMessage._many
     if len(columns.offsets) <= _TOGETHER_MAX:
         return iter(messages(topic, partition, columns, source))
@@ -557,26 +569,6 @@ def from_columns(
         messages(topic, partition, columns.part(first, first + _TOGETHER_MAX), source)
         for first in range(0, len(columns), _TOGETHER_MAX)
     )
-
-
-def _keys_and_payloads(columns: RecordColumns) -> tuple[list[Any], list[Any]] | None:
-    """Decode both columns. None: each record is to be decoded by itself, because there are few, one
-    is damaged, or they may have headers of the program."""
-    keys = columns.keys
-    count = len(columns.keys)
-    has_keys = keys != [None] * count
-    if not columns.has_headers:
-        return decode_keys(keys, [()] * count) if has_keys else keys, columns.values
-    headers = columns.headers
-    if count < _TOGETHER_MIN or headers.count(headers[0]) < count:
-        return None
-    if any(name not in RESERVED_HEADERS for name, _ in headers[0]):
-        return None
-    try:
-        payloads = decode_payloads(columns.values, headers)
-        return decode_keys(keys, headers) if has_keys else keys, payloads
-    except Corruption:
-        return None
 
 
 def header_from(content: bytes | None) -> str | bytes:

@@ -12,11 +12,11 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise, repeat
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from aegis_cluster import limits
 from aegis_cluster.errors import CorruptRecord, InvalidBatch, MessageTooLarge, Misuse
-from aegis_cluster.wire import record_runs, record_scan
+from aegis_cluster.wire import record_scan
 from aegis_cluster.wire.compression import (
     CODEC_NONE,
     CODEC_NUMBERS,
@@ -234,6 +234,15 @@ class BatchBuilder:
             append(delta, timestamp_ms, key, value, headers or none)
         self.count = count + more
 
+    def append_sized(self, rows: Sequence[tuple[int, Any, Any, Any, int]]) -> None:
+        """The same for rows that have their size as a last field."""
+        check_row(self.count + len(rows) - 1, 0, ())
+        append: Callable[..., object] = self._append
+        none: list[tuple[str, bytes | None]] = []
+        for delta, (timestamp_ms, key, value, headers, _) in enumerate(rows, self.count):
+            append(delta, timestamp_ms, key, value, headers or none)
+        self.count += len(rows)
+
     def extend(self, records: Iterable[Row]) -> None:
         """Add many records. If one is refused, those before it stay in the batch."""
         append = self._append
@@ -375,8 +384,6 @@ def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> Recor
     check_stored(header, batch)
     padded = uncompressed(header, batch)
     size = len(padded) - PADDING_BYTES
-    if codec is None and (runs := record_runs.runs_in(header, padded, size)):
-        return record_runs.columns_of(header, padded, runs)
     if codec is None and record_scan.IS_COMPILED:
         columns = record_scan.scan(header, bytes(padded), size)
         if columns is not None:

@@ -5,14 +5,13 @@ client. (`hash()` differs from process to process.) The function never changes, 
 test it.
 
 Pure-Python murmur2 takes more than a microsecond. So many keys are hashed side by side, and the
-hashes of single short keys are cached. Limits on their number and length bound the cache's memory.
+hashes of short keys are cached. Limits on their number and length bound the cache's memory.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
-from functools import lru_cache
+from collections.abc import Iterable, Sequence
 from itertools import groupby
 from struct import Struct
 from typing import Final
@@ -26,6 +25,8 @@ _TOGETHER_MIN: Final = 16
 _SEED: Final = 0x9747B28C
 _MULTIPLIER: Final = 0x5BD1E995
 _MASK: Final = 0xFFFFFFFF
+_POSITIVE: Final = 0x7FFFFFFF
+_NO_KEY: Final = -1
 _WORD: Final = Struct("<I")
 
 
@@ -68,30 +69,65 @@ def _side_by_side(keys: list[bytes]) -> tuple[int, ...]:
     return Struct(f"<{count}Q").unpack((h ^ h >> 15 & mask).to_bytes(8 * count, "little"))
 
 
-_remembered: Final = lru_cache(maxsize=CACHED_KEYS_MAX)(murmur2)
+class _Cache:
+    """hashes: 31 bits for each key. It is replaced when it is full, and never emptied, because
+    other threads may be reading it."""
+
+    def __init__(self) -> None:
+        self.hashes: dict[bytes | None, int] = {None: _NO_KEY}
+
+    def add(self, hashes: dict[bytes, int]) -> None:
+        if len(self.hashes) + len(hashes) > CACHED_KEYS_MAX:
+            self.hashes = {None: _NO_KEY}
+        if len(hashes) < CACHED_KEYS_MAX and max(map(len, hashes)) <= CACHED_KEY_BYTES_MAX:
+            self.hashes.update(hashes.items())
+
+
+_CACHE: Final = _Cache()
 
 
 def key_hash(key: bytes) -> int:
     """Return the 31 bits of the hash that determine a key's partition."""
-    return partition_for(key, 2**31)
-
-
-def partitions_for(keys: Sequence[bytes], partitions: int) -> list[int]:
-    """Return the partition of each key, as `partition_for` does."""
-    if len(keys) < _TOGETHER_MIN:
-        return [partition_for(key, partitions) for key in keys]
-    found = dict.fromkeys(keys, 0)
-    for _, group in groupby(sorted(found, key=len), len):
-        alike = list(group)
-        hashes = map(key_hash, alike) if len(alike) < _TOGETHER_MIN else _side_by_side(alike)
-        for key, hashed in zip(alike, hashes, strict=True):
-            found[key] = (hashed & 0x7FFFFFFF) % partitions
-    return list(map(found.__getitem__, keys))
+    hashed = _CACHE.hashes.get(key)
+    if hashed is None:
+        hashed = murmur2(key) & _POSITIVE
+        _CACHE.add({key: hashed})
+    return hashed
 
 
 def partition_for(key: bytes, partitions: int) -> int:
     """Return the partition of `key` among `partitions`, as Kafka's default partitioner does."""
+    _check(partitions)
+    return key_hash(key) % partitions
+
+
+def partitions_for(keys: Sequence[bytes | None], partitions: int, keyless: int = 0) -> list[int]:
+    """Return the partition of each key, as `partition_for` does.
+
+    keyless: the partition for None.
+    """
+    _check(partitions)
+    known = _CACHE.hashes
+    try:
+        hashes = list(map(known.__getitem__, keys))
+    except KeyError:
+        new = _hashes_of([key for key in set(keys).difference(known) if key is not None])
+        hashes = [new[key] if key is not None and key in new else known[key] for key in keys]
+        if new:  # another thread may have added them meanwhile
+            _CACHE.add(new)
+    return [keyless if hashed == _NO_KEY else hashed % partitions for hashed in hashes]
+
+
+def _hashes_of(keys: Iterable[bytes]) -> dict[bytes, int]:
+    found: dict[bytes, int] = {}
+    for _, group in groupby(sorted(keys, key=len), len):
+        alike = list(group)
+        hashes = map(murmur2, alike) if len(alike) < _TOGETHER_MIN else _side_by_side(alike)
+        for key, hashed in zip(alike, hashes, strict=True):
+            found[key] = hashed & _POSITIVE
+    return found
+
+
+def _check(partitions: int) -> None:
     if partitions < 1:
         raise Misuse("a topic has at least one partition", have=partitions)
-    hashed = _remembered(key) if len(key) <= CACHED_KEY_BYTES_MAX else murmur2(key)
-    return (hashed & 0x7FFFFFFF) % partitions

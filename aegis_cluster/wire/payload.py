@@ -18,7 +18,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from itertools import repeat
+from itertools import groupby, repeat
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -301,6 +301,8 @@ def encode_payloads(values: Sequence[Any]) -> tuple[Sequence[bytes], list[Header
             return list(map(str.encode, values)), [IS_TEXT]
         except UnicodeEncodeError:
             return None
+    if kinds and kinds <= {int, float} and _are_usual_numbers(values):
+        return list(map(_WRITE, values)), [IS_JSON]
     if not kinds or any(issubclass(kind, bytes | str | None) for kind in kinds):
         return None
     declarations: list[Header] = []
@@ -313,12 +315,21 @@ def encode_payloads(values: Sequence[Any]) -> tuple[Sequence[bytes], list[Header
     return encoded, [*declarations[:1], IS_JSON]
 
 
-def encode_keys(keys: Sequence[Any]) -> Sequence[bytes] | None:
-    """Encode many text keys in one pass. Returns None if `encode_key` has to check each one."""
-    if set(map(type, keys)) != {str}:
+def _are_usual_numbers(numbers: Sequence[Any]) -> bool:
+    """NaN compares as false, and makes the sum NaN."""
+    try:
+        return bool(sum(map(abs, numbers)) < _INTEGER_USUAL)
+    except OverflowError:
+        return False
+
+
+def encode_keys(keys: Sequence[Any]) -> Sequence[bytes | None] | None:
+    """Encode many text keys in one pass; some may be None. Returns None if all are, or if
+    `encode_key` has to check each one."""
+    if set(map(type, keys)) - {type(None)} != {str}:
         return None
     try:
-        return list(map(str.encode, keys))
+        return [None if key is None else key.encode() for key in keys]
     except UnicodeEncodeError:
         return None
 
@@ -347,9 +358,11 @@ def decode_payloads(
 ) -> list[Any]:
     """Decode many payloads, in one pass if all are plain JSON.
 
-    fields: the only ones that the caller reads, so objects may come as `Fields`.
+    fields: the only ones that the caller reads, so objects may come without the others.
     """
-    if values and all(values) and all(map(_is_plain_json, distinct_headers(headers))):
+    if not _has_header(headers, PAYLOAD_HEADER):
+        return list(values)
+    if all(values) and all(map(_is_plain_json, distinct_headers(headers))):
         decoded = read_all(values, fields)
         if decoded is not None:
             return decoded
@@ -357,8 +370,12 @@ def decode_payloads(
 
 
 def distinct_headers(headers: Sequence[Any]) -> Sequence[Any]:
-    """Return the headers of many records: only those of the first, if all have the same."""
-    return headers[:1] if headers and headers.count(headers[0]) == len(headers) else headers
+    """Return the headers of many records, without those that repeat the ones before them."""
+    return [own for own, _ in groupby(headers)]
+
+
+def _has_header(headers: Sequence[Any], wanted: str) -> bool:
+    return wanted in [name for own, _ in groupby(filter(None, headers)) for name, _ in own]
 
 
 def _is_plain_json(headers: Sequence[Header]) -> bool:
@@ -371,11 +388,11 @@ def _is_plain_json(headers: Sequence[Header]) -> bool:
 
 def decode_keys(keys: Sequence[Any], headers: Sequence[Any]) -> list[Any]:
     """Decode many keys, in one pass if all are text."""
-    if all(name != KEY_HEADER for own in distinct_headers(headers) for name, _ in own):
+    if not _has_header(headers, KEY_HEADER):
         try:
-            return list(map(bytes.decode, keys))
-        except (TypeError, UnicodeDecodeError):
-            pass  # some are None, or bytes that a Kafka client wrote
+            return [None if key is None else key.decode() for key in keys]
+        except UnicodeDecodeError:
+            pass  # a Kafka client has written bytes
     return list(map(decode_key, keys, headers))
 
 

@@ -1,8 +1,7 @@
 """Judges the records of a foreign batch by the rules of Kafka's brokers, without keeping any.
 
-The idea: `walk` is the judge. Records of one size are checked together (`record_runs`). For others,
-aiokafka's codec goes first unless `walk` is compiled: if it reads the records and packs them into
-the same bytes again, they are right.
+The idea: `walk` is the judge. Unless it is compiled, aiokafka's codec goes first: if that reads the
+records and packs them into the same bytes again, they are right.
 
 The rule it protects: records that pass can be read by every client. So a header's name has to be
 UTF-8 and a record's attributes below 128, which Kafka does not ask for.
@@ -13,7 +12,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import InvalidBatch
-from aegis_cluster.wire import record_runs
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES
 from aegis_cluster.wire.record_scan import IS_COMPILED
 from aegis_cluster.wire.records import PADDING_BYTES, Survey, record_codec
@@ -28,8 +26,6 @@ _TIME_MAX: Final = 2**63 - 1
 
 def survey(header: BatchHeader, padded: Bytes) -> Survey:
     """Judge an uncompressed batch that is followed by padding. Raises `InvalidBatch`."""
-    if runs := record_runs.runs_in(header, padded, len(padded) - PADDING_BYTES):
-        return record_runs.survey_of(runs)
     if not IS_COMPILED:
         usual = record_codec().survey(header, memoryview(padded)[:-PADDING_BYTES])
         if usual is not None:

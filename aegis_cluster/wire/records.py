@@ -210,9 +210,9 @@ class CompiledCodec:
         try:
             gc.disable()  # headers that differ would start it many times
             for record in self._batch(batch):
-                if record.headers != shared:
-                    headers += [shared] * (len(values) - len(headers))
-                    shared = record.headers
+                if (own := record.headers) != shared:
+                    shared = own
+                headers.append(shared)
                 if has_gaps:
                     offsets.append(record.offset)
                 time_ms = record.timestamp
@@ -224,11 +224,9 @@ class CompiledCodec:
         finally:
             if collects:
                 gc.enable()
-        if headers or shared:
-            headers += [shared] * (len(values) - len(headers))
         if not has_gaps:
             offsets = list(range(header.base_offset, header.base_offset + len(values)))
-        return RecordColumns(offsets, times, keys, values, headers or None)
+        return RecordColumns(offsets, times, keys, values, headers if any(headers) else None)
 
     def survey(self, header: BatchHeader, batch: memoryview) -> Survey | None:
         """Read a batch as `read` does, and pack it again. Returns None unless that gives the same

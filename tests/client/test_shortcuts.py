@@ -12,6 +12,7 @@ from aegis_cluster import Message, Producer, StreamingEngine
 from aegis_cluster.client.message import from_columns, from_record, to_row
 from aegis_cluster.errors import ConfigError, CorruptRecord, MessageTooLarge, Misuse
 from aegis_cluster.wire.batch import decode_batch, decode_columns, encode_batch
+from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, run, topic_info
 
@@ -72,6 +73,35 @@ def test_a_bare_value_for_later_takes_no_shortcut(option):
             await (await producer.send("t", b"first"))
             with pytest.raises((Misuse, ConfigError), match=option):
                 await producer.send("t", b"second", **{option: "some day"})
+
+    run(test())
+
+
+def test_posted_messages_with_and_without_keys_and_headers_keep_their_order():
+    async def test():
+        rng = random.Random(2)
+        async with (
+            fake_node(topic_info(partitions=3)) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+        ):
+            posted = []
+            async with engine.producer(batch_size=4_000) as producer:
+                for number in range(900):
+                    key = rng.choice([None, "a", "b", "c", "d", "e"])
+                    headers = rng.choice([{}, {}, {"late": str(number)}])
+                    value = b"%04d" % number + bytes(rng.choice([0, 30, 900]))
+                    producer.post("t", value, key, headers=headers or None)
+                    posted.append((value, key, headers))
+                    if number % 200 == 0:
+                        await producer.drain()
+            read = await engine.history("t", 1_000)
+            assert sorted((m.payload, m.key, m.headers) for m in read) == posted
+            for partition in range(3):
+                mine = sorted((m.offset, m.payload) for m in read if m.partition == partition)
+                assert [value for _, value in mine] == sorted(value for _, value in mine)
+            assert all(m.partition == partition_for(m.key.encode(), 3) for m in read if m.key)
+            requests = (request for request in node.requests if request.api == Api.PRODUCE)
+            assert max(len(batch) for request in requests for batch in request.parts) <= 4_000
 
     run(test())
 
@@ -138,9 +168,11 @@ def test_messages_that_are_decoded_together_equal_single_ones_up_to_a_damaged_on
         Message(b"k", "text"),
         Message("k", None),
         Message("k", 1, {"h": "1"}),
+        Message("k", b"plain", {"h": "2"}),
         Message(None, {"at": OPTIONS["timestamp"]}),
     ]
     rows = [to_row(kind, 5) for kind in kinds for _ in range(520)] + [to_row([1], 6)] * 600
+    rows = [to_row(kind, 4) for kind in random.Random(1).choices(kinds, k=600)] + rows
     rows.append((6, None, b"[", rows[-1][3]))
     columns = decode_columns(encode_batch(rows))
     messages = from_columns("t", 1, columns, None)

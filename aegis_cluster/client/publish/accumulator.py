@@ -11,8 +11,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import time
-from dataclasses import dataclass
+from bisect import bisect_right
+from collections import defaultdict
+from itertools import accumulate
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.publish.batches import OpenBatch, PartitionBuffer
@@ -21,31 +23,22 @@ from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.client.publish.posts import Posts
 from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, RequestTimeout
-from aegis_cluster.limits import BATCH_RECORDS_MAX, BUFFERED_RECORD_EXTRA_BYTES
+from aegis_cluster.limits import BATCH_RECORDS_MAX
 from aegis_cluster.wire.batch import check_row
-from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.partitioner import partition_for, partitions_for
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
-    from aegis_cluster.client.publish.columns import Columns
+    from aegis_cluster.client.publish.columns import Columns, Posted
     from aegis_cluster.client.publish.outcome import BatchOutcome
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
 TIMESTAMP_USUAL: Final = 2**42
 """Milliseconds since 1970, in the year 2109. `check_row` looks at later timestamps."""
-
-
-@dataclass(slots=True, eq=False)
-class _Run:
-    """The batch that took the last bare value, and the millisecond in which it did."""
-
-    batch: OpenBatch
-    time_ms: int
-    second: float
-    """The same time in seconds. Floats compare faster than large integers."""
-    size_max: int
+_KEY: Final = itemgetter(1)
+_SIZE: Final = itemgetter(4)
 
 
 class Accumulator:
@@ -63,22 +56,19 @@ class Accumulator:
     ) -> None:
         self.sender = Sender(cluster, options, within)
         self.buffer = self.sender.buffer
-        self.posts = Posts(self.sender, self._put_row, self._put_columns)
+        self.posts = Posts(self.sender, self._put_posted)
         self._cluster = cluster
         self._options = options
         self._partitions: dict[tuple[str, int], PartitionBuffer] = {}
         self._deletions = cluster.metadata.deletions
         """The deletions of topics whose partitions are dropped."""
         self._sticky: dict[str, int] = {} if within is None else within.sticky
-        self._runs: dict[str, _Run] = {}
         self._has_full_batch = False
 
     # ---- records one by one
 
-    async def send(self, topic: Any, row: Row, deadline: float, is_bare: bool = False) -> Pending:
+    async def send(self, topic: Any, row: Row, deadline: float) -> Pending:
         """Add one record. Waits only while the buffer is full, and once to find the topic.
-
-        is_bare: whether the caller gave only a value, so that `continue_run` may follow.
 
         Raises `TopicNotFound`, `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
         """
@@ -87,7 +77,7 @@ class Accumulator:
             info = await self.sender.find_topic(topic, deadline)
         partition = self.partition_of(info, row[1])
         try:
-            while (batch := self._add_row(info, partition, row, deadline, False)) is None:
+            while (batch := self._add_row(info, partition, row, deadline)) is None:
                 deadline = await self.wait_for_room(deadline)
         except (KeyRequired, MessageTooLarge):
             await self._cluster.refresh([info.name], deadline)  # it may have been altered
@@ -95,25 +85,9 @@ class Accumulator:
                 raise
             return await self.send(topic, row, deadline)
         pending = Pending(info.name, batch.outcome, batch.count - 1)
-        if is_bare and not self._has_full_batch:
-            size_max = self._partitions[info.name, partition].record_bytes_max
-            self._runs[info.name] = _Run(batch, row[0], row[0] / 1_000, size_max)
         if self._has_full_batch:
             await self.let_full_batches_leave()
         return pending
-
-    def continue_run(self, topic: str, value: bytes) -> Pending | None:
-        """A shortcut of `send` for a bare value that follows another in the same millisecond, whose
-        partition and deadline it gets. Returns None, and adds nothing, if the run has ended."""
-        run = self._runs.get(topic)
-        if run is None or not 0.0 <= time.time() - run.second < 0.001:
-            return None
-        batch = run.batch
-        size = len(value) + BUFFERED_RECORD_EXTRA_BYTES
-        if size > run.size_max or self.sender.backlog or not batch.admit(1, size, batch.deadline):
-            return None
-        batch.rows.append((run.time_ms, None, value, ()))
-        return Pending(topic, batch.outcome, batch.count - 1)
 
     async def add(
         self, info: TopicInfo, partition: int, row: Row, deadline: float
@@ -121,7 +95,7 @@ class Accumulator:
         """Add one record to this partition, and wait while the buffer is full. Returns the outcome
         of its batch and its index there. Raises `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
         """
-        while (batch := self._add_row(info, partition, row, deadline, False)) is None:
+        while (batch := self._add_row(info, partition, row, deadline)) is None:
             deadline = await self.wait_for_room(deadline)
         return batch.outcome, batch.count - 1
 
@@ -133,15 +107,12 @@ class Accumulator:
             target = self._target(info, partition)
             if target.open is not None and target.open.rows[-1][1] != row[1]:
                 self._close_full(target)
-            if (batch := self._add_row(info, partition, row, deadline, False)) is not None:
+            if (batch := self._add_row(info, partition, row, deadline)) is not None:
                 return batch.outcome, batch.count - 1
             await self.wait_for_room(deadline)
 
-    def _put_row(self, info: TopicInfo, row: Row, deadline: float) -> None:
-        self._add_row(info, self.partition_of(info, row[1]), row, deadline, True)
-
     def _add_row(
-        self, info: TopicInfo, partition: int, row: Row, deadline: float, is_posted: bool
+        self, info: TopicInfo, partition: int, row: Row, deadline: float
     ) -> OpenBatch | None:
         """Returns the batch whose last record it is now; None if the buffer is full."""
         size = row_bytes(row)
@@ -152,7 +123,7 @@ class Accumulator:
             check_message(info, size, has_key=row[1] is not None)
         if row[3] or not 0 <= row[0] <= TIMESTAMP_USUAL:
             check_row(0, row[0], row[3])
-        batch = self._batch_for(target, 1, size, deadline, is_posted)
+        batch = self._batch_for(target, 1, size, deadline, False)
         if batch is not None:
             batch.rows.append(row)
             if batch.left <= 0:
@@ -168,7 +139,6 @@ class Accumulator:
         columns: Columns,
         start: int,
         deadline: float,
-        is_posted: bool = False,
     ) -> tuple[BatchOutcome, int, int] | None:
         """Add as many records as fit to one batch, from index `start` on. The caller has checked
         them.
@@ -180,15 +150,11 @@ class Accumulator:
         """
         number = self.partition_of(info, None) if partition is None else partition
         target = self._target(info, number)
-        left = self._options.batch_bytes
-        slots = BATCH_RECORDS_MAX
-        if target.open is not None:
-            left = target.open.left
-            slots = slots - target.open.count
+        left, slots = self._room_in(target)
         left = min(left, self.buffer.limit - self.buffer.used)
         cut, size = columns.cut(start, max(1, min(left // columns.largest, slots)))
         count = len(cut[2])
-        batch = self._batch_for(target, count, size, deadline, is_posted)
+        batch = self._batch_for(target, count, size, deadline, False)
         if batch is None:
             return None
         batch.append(cut, columns.headers)
@@ -196,18 +162,51 @@ class Accumulator:
             self._close_full(target)
         return batch.outcome, batch.count - count, count
 
-    def _put_columns(self, info: TopicInfo, columns: Columns, deadline: float) -> None:
-        if columns.largest > self._options.batch_bytes // 4:
-            # `add_columns` leaves room for the largest record in every batch.
-            for row in columns.rows():
-                self._put_row(info, row, deadline)
+    def _room_in(self, target: PartitionBuffer) -> tuple[int, int]:
+        """The bytes and the records that the partition's next batch still takes."""
+        if target.open is None:
+            return self._options.batch_bytes, BATCH_RECORDS_MAX
+        return target.open.left, BATCH_RECORDS_MAX - target.open.count
+
+    # ---- posted records
+
+    def _put_posted(self, info: TopicInfo, items: list[Posted], deadline: float) -> None:
+        keys = list(map(_KEY, items))
+        if len(info.partitions) == 1 or (keys[0] is None and keys.count(None) == len(keys)):
+            self._put_into(info, None, items, deadline)
             return
-        for partition, numbers, part in columns.parts(len(info.partitions)):
-            done = 0
-            while done < len(numbers):
-                added = self.add_columns(info, partition, part, done, deadline, True)
-                assert added is not None
-                done += added[2]
+        partitions = partitions_for(keys, len(info.partitions), self.partition_of(info, None))
+        by_partition: defaultdict[int, list[Posted]] = defaultdict(list)
+        for partition, item in zip(partitions, items, strict=True):
+            by_partition[partition].append(item)
+        for partition, mine in by_partition.items():
+            self._put_into(info, partition, mine, deadline)
+
+    def _put_into(
+        self, info: TopicInfo, partition: int | None, items: list[Posted], deadline: float
+    ) -> None:
+        """Fill one batch after the other.
+
+        partition: None: chosen for each batch.
+        """
+        bytes_before = list(accumulate(map(_SIZE, items), initial=0))
+        start = 0
+        while start < len(items):
+            number = self.partition_of(info, None) if partition is None else partition
+            target = self._target(info, number)
+            left, slots = self._room_in(target)
+            end = min(bisect_right(bytes_before, bytes_before[start] + left) - 1, start + slots)
+            if end <= start and target.open is not None:
+                self._close_full(target)
+                continue
+            end = max(end, start + 1)  # an empty batch takes a record of any size
+            size = bytes_before[end] - bytes_before[start]
+            batch = self._batch_for(target, end - start, size, deadline, True)
+            assert batch is not None
+            batch.append_posted(items[start:end])
+            if batch.left <= 0:
+                self._close_full(target)
+            start = end
 
     # ---- the way into a batch
 
@@ -280,7 +279,6 @@ class Accumulator:
 
     def _closed(self, target: PartitionBuffer) -> None:
         topic = target.info.name
-        self._runs.pop(topic, None)
         if self._sticky.get(topic) == target.partition:
             self._sticky[topic] = (target.partition + 1) % len(target.info.partitions)
 

@@ -27,7 +27,7 @@ from aegis_cluster.wire.protocol import Acks
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.buffer import Buffer
-    from aegis_cluster.client.publish.columns import Cut
+    from aegis_cluster.client.publish.columns import Cut, Posted
     from aegis_cluster.ids import LogId, NodeId
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -92,7 +92,7 @@ class OpenBatch:
 
     def admit(self, count: int, size: int, deadline: float) -> bool:
         """Account for records if they fit, as any do into an empty batch. The caller then adds them
-        to `rows`, or by `append`.
+        to `rows`, by `append` or by `append_posted`.
 
         size: that of all of them in the buffer.
         """
@@ -116,6 +116,12 @@ class OpenBatch:
         """Encode admitted records that come as columns."""
         self._encode_rows()
         self._builder.append_columns(*cut, headers)
+        self.left = self._options.batch_bytes - self._builder.size_bytes
+
+    def append_posted(self, items: list[Posted]) -> None:
+        """Encode admitted records that come from the queue of `post`."""
+        self._encode_rows()
+        self._builder.append_sized(items)
         self.left = self._options.batch_bytes - self._builder.size_bytes
 
     def _encode_rows(self) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
-from typing import TYPE_CHECKING, TypeAlias
+from operator import add
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from aegis_cluster.errors import KeyRequired, MessageTooLarge
 from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
@@ -31,7 +32,7 @@ class Columns:
     def __init__(
         self,
         timestamp_ms: int,
-        keys: Sequence[bytes] | None,
+        keys: Sequence[bytes | None] | None,
         values: Sequence[bytes | None],
         headers: list[tuple[str, bytes | None]],
         times: Sequence[int] | None = None,
@@ -53,19 +54,22 @@ class Columns:
             check_row(0, max(times), headers)
         self._fixed_bytes = row_bytes((0, None, None, headers))
         self._lengths = _lengths(values)
-        longest_key = max(map(len, keys)) if keys else 0
-        self.largest = self._fixed_bytes + longest_key + max(self._lengths)
-        """The size of the largest record in the buffer, or slightly more."""
+        if keys is not None:
+            self._lengths = list(map(add, self._lengths, _lengths(keys)))
+        self.largest = self._fixed_bytes + max(self._lengths)
+        """The size of the largest record in the buffer."""
+
+    @property
+    def lacks_keys(self) -> bool:
+        return self.keys is None or None in self.keys
 
     def cut(self, start: int, count: int) -> tuple[Cut, int]:
         """Some consecutive records, and their approximate size in the buffer."""
         values = self.values[start : start + count]
         size = len(values) * self._fixed_bytes + sum(self._lengths[start : start + count])
         times = None if self.times is None else self.times[start : start + count]
-        if self.keys is None:
-            return (times or self.timestamp_ms, repeat(None), values), size
-        keys = self.keys[start : start + count]
-        return (times or self.timestamp_ms, keys, values), size + sum(map(len, keys))
+        keys = repeat(None) if self.keys is None else self.keys[start : start + count]
+        return (times or self.timestamp_ms, keys, values), size
 
     def rows(self) -> Iterator[Row]:
         """The records one by one."""
@@ -73,16 +77,17 @@ class Columns:
         keys: Iterable[bytes | None] = repeat(None) if self.keys is None else self.keys
         return zip(times, keys, self.values, repeat(self.headers))
 
-    def parts(self, partitions: int, *, start: int = 0) -> list[Part]:
+    def parts(self, partitions: int, keyless: int, *, start: int = 0) -> list[Part]:
         """Split the records by the partitions of their keys.
 
+        keyless: the partition of records without a key, if others have one.
         start: the number of the first record.
         """
         count = len(self.values)
         if self.keys is None or partitions == 1:
             return [(None if self.keys is None else 0, range(start, start + count), self)]
         indexes: defaultdict[int, list[int]] = defaultdict(list)
-        for index, partition in enumerate(partitions_for(self.keys, partitions)):
+        for index, partition in enumerate(partitions_for(self.keys, partitions, keyless)):
             indexes[partition].append(index)
         return [
             (partition, [start + index for index in mine] if start else mine, self.chosen(mine))
@@ -106,6 +111,9 @@ class Columns:
 
 Part: TypeAlias = "tuple[int | None, Sequence[int], Columns]"
 """A partition (None: that of the next batch), the numbers of its records, and the records."""
+
+Posted: TypeAlias = "tuple[int, Any, bytes | None, Sequence[tuple[str, bytes | None]], int]"
+"""The fields of a `Row`, and its size in the buffer."""
 
 Cut: TypeAlias = "tuple[int | Sequence[int], Iterable[bytes | None], Sequence[bytes | None]]"
 """The timestamp or timestamps, the keys and the values of some records."""

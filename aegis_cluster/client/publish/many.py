@@ -201,10 +201,9 @@ class Publication:
                 await self._add_part(partition, numbers, part)
 
     def _may_be_refused(self, columns: Columns) -> bool:
-        """Whether a record lacks a key that the topic needs, or may exceed the size limit. The
-        longest key and the largest value count together, and may belong to two records."""
+        """Whether a record lacks a key that the topic needs, or exceeds the size limit."""
         settings = self._info.settings
-        lacks_keys = columns.keys is None and settings.compacts
+        lacks_keys = settings.compacts and columns.lacks_keys
         return (
             lacks_keys or columns.largest > settings.max_message_bytes + BUFFERED_RECORD_EXTRA_BYTES
         )
@@ -212,7 +211,8 @@ class Publication:
     def _parts(self, start: int, columns: Columns) -> list[Part]:
         """Split records by partition."""
         if self._partition is None:
-            return columns.parts(len(self._info.partitions), start=start)
+            keyless = self._accumulator.partition_of(self._info, None)
+            return columns.parts(len(self._info.partitions), keyless, start=start)
         return [(self._partition, range(start, start + len(columns.values)), columns)]
 
     async def _add_part(

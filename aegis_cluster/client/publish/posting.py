@@ -2,7 +2,7 @@
 
 The idea: `post` only encodes a message and appends it to the queue of its topic. Its partition and
 the packing wait until the event loop runs again, or until the queue is full. Then the messages of
-the queue go into batches together, as those of `publish_many` do.
+the queue go into batches together.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Posting:
         Raises `UnsupportedPayload`, `MessageTooLarge`, `KeyRequired`, and `BufferFull`, which is
         also a `BufferError`: `await drain()` now and then prevents it.
         """
-        item: Any = value
+        row = None
         if (  # a shortcut for bytes, which need no encoding; a call would cost what it gains
             type(value) is bytes
             and headers is None
@@ -75,24 +75,26 @@ class Posting:
             size = BUFFERED_RECORD_EXTRA_BYTES + len(value)
             if key is not None:
                 key = key.encode()
-                item = key, value
                 size += len(key)
         else:
-            item = to_row(value, now_ms(), key, headers, timestamp)
-            check_row(0, item[0], item[3])
-            size = row_bytes(item)
-            key = item[1]
+            row = to_row(value, now_ms(), key, headers, timestamp)
+            check_row(0, row[0], row[3])
+            size = row_bytes(row)
+            key = row[1]
         try:
             queue = self._queues[topic]
         except (KeyError, TypeError):  # what has no hash is no name
             queue = NO_QUEUE
         if size > queue.left or size > queue.size_max or (queue.needs_keys and key is None):
             queue = self._queue_for(topic, size, has_key=key is not None)
-        now = time.time()  # floats compare faster than large integers
-        if now >= queue.until or now < queue.since:
-            queue.note_time()
         queue.left -= size
-        queue.items.append(item)
+        if row is None:
+            now = time.time()  # floats compare faster than large integers
+            if now >= queue.until or now < queue.since:
+                queue.note_time()
+            queue.items.append((queue.time_ms, key, value, (), size))
+        else:
+            queue.items.append((*row, size))
         if queue.is_taken:  # meanwhile, by the event loop in another thread
             self._take_rest(queue)
 

@@ -9,17 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import chain, pairwise, repeat
-from typing import TYPE_CHECKING, Any, Final
+from itertools import chain
+from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.client.publish.columns import (
-    Columns,
-    check_message,
-    check_size,
-)
+from aegis_cluster.client.publish.columns import check_message, check_size
 from aegis_cluster.errors import AegisError, BufferFull, RequestTimeout
 from aegis_cluster.host import system
 from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, MESSAGE_BYTES_MAX, MIB
@@ -27,8 +23,8 @@ from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, MESSAGE_BYTES_MAX,
 if TYPE_CHECKING:
     import asyncio
 
+    from aegis_cluster.client.publish.columns import Posted
     from aegis_cluster.client.publish.sender import Sender
-    from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
 QUEUE_BYTES: Final = 1 * MIB
@@ -48,7 +44,7 @@ class Queue:
 
     __slots__ = (
         "deadline", "is_taken", "items", "left", "needs_keys", "posts", "reserved", "settings",
-        "since", "size_max", "times", "topic", "until",
+        "since", "size_max", "time_ms", "topic", "until",
     )  # fmt: skip
 
     def __init__(
@@ -56,14 +52,11 @@ class Queue:
     ) -> None:
         self.posts = posts
         self.topic = topic
-        self.items: list[Any] = []
-        """For each message one of these: its value, if that is `bytes` and has no key; its encoded
-        key and such a value; or a row with all fields. A message without a row has its time in
-        `times`."""
-        self.times: list[tuple[int, int]] = []
-        """For each millisecond with messages: the index of the first one, and that time."""
+        self.items: list[Posted] = []
+        self.time_ms = 0
+        """The time of the last message that has none of its own."""
         self.since = self.until = 0.0
-        """The bounds of the last of these milliseconds, in seconds since 1970."""
+        """The bounds of that millisecond, in seconds since 1970."""
         self.left = self.reserved = room
         """`left`: the bytes that the queue still accepts, of those `reserved` in the buffer."""
         self.settings = None if info is None else info.settings
@@ -76,19 +69,16 @@ class Queue:
 
     def note_time(self) -> None:
         """Give the next messages the present millisecond."""
-        time_ms = now_ms()
-        self.times.append((len(self.items), time_ms))
+        time_ms = self.time_ms = now_ms()
         self.since = time_ms / 1_000
         self.until = (time_ms + 1) / 1_000
 
-    def pop_all(self) -> tuple[list[Any], list[tuple[int, int]]]:
-        """Remove all items, and return them with their `times`. Another thread may add more
-        meanwhile, and calls `take_rest` then."""
+    def pop_all(self) -> list[Posted]:
+        """Remove all items, and return them. Another thread may add more meanwhile, and calls
+        `take_rest` then."""
         items = self.items[:]
         del self.items[: len(items)]
-        times = self.times or [(0, now_ms())]
-        self.times = [(0, times[-1][1])]
-        return items, times
+        return items
 
 
 NO_QUEUE: Final = Queue.__new__(Queue)
@@ -99,7 +89,7 @@ NO_QUEUE.left = 0
 class Posts:
     """The posted messages of one producer, or of one transaction, that are in no batch yet.
 
-    put_row, put_columns: add messages to batches, with their deadline.
+    put: adds checked messages to batches, with their deadline.
     """
 
     everywhere: Final[WeakSet[Posts]] = WeakSet()
@@ -107,8 +97,7 @@ class Posts:
     def __init__(
         self,
         sender: Sender,
-        put_row: Callable[[TopicInfo, Row, float], None],
-        put_columns: Callable[[TopicInfo, Columns, float], None],
+        put: Callable[[TopicInfo, list[Posted], float], None],
     ) -> None:
         self.queues: dict[str, Queue] = {}
         """By topic, the queue that accepts messages."""
@@ -119,8 +108,7 @@ class Posts:
         """By topic, queues whose partitions are not known yet, without unused room."""
         self._sender = sender
         self._buffer = sender.buffer
-        self._put_row = put_row
-        self._put_columns = put_columns
+        self._put = put
         self.everywhere.add(self)
 
     @property
@@ -271,10 +259,9 @@ class Posts:
         if last is queue or not fits or queue.deadline > last.deadline + TOGETHER_S:
             waiting.append(queue)
             return
-        last.settings = None  # add rows: with columns, one large message would make batches small
-        items, times = queue.pop_all()
-        last.times += [(len(last.items) + first, time_ms) for first, time_ms in times]
-        last.items += items
+        if last.settings != queue.settings:
+            last.settings = None  # so all are checked again
+        last.items += queue.pop_all()
         last.reserved += queue.reserved
         queue.reserved = 0
 
@@ -306,59 +293,19 @@ class Posts:
 
     def _batch(self, queue: Queue, info: TopicInfo) -> None:
         self._free(queue)
-        items, times = queue.pop_all()
-        if not items:
-            return
-        at_ms = times[0][1]
-        each_ms = None if len(times) == 1 else _for_each(times, len(items))
-        if queue.settings == info.settings:  # which `post` has checked
-            columns = _as_columns(items, at_ms, each_ms)
-            if columns is not None:
-                self._put_columns(info, columns, queue.deadline)
-                return
-        for row in map(_as_row, items, each_ms or repeat(at_ms)):
-            try:
-                self._put_row(info, row, queue.deadline)
-            except AegisError as error:  # `post` did not know the present limits of the topic
-                self._buffer.lose(1, error)
+        items = queue.pop_all()
+        if queue.settings != info.settings:  # `post` did not know the present limits of the topic
+            items = [item for item in items if self._is_accepted(item, info)]
+        if items:
+            self._put(info, items, queue.deadline)
 
-
-def _for_each(times: list[tuple[int, int]], count: int) -> list[int]:
-    """Turn the `times` of a queue into one for each of its items."""
-    each_ms: list[int] = []
-    for (_, time_ms), (end, _) in pairwise([*times, (count, 0)]):
-        each_ms += [time_ms] * (min(end, count) - len(each_ms))
-    return each_ms
-
-
-def _as_columns(items: list[Any], at_ms: int, each_ms: list[int] | None) -> Columns | None:
-    """Turn the items of a queue into columns; None if their headers differ, or only some have keys.
-
-    each_ms: their times; None: all have `at_ms`.
-    """
-    kinds = set(map(type, items))
-    if kinds == {bytes}:
-        return Columns(at_ms, None, items, [], each_ms, are_checked=True)
-    if kinds == {tuple} and set(map(len, items)) == {2}:
-        keys, values = zip(*items, strict=True)
-        return Columns(at_ms, keys, values, [], each_ms, are_checked=True)
-    rows = map(_as_row, items, each_ms or repeat(at_ms))
-    times, keys, values, headers = zip(*rows, strict=True)
-    without_key = keys.count(None)
-    if without_key not in (0, len(items)) or headers.count(headers[0]) < len(items):
-        return None
-    return Columns(
-        at_ms, None if without_key else keys, values, list(headers[0]), times, are_checked=True
-    )
-
-
-def _as_row(item: Any, at_ms: int) -> Row:
-    if type(item) is bytes:
-        return at_ms, None, item, []
-    if len(item) == 2:
-        return at_ms, item[0], item[1], []
-    row: Row = item
-    return row
+    def _is_accepted(self, item: Posted, info: TopicInfo) -> bool:
+        try:
+            check_message(info, item[-1], has_key=item[1] is not None)
+        except AegisError as error:
+            self._buffer.lose(1, error)
+            return False
+        return True
 
 
 def _close_queues() -> None:

@@ -252,23 +252,17 @@ class Producer(LoopPosting, LegacyMethods):
             batches = self._accumulator_now()
             deadline = self._deadline(timeout)
             return await delayed.send(self._session, batches, topic, row, when, deadline)
-        accumulator = self._accumulator
-        is_bare = key is None and headers is None and timestamp is None and type(message) is bytes
-        if is_bare and timeout is None and type(topic) is str and accumulator is not None:
-            pending = accumulator.continue_run(topic, message)
-            if pending is not None:
-                return pending
         note_output(topic)
         wait_s = self._request_timeout if timeout is None else arguments.seconds(timeout)
         deadline = self._session.cluster.deadline_in(wait_s)  # refuses another event loop
-        accumulator = accumulator or self._accumulator_now()
+        accumulator = self._accumulator or self._accumulator_now()
         row = to_row(message, now_ms(), key, headers, timestamp)
-        return await accumulator.send(topic, row, deadline, is_bare and timeout is None)
+        return await accumulator.send(topic, row, deadline)
 
     async def send_row(self, topic: str, row: Row, deadline: float) -> Pending:
         """Send an encoded message. It is for this package. Raises `TopicNotFound`."""
         note_output(topic)
-        return await self._accumulator_now().send(topic, row, deadline, False)
+        return await self._accumulator_now().send(topic, row, deadline)
 
     def transaction(self, *subscribers: Subscriber) -> Transaction:
         """A block in which `tx.send` and `tx.send_offsets` take effect together, or not at all.

@@ -12,7 +12,7 @@ import struct
 import uuid
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from msgspec.structs import replace
@@ -50,9 +50,6 @@ ConsumerKey = tuple[str, str, str, str]
 PARKED_ROWS: Final = 1_000
 """The largest number of parked messages in one reply."""
 REPLAYED_ROWS: Final = 10_000
-REMEMBERED_KEY_BYTES: Final = 100
-
-_remembered_hash: Final = lru_cache(maxsize=16_384)(key_hash)
 
 
 class SubscriptionCalls:
@@ -184,11 +181,7 @@ class SubscriptionCalls:
         return count
 
 
-def _hash_of(key: bytes) -> int:
-    return _remembered_hash(key) if len(key) <= REMEMBERED_KEY_BYTES else key_hash(key)
-
-
 def pack_keys(keys: Iterable[bytes | None]) -> bytes:
     """Encode a hash of each key for a report."""
-    hashes = [NO_KEY if key is None else _hash_of(key) for key in keys]
+    hashes = [NO_KEY if key is None else key_hash(key) for key in keys]
     return struct.pack(f"<{len(hashes)}I", *hashes)
