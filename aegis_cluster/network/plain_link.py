@@ -86,6 +86,8 @@ class PlainConnection:
 
     silent_ms: int = 0
     """The connection counts as lost after this time without any received byte; 0: it never does."""
+    trusts_sizes: ClassVar[bool] = False
+    """See `Zmtp`."""
 
     def __init__(
         self,
@@ -116,7 +118,9 @@ class PlainConnection:
         self.due = now + CONNECT_S
         """The time at which `events` has to be called next."""
         self._handle = handle
-        self._zmtp = Zmtp(DEALER if dials else ROUTER, part_bytes_max)
+        self._zmtp = Zmtp(
+            DEALER if dials else ROUTER, part_bytes_max, trusts_sizes=self.trusts_sizes
+        )
         self._dials = self._is_connecting = dials
         self._greet_until = now + HANDSHAKE_MS / 1_000
         self._queue: deque[Part] = deque()
@@ -168,10 +172,15 @@ class PlainConnection:
             return []
         messages = zmtp.receive(data)
         while zmtp.missing and zmtp.failure is None:
-            data = self._receive(min(zmtp.missing, READ_LARGE_BYTES))
-            if not data:
+            if zmtp.large is None:
+                data = self._receive(min(zmtp.missing, READ_LARGE_BYTES))
+                size = len(data)
+                messages += zmtp.receive(data)
+            else:
+                size = self._receive_into(zmtp.large[-zmtp.missing :])
+                messages += zmtp.filled(size)
+            if not size:
                 break
-            messages += zmtp.receive(data)
         if zmtp.has_news:
             self._react()
         return messages
@@ -190,6 +199,20 @@ class PlainConnection:
         else:
             self._end(LOST if self._zmtp.is_ready else ENDED)
         return data
+
+    def _receive_into(self, room: memoryview) -> int:
+        """The same into memory that is there; returns the number of bytes."""
+        size = 0
+        try:
+            size = self._handle.recv_into(room)
+        except BlockingIOError:
+            return size
+        except OSError:
+            pass
+        self.received += size
+        if not size:
+            self._end(LOST)
+        return size
 
     def _react(self) -> None:
         """Answer commands, and note the end of the handshake."""

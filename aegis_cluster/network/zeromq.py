@@ -10,9 +10,10 @@ its input, and if the connection then breaks, the next heartbeat aborts the proc
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import zmq
+import zmq.backend
 
 from aegis_cluster.config import host_of
 from aegis_cluster.errors import ConfigError
@@ -21,7 +22,10 @@ from aegis_cluster.network import tcp_info
 from aegis_cluster.security.key_owner import CLIENTS_DOMAIN
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from aegis_cluster.security.keys import NodeKeys
+    from aegis_cluster.wire.protocol import Part
 
 FRAME_MS: Final = 60_000 if tcp_info.IS_KNOWN else 1_200
 """libzmq's heartbeat timeout, which limits the time to receive one frame; see `tcp_info.Pulse`."""
@@ -43,6 +47,8 @@ NOW: Final = int(zmq.DONTWAIT)
 MORE: Final = int(zmq.DONTWAIT) | int(zmq.SNDMORE)
 _EVENTS: Final = int(zmq.EVENTS)
 _POLLIN: Final = int(zmq.POLLIN)
+_SEND: Final[Any] = zmq.backend.Socket.send
+"""`Socket.send` without its wrapper in Python, which only serves other kinds of sockets."""
 
 
 def new_context() -> zmq.Context[zmq.Socket[bytes]]:
@@ -120,6 +126,18 @@ def cannot_bind(endpoint: str, why: str) -> ConfigError:
         " ports? Choose another base_port.",
         endpoint=endpoint,
     )
+
+
+def send_parts(
+    socket: zmq.Socket[bytes], parts: Sequence[Part | zmq.Frame], *, copy: bool = True
+) -> None:
+    """Send a message without waiting. Raises `zmq.Again`, `zmq.ZMQError`.
+
+    copy: False: large parts are lent, and pyzmq wakes a thread when each was sent.
+    """
+    for part in parts[:-1]:
+        _SEND(socket, part, MORE, copy)
+    _SEND(socket, parts[-1], NOW, copy)
 
 
 def has_input(socket: zmq.Socket[bytes]) -> bool:

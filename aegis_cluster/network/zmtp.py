@@ -5,7 +5,8 @@ bytes and returns the messages that are whole. What the other end has to get for
 `answers`.
 
 The rule it protects: an announced size takes no memory. Sizes are checked as soon as they arrive,
-and memory is only taken for bytes that have arrived, too.
+and memory is only taken for bytes that have arrived, too. Only a client trusts the sizes of its
+nodes, so that a large part is received in place.
 """
 
 from __future__ import annotations
@@ -93,9 +94,10 @@ class Zmtp:
     """One end of one connection. It sends `greeting` first.
 
     kind: the type of our socket, DEALER or ROUTER.
+    trusts_sizes: a large part gets its memory when it is announced.
     """
 
-    def __init__(self, kind: bytes, part_bytes_max: int) -> None:
+    def __init__(self, kind: bytes, part_bytes_max: int, *, trusts_sizes: bool = False) -> None:
         self.greeting = GREETING if kind == ROUTER else GREETING[:_VERSION_BYTES]
         """Who connects says the rest later. A libzmq that needs keys would close the connection
         before it has said so."""
@@ -126,6 +128,10 @@ class Zmtp:
         self._parts_held = 0
         self._pieces: list[bytes] = []
         """The beginning of a large part."""
+        self._trusts_sizes = trusts_sizes
+        self.large: memoryview | None = None
+        """The memory of a large part, in place of its pieces. The owner may write the `missing`
+        bytes at its end, and calls `filled` then."""
         self._large_bytes = 0
         self._large_flags = 0
 
@@ -170,10 +176,7 @@ class Zmtp:
             if stop > end:
                 # As the rest, a large part would be copied again with each read.
                 if stop - begin >= LARGE_BYTES:
-                    self._pieces = [data[begin:]]
-                    self._large_bytes = stop - begin
-                    self._large_flags = flags
-                    self.missing = stop - end
+                    self._begin_large(data[begin:], stop - begin, flags)
                     at = end
                 break
             parts.append(data[begin:stop])
@@ -188,25 +191,44 @@ class Zmtp:
             self._measure()
         return messages
 
+    def _begin_large(self, first: bytes, size: int, flags: int) -> None:
+        self._large_bytes = size
+        self._large_flags = flags
+        self.missing = size - len(first)
+        if self._trusts_sizes:
+            self.large = memoryview(bytearray(size))
+            self.large[: len(first)] = first
+        else:
+            self._pieces = [first]
+
     def _fill(self, data: bytes, messages: list[list[Part]]) -> bytes:
         """Add bytes to a large part. Returns those that come after it."""
-        pieces = self._pieces
-        missing = self.missing
-        if len(data) < missing:
-            pieces.append(data)
-            self.missing = missing - len(data)
-            if len(pieces) > _PIECES_MAX:  # many tiny ones would take far more memory
-                self._pieces = [b"".join(pieces)]
-            return b""
-        pieces.append(data[:missing])
-        self._parts.append(b"".join(pieces))
-        self._pieces = []
-        self.missing = 0
-        if not self._large_flags & _MORE:
-            messages.append(self._parts)
-            self._parts = []
-            self._parts_counted = self._parts_held = 0
-        return data[missing:]
+        piece = data[: self.missing]
+        if self.large is not None:
+            at = self._large_bytes - self.missing
+            self.large[at : at + len(piece)] = piece
+        else:
+            self._pieces.append(piece)
+            if len(self._pieces) > _PIECES_MAX:  # many tiny ones would take far more memory
+                self._pieces = [b"".join(self._pieces)]
+        messages += self.filled(len(piece))
+        return data[len(piece) :]
+
+    def filled(self, size: int) -> list[list[Part]]:
+        """Note further bytes of a large part, and return its message if that is whole now."""
+        self.missing -= size
+        messages: list[list[Part]] = []
+        if not self.missing:
+            large = self.large
+            self._parts.append(b"".join(self._pieces) if large is None else large.toreadonly())
+            self._pieces = []
+            self.large = None
+            if not self._large_flags & _MORE:
+                messages.append(self._parts)
+                self._parts = []
+                self._parts_counted = self._parts_held = 0
+        self._measure()
+        return messages
 
     def _measure(self) -> None:
         """Update `held`, and refuse a message that would take too much."""

@@ -104,16 +104,22 @@ def part() -> st.SearchStrategy[bytes]:
     messages=st.lists(st.lists(part(), min_size=1, max_size=4), max_size=5),
     cuts=st.lists(st.integers(500, 70_000), min_size=1, max_size=9),
 )
+@pytest.mark.parametrize("trusts_sizes", [False, True])
 def test_messages_arrive_whole_however_their_bytes_are_divided(
-    messages: list[list[bytes]], cuts: list[int]
+    trusts_sizes: bool, messages: list[list[bytes]], cuts: list[int]
 ) -> None:
     data = GREETING + READY
     for number, message in enumerate(messages):
         data += wire(message) + command(b"PING", b"\0\0%d" % number)
-    zmtp, found, at = Zmtp(ROUTER, PART_BYTES_MAX), [], 0
+    zmtp, found, at = Zmtp(ROUTER, PART_BYTES_MAX, trusts_sizes=trusts_sizes), [], 0
     while at < len(data):
         size = cuts[at % len(cuts)]
-        found += zmtp.receive(data[at : at + size])
+        if zmtp.large is not None and at % 2:
+            size = min(size, zmtp.missing)
+            zmtp.large[-zmtp.missing :][:size] = data[at : at + size]
+            found += zmtp.filled(size)
+        else:
+            found += zmtp.receive(data[at : at + size])
         at += size
     assert [[bytes(one) for one in message] for message in found] == messages
     assert zmtp.failure is None

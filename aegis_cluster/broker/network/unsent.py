@@ -35,13 +35,17 @@ class _Connection:
     """(bytes since the previous mark, mark), the oldest first."""
     marked_bytes: int = 0
     unmarked_bytes: int = 0
-    """Bytes since the last mark. They are not counted, and never exceed `UNMARKED_BYTES_MAX`."""
+    """Bytes since the last mark. They are not counted."""
 
 
 class Unsent:
-    """Counts the unsent bytes for all connections of one process."""
+    """Counts the unsent bytes for all connections of one process.
 
-    def __init__(self) -> None:
+    unmarked_max: the bytes of a connection that may wait without being counted.
+    """
+
+    def __init__(self, unmarked_max: int = UNMARKED_BYTES_MAX) -> None:
+        self._unmarked_max = unmarked_max
         self.total = 0
         """Bytes, as of the last check of each connection."""
         self._connections: OrderedDict[Hashable, _Connection] = OrderedDict()
@@ -51,7 +55,7 @@ class Unsent:
         """Whether the next message, with `size` bytes, needs a mark."""
         connection = self._connections.get(key)
         unmarked = 0 if connection is None else connection.unmarked_bytes
-        return unmarked + size > UNMARKED_BYTES_MAX
+        return unmarked + size > self._unmarked_max
 
     def sent(self, key: Hashable, size: int, mark: Mark | None) -> None:
         """Count a message that ZeroMQ has accepted."""
@@ -71,7 +75,7 @@ class Unsent:
     def of(self, key: Hashable) -> int:
         """Return the number of unsent bytes for one connection."""
         connection = self._connections.get(key)
-        return 0 if connection is None else self._settle(connection)
+        return self._settle(connection) if connection is not None and connection.marked else 0
 
     def sweep(self, now_ms: int) -> None:
         """Check every connection, at most once in `SWEEP_MS`."""

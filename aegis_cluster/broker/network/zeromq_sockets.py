@@ -22,14 +22,15 @@ from aegis_cluster.broker.network.sockets import ACCEPTS_NOTHING_MS_MAX, PART_BY
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.broker.network.unsent import Unsent
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.limits import MIB
 from aegis_cluster.network.dialer import LinkSocket
 from aegis_cluster.network.zeromq import (
     COPY_BYTES,
-    MORE,
     NOW,
     has_input,
     listen,
     new_context,
+    send_parts,
 )
 from aegis_cluster.security.admission import CLIENTS_DOMAIN, PEERS_DOMAIN, ZapHandler
 
@@ -43,6 +44,8 @@ KEYS_READ_S: Final = 1.0
 """The interval at which the lists of accepted keys are read."""
 RELIEF_S: Final = 0.005
 """The time that libzmq gets to close connections whose descriptors a file waits for."""
+UNMARKED_TO_PEER_BYTES: Final = 2 * MIB
+"""A mark wakes two threads, and costs more than copying a batch. There are only a few peers."""
 DROPPED_AT_ONCE: Final = 1_000
 """The limit for one turn of messages dropped from cut connections."""
 
@@ -89,6 +92,7 @@ class ZeroMQSockets(Sockets):
         self._context = new_context() if context is None else context
         self._readiness = Readiness()
         self._ready: set[Source] = set()
+        self.unread = self._unread = dict.fromkeys(Listener, False)
         self._endpoints = endpoints
         self._thread = threading.get_ident()
         self._zap: ZapHandler | None = None
@@ -100,7 +104,7 @@ class ZeroMQSockets(Sockets):
         self._listeners: dict[Listener, zmq.Socket[bytes]] = {}
         self._watched: dict[Listener, Connections] = {}
         self.unsent_answers = self._answers = Unsent()
-        self.unsent_to_peers = self._requests = Unsent()
+        self.unsent_to_peers = self._requests = Unsent(UNMARKED_TO_PEER_BYTES)
         try:
             for listener, endpoint in endpoints.items():
                 self._listeners[listener] = self._bind(listener, endpoint)
@@ -255,8 +259,13 @@ class ZeroMQSockets(Sockets):
         for listener, socket in self._listeners.items():
             if socket.closed:
                 self._open_again(listener)
-        self._ready = self._readiness.wait(timeout_ms)
-        if self._zap is not None and self._zap.socket in self._ready:
+        ready = self._ready = self._readiness.wait(timeout_ms)
+        listeners_ready = 0
+        for listener, socket in self._listeners.items():
+            self._unread[listener] = socket in ready
+            listeners_ready += socket in ready
+        self.has_other_input = len(ready) > listeners_ready or self._peers_due
+        if self._zap is not None and self._zap.socket in ready:
             self._zap.answer_waiting()
 
     def register(self, fd: int) -> None:
@@ -273,6 +282,7 @@ class ZeroMQSockets(Sockets):
         watched = self._watched.get(listener)
         for _ in range(DROPPED_AT_ONCE):
             frames = self._receive(socket) if socket in self._ready and not socket.closed else []
+            self._unread[listener] = socket in self._ready
             if not frames:
                 return None
             if watched is not None and not watched.heard(frames):
@@ -340,21 +350,17 @@ def _send(
     socket: zmq.Socket[bytes], message: Sequence[Part], key: Hashable, unsent: Unsent
 ) -> bool:
     """Send a message without waiting. Returns false if the peer is gone or its queue is full."""
-    sizes = [len(part) for part in message]
-    size = sum(sizes)
-    parts: list[Part | zmq.Frame] = list(message)
+    size = sum(map(len, message))
+    parts: Sequence[Part | zmq.Frame] = message
     mark = None
     if unsent.wants_mark(key, size):
         # Track the last part that is not empty. When it is released, all earlier parts are sent.
-        last = max(number for number, length in enumerate(sizes) if length)
+        last = max(number for number, part in enumerate(message) if len(part))
         lent = zmq.Frame(message[last], track=True, copy=False, copy_threshold=0)
-        parts[last] = lent
+        parts = [*message[:last], lent, *message[last + 1 :]]
         mark = lent.tracker
-    copy = mark is None and max(sizes) < COPY_BYTES
     try:
-        for part in parts[:-1]:
-            socket.send(part, MORE, copy)
-        socket.send(parts[-1], NOW, copy)
+        send_parts(socket, parts, copy=mark is None)
     except zmq.Again:
         return False
     except zmq.ZMQError as error:

@@ -23,6 +23,7 @@ class PlainSocket(PlainLink):
     """A link for one connection. It belongs to one event loop, and only its thread may use it."""
 
     silent_ms = SILENT_MS
+    trusts_sizes = True
 
     def __init__(
         self,

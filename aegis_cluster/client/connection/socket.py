@@ -8,6 +8,7 @@ is limited, so that one busy link does not block the others.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +16,7 @@ import zmq
 
 from aegis_cluster.host import system
 from aegis_cluster.network.dialer import CONNECTED, LOST, LinkSocket
-from aegis_cluster.network.zeromq import COPY_BYTES, MORE, NOW, has_input
+from aegis_cluster.network.zeromq import COPY_BYTES, NOW, has_input, send_parts
 
 if TYPE_CHECKING:
     from aegis_cluster.security.handshakes import Handshakes
@@ -55,15 +56,14 @@ class ClientSocket(LinkSocket):
             self._watcher = system.watch(self._loop, fd, read)
         # Within a process there is no connection that could break, and the monitor reports nothing.
         is_local = endpoint.startswith("inproc://")
+        self._copied_bytes = math.inf if is_local else COPY_BYTES
+        """Smaller parts are copied. A node in this process counts its buffers while they exist."""
         self._loop.call_soon(self._greet if is_local else self._follow)
 
     def send(self, message: Sequence[Part]) -> bool:
         """Send a message. Returns False if there is no connection or its queue is full."""
-        # Parts are copied. For one that is lent, pyzmq wakes a thread when it was sent.
         try:
-            for part in message[:-1]:
-                self.socket.send(part, MORE)
-            self.socket.send(message[-1], NOW)
+            send_parts(self.socket, message)
         except zmq.Again:
             return False
         finally:
@@ -95,7 +95,7 @@ class ClientSocket(LinkSocket):
                     frames.append(self.socket.recv(NOW, copy=False))
             except zmq.Again:
                 return
-            self._on_message([f.bytes if len(f) < COPY_BYTES else f.buffer for f in frames])
+            self._on_message([f.bytes if len(f) < self._copied_bytes else f.buffer for f in frames])
         self._loop.call_soon(self._readable)
 
     def _greet(self) -> None:

@@ -100,7 +100,7 @@ class _Chunk:
     """
 
     partition: TopicPartition
-    frames: bytes
+    frames: Part
     position: int
     aborted: Sequence[Sequence[int]] = ()
     decoded: int = 0
@@ -304,7 +304,7 @@ class Fetcher:
         self._closed = True
         self._news.set()
         await self._tasks.close()
-        self._chunks.clear()  # an embedded node counts these buffers as unsent while they exist
+        self._chunks.clear()
 
     def wake(self) -> None:
         """Have a waiting call of `next_batches` return."""
@@ -513,7 +513,7 @@ class Fetcher:
             cursor.log_start = self._log_starts[cursor.partition] = outcome.log_start
         if frames:
             try:
-                self._take_frames(cursor, bytes(frames), outcome)
+                self._take_frames(cursor, frames, outcome)
             except AegisError as error:
                 self._failed(cursor, error)
 
@@ -527,7 +527,7 @@ class Fetcher:
     def polled(self) -> None:
         self._room.set()
 
-    def _take_frames(self, cursor: _Cursor, frames: bytes, result: FetchResult) -> None:
+    def _take_frames(self, cursor: _Cursor, frames: Part, result: FetchResult) -> None:
         known_to = result.aborted_to
         annotated = None
         for position, header in iter_frames(frames):
@@ -546,12 +546,12 @@ class Fetcher:
             self._cluster.note_stamp(cursor.info.name, events.stamp)
         self._keep(cursor, frames, result.aborted)
 
-    def _keep(self, cursor: _Cursor, frames: bytes, aborted: Sequence[Sequence[int]]) -> None:
+    def _keep(self, cursor: _Cursor, frames: Part, aborted: Sequence[Sequence[int]]) -> None:
         """Small replies that wait are joined. Otherwise a reader that commits after each would
         fall behind for ever once a commit takes longer than the time between two writes."""
         chunk = cursor.newest
         if chunk is not None and len(chunk.frames) + len(frames) <= DECODE_BYTES:
-            chunk.frames += frames
+            chunk.frames = b"".join((chunk.frames, frames))
             chunk.position = cursor.fetch_offset
             chunk.aborted = [*chunk.aborted, *aborted]
         else:
