@@ -274,7 +274,8 @@ class ShardLoop:
 
     def _synced(self, number: int, written: Round, took_ms: float) -> None:
         self.shard.manager.end_round(number, written)
-        self.shard.links.flush()  # writers wait for these acknowledgements
+        if self.shard.links.has_queued:
+            self.shard.links.flush()  # writers wait for these acknowledgements
         self._pace.note(took_ms)
         self._store.rounds.syncs_at_once = self._pace.is_quick and not self.shard.manager.in_memory
         self.shard.disks.note_sync(round(took_ms))

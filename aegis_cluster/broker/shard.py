@@ -240,6 +240,7 @@ class Shard:
         self.backend = ReplicaReconciler(env, self.manager, copies)
         self.repairs = Repairs(env, self.manager, copies, clients)
         self.metadata = metadata = Metadata(env, copies, self.metadata_changed)
+        env.find_table = metadata.table  # each request asks several times
         Authorization(env, metadata, clients)
         self.removal = Removal(env, metadata)
         self.addresses = AddressKeeper(env, metadata, store_book)
@@ -366,7 +367,9 @@ class Shard:
         self.manager.turn(now_ms)
         if self.elections.waiting and self.elections.turn():  # its writes are proposed now
             self.manager.turn(now_ms)
-        self.manager.snapshots.turn(now_ms)
+        snapshots = self.manager.snapshots
+        if snapshots.making is not None or snapshots.wanted:
+            snapshots.turn(now_ms)
         if self.offsets.look_ups:
             self.offsets.turn()
         if self.fetches.woken:
@@ -389,7 +392,8 @@ class Shard:
         """Whether the next turn should start at once, because this one left work for later."""
         if self.offsets.look_ups or self.fetches.woken or self.backend.to_remove:
             return True
-        return self.manager.snapshots.has_more_to_do
+        snapshots = self.manager.snapshots
+        return snapshots.making is not None and snapshots.has_more_to_do
 
     @property
     def next_turn_ms(self) -> int:

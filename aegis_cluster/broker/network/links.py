@@ -342,8 +342,9 @@ class Links:
     def flush(self) -> None:
         """Send what was queued in this turn, in one message for each link."""
         self.has_queued = False
-        for link in [link for link in self._links.values() if link.raft]:
-            self._flush(link)
+        for link in list(self._links.values()):  # much data opens a connection for heartbeats
+            if link.raft:
+                self._flush(link)
 
     def _flush(self, link: Link) -> None:
         self._count(link, link.parts_bytes)

@@ -48,33 +48,33 @@ class SnapshotMaker:
     def __init__(self, store: ShardStore, read_later: ReadLater) -> None:
         self._store = store
         self._read_later = read_later
-        self._wanted: dict[LogId, Partition] = {}
-        self._making: _Making | None = None
+        self.wanted: dict[LogId, Partition] = {}
+        self.making: _Making | None = None
         self._not_before_ms: dict[LogId, int] = {}
         """By log, because the small snapshot of another one may be what makes room."""
 
     def want(self, partition: Partition) -> None:
         """Request a snapshot of this replica. Its `snapshot` shows when that is durable."""
-        making = self._making
+        making = self.making
         if making is None or making.partition is not partition:
-            self._wanted[partition.log_id] = partition
+            self.wanted[partition.log_id] = partition
 
     @property
     def has_more_to_do(self) -> bool:
         """Whether slices are left. An idle shard would otherwise encode one at each tick."""
-        return self._making is not None and not self._making.is_written
+        return self.making is not None and not self.making.is_written
 
     def turn(self, now_ms: int) -> None:
         """Encode one slice, or start the next snapshot."""
-        if self._making is not None:
-            if not self._making.is_written:
-                self._encode(self._making, now_ms)
-        elif self._wanted:
+        if self.making is not None:
+            if not self.making.is_written:
+                self._encode(self.making, now_ms)
+        elif self.wanted:
             paused = {log_id: ms for log_id, ms in self._not_before_ms.items() if ms > now_ms}
             self._not_before_ms = paused
-            due = next((log_id for log_id in self._wanted if log_id not in paused), None)
+            due = next((log_id for log_id in self.wanted if log_id not in paused), None)
             if due is not None:
-                self._begin(self._wanted.pop(due))
+                self._begin(self.wanted.pop(due))
 
     def _begin(self, partition: Partition) -> None:
         """Capture the state, unless the replica can't be captured now. It then asks again."""
@@ -87,7 +87,7 @@ class SnapshotMaker:
         except Corruption as error:
             partition.integrity.damage_met(error)
             return
-        self._making = _Making(partition, partition.applied, package.folded, ticket, slices)
+        self.making = _Making(partition, partition.applied, package.folded, ticket, slices)
 
     def _encode(self, making: _Making, now_ms: int) -> None:
         data = next(making.slices, None)
@@ -110,12 +110,12 @@ class SnapshotMaker:
         if not has_room:
             self._not_before_ms[ticket.log_id] = now_ms + AGAIN_MS
         if not has_room or not store.snapshots.put(ticket):
-            self._making = None
+            self.making = None
             return
         self._read_later(lambda: store.snapshots.sync(ticket), lambda _: self._saved(making))
 
     def _saved(self, making: _Making) -> None:
-        self._making = None
+        self.making = None
         partition = making.partition
         last = making.partition.snapshot
         if not partition.integrity.is_usable:
