@@ -1,6 +1,6 @@
 """SQL over the flights, beside the quickest loop over `subscribe`; and the memory of an aggregate.
 
-The flights are those of the tests, or of the file that `AEGIS_FLIGHTS` names. pandas is the judge.
+pandas is the judge.
 """
 
 from __future__ import annotations
@@ -9,23 +9,23 @@ import asyncio
 import importlib
 import json
 import math
-import os
 import time
 from collections import defaultdict
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import psutil
 
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.bench.figures import WrongCount
+from peers.flights import file
 from peers.later import Figure
 from peers.ours import nodes_in
 from peers.system import RATE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from pathlib import Path
 
     from aegis_cluster import StreamingEngine
     from peers.ours import Ours
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 Totals: TypeAlias = dict[str, tuple[int, float]]
 """The number of flights and the sum of their delays, by carrier."""
 
-SAMPLE: Final = Path(__file__).parents[1] / "tests" / "data" / "flights-sample.csv.gz"
 ROWS_MIN: Final = 75_000
 """A smaller file is repeated, to about the flights of three months."""
 TOPIC: Final = "flights"
@@ -66,7 +65,7 @@ class Flights:
 
     def __init__(self, engine: StreamingEngine) -> None:
         self._engine = engine
-        self._frame = importlib.import_module("pandas").read_csv(os.getenv("AEGIS_FLIGHTS", SAMPLE))
+        self._frame = importlib.import_module("pandas").read_csv(file())
         self._copies = 0
 
     async def grow_to(self, times: int) -> None:

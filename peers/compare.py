@@ -169,11 +169,11 @@ class Comparison:
         player = self._players[host_of(side)]
         if SIDES[side].module == KAFKA:
             player.ask("sync", self._how.synced and not SIDES[side].unsynced_of)
-        before = player.cpu_s()
+        before = player.cpu_us()
         figures: Figures = player.ask("turn")
         if records := figures.pop(RECORDS, 0):
-            spent = zip(("client_cpu_us", "others_cpu_us"), before, player.cpu_s(), strict=True)
-            figures |= {name: (end - begin) / records * 1e6 for name, begin, end in spent}
+            spent = player.cpu_us() - before
+            figures |= {f"{kind}_cpu_us": us / records for kind, us in sorted(spent.items())}
         shown = ", ".join(f"{name} {value:,.1f}" for name, value in figures.items())
         self._how.tell(f"{what}: {side}: {shown}")
         return figures

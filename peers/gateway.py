@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import confluent_kafka
 
-from peers.kafka import KafkaClient
+from peers.certificates import certify
+from peers.kafka import KafkaClient, tls_of_clients
 from peers.ours import OurNodes, nodes_in
 
 if TYPE_CHECKING:
@@ -23,16 +24,19 @@ def prepare() -> str:
 
 
 @contextlib.asynccontextmanager
-async def running(place: Path, *, synced: bool) -> AsyncIterator[Gateways]:
-    """Run a cluster in a directory. synced: each write is synced before it is acknowledged."""
-    async with nodes_in(place, synced=synced, kafka=True) as stage:
-        yield Gateways(stage)
+async def running(place: Path, *, synced: bool, encrypted: bool = False) -> AsyncIterator[Gateways]:
+    """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
+    encrypted: the client uses TLS, and all other links have keys."""
+    options: dict[str, Any] = {"secure": True, "tls": certify(place)} if encrypted else {}
+    settings = tls_of_clients(options["tls"][0]) if encrypted else {}
+    async with nodes_in(place, synced=synced, kafka=True, **options) as stage:
+        yield Gateways(stage, settings)
 
 
 class Gateways(KafkaClient, OurNodes):
     """A cluster and its client."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: Stage, settings: dict[str, str]) -> None:
         addresses = (str(node.config.kafka_reached_at) for node in stage.nodes)
-        KafkaClient.__init__(self, ",".join(addresses))
+        KafkaClient.__init__(self, ",".join(addresses), **settings)
         OurNodes.__init__(self, stage)

@@ -25,6 +25,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]
 )
 
 from aegis_cluster.errors import Unavailable
+from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from peers import install, servers
 from peers.certificates import certify
 from peers.system import NODES
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from peers.servers import Commands, Servers
-    from peers.system import Writer
+    from peers.system import Load, Record, Writer
 
 VERSION: Final = "4.4.0"
 START_S: Final = 180.0
@@ -82,8 +83,6 @@ def libraries() -> Path:
 async def running(place: Path, *, synced: bool, encrypted: bool = False) -> AsyncIterator[Kafka]:
     """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
     encrypted: all links use TLS."""
-    from aegis_cluster.node.local_cluster.free_ports import free_base_port  # not in release 0.3
-
     protocol = "SSL" if encrypted else "PLAINTEXT"
     of_servers, of_clients = _tls(place) if encrypted else ({}, {})
     base = free_base_port(NODES)
@@ -150,7 +149,11 @@ def _tls(place: Path) -> tuple[dict[str, str], dict[str, str]]:
         "ssl.truststore.location": str(certificate),
         "ssl.cipher.suites": "TLS_AES_128_GCM_SHA256",  # the quickest one
     }
-    return of_servers, {"security.protocol": "SSL", "ssl.ca.location": str(certificate)}
+    return of_servers, tls_of_clients(certificate)
+
+
+def tls_of_clients(certificate: Path) -> dict[str, str]:
+    return {"security.protocol": "SSL", "ssl.ca.location": str(certificate)}
 
 
 def _id(number: int) -> str:
@@ -177,15 +180,22 @@ class KafkaClient:
 
     # Writing
 
-    async def _write_batch(self, topic: str, values: Sequence[bytes]) -> None:
+    async def _write_batch(self, topic: str, load: Load) -> None:
         await self._wait_for_room()
-        self._producer.produce_batch(topic, [{"value": value} for value in values])
+        messages: list[dict[str, Any]] = [
+            {"value": value} if key is None else {"value": value, "key": key}
+            for key, value, _ in load.records
+        ]
+        self._producer.produce_batch(topic, messages)
 
-    async def _write_each(self, topic: str, values: Sequence[bytes]) -> None:
+    async def _write_each(self, topic: str, load: Load) -> None:
         await self._wait_for_room()
-        produce = self._producer.produce
-        for value in values:
-            produce(topic, value)
+        produce: Any = self._producer.produce
+        for key, value, headers in load.records:
+            if headers is None:
+                produce(topic, value, key)  # a keyword would take longer
+            else:
+                produce(topic, value, key, headers=headers)
 
     async def _wait_for_room(self) -> None:
         while len(self._producer) > _QUEUED:
@@ -202,9 +212,11 @@ class KafkaClient:
             self._producer.produce(topic, encoded, key)
         await self.flush()
 
-    async def write_one(self, topic: str, value: bytes) -> None:
+    async def write_one(self, topic: str, record: Record) -> None:
+        key, value, headers = record
         told: list[object] = []
-        self._single.produce(topic, value, on_delivery=lambda error, _: told.append(error))
+        produce: Any = self._single.produce
+        produce(topic, value, key, headers=headers, on_delivery=lambda error, _: told.append(error))
         while not told:
             if not self._single.poll(_POLL_S):
                 await asyncio.sleep(0)

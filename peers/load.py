@@ -10,7 +10,7 @@ import signal
 import statistics
 import time
 from contextlib import aclosing, asynccontextmanager
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 import psutil
@@ -18,7 +18,8 @@ import psutil
 from aegis_cluster.bench.data_path import LARGE, POOL, SMALL, latencies, values_of
 from aegis_cluster.bench.figures import P50_MS, P99_MS
 from aegis_cluster.node.processes import wait_for_end
-from peers.system import RATE, RECORDS, check, new_topic, rate_since
+from peers import flights
+from peers.system import RATE, RECORDS, Load, check, new_topic, rate_since
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -30,7 +31,17 @@ TASKS, TASK_PARTITIONS = 64, 8
 WRITES_AFTER: Final = 20
 """A pause is over when the node has ended, and this number of writes has followed."""
 LONGEST_PAUSE_S: Final = 60.0
-VALUES: Final = values_of(SMALL)
+
+
+@cache
+def real() -> Load:
+    return Load(flights.records(POOL))
+
+
+@cache
+def uniform(size: int = SMALL, count: int = POOL) -> Load:
+    """Random bytes of one size, without keys."""
+    return Load([(None, value, None) for value in values_of(size, count)])
 
 
 @asynccontextmanager
@@ -52,33 +63,35 @@ async def _writing(
 
 
 @asynccontextmanager
-async def _bulk(way: str, size: int, system: System, seconds: float) -> Work:
-    values = VALUES if size == SMALL else values_of(size, 4_000)
+async def _bulk(way: str, make: Callable[[], Load], system: System, seconds: float) -> Work:
+    load = make()
 
     async def write(topic: str) -> Figures:
         count, begun = 0, time.perf_counter()
         while not count or time.perf_counter() - begun < seconds:
-            await system.writers[way](topic, values)
+            await system.writers[way](topic, load)
             await asyncio.sleep(0)  # lets Ctrl-C end clients that never wait
-            count += len(values)
+            count += len(load)
         await system.flush()
         figures = rate_since(begun, count)
-        return figures if size == SMALL else figures | {RATE: figures[RATE] * size / 1e6}
+        return figures | {"mb": figures[RATE] * load.size / len(load) / 1e6}
 
     async with _writing(system, 3, write) as turn:
         yield turn
 
 
-batches, calls, awaited = (partial(_bulk, way, SMALL) for way in ("batches", "calls", "awaited"))
-large = partial(_bulk, "batches", LARGE)
+batches, calls, awaited = (partial(_bulk, way, real) for way in ("batches", "calls", "awaited"))
+large = partial(_bulk, "batches", partial(uniform, LARGE, 4_000))
 
 
 @asynccontextmanager
 async def one_write(system: System, seconds: float) -> Work:
+    records = itertools.cycle(real().records)
+
     async def write(topic: str) -> Figures:
         ends = [time.perf_counter()]
         while ends[-1] - ends[0] < seconds:
-            await system.write_one(topic, VALUES[len(ends) % POOL])
+            await system.write_one(topic, next(records))
             ends.append(time.perf_counter())
         figures = rate_since(ends[0], len(ends) - 1)
         ms = latencies([end - begin for begin, end in itertools.pairwise(ends)])
@@ -90,13 +103,14 @@ async def one_write(system: System, seconds: float) -> Work:
 
 @asynccontextmanager
 async def tasks(system: Ours, seconds: float) -> Work:
+    records = real().records
+
     async def write(topic: str) -> Figures:
         numbers, begun = itertools.count(), time.perf_counter()
 
         async def task() -> None:
             while time.perf_counter() - begun < seconds:
-                number = next(numbers) % POOL
-                await system.stage.engine.publish(topic, VALUES[number], key=f"key-{number}")
+                await system.write_one(topic, records[next(numbers) % POOL])
 
         await asyncio.gather(*(task() for _ in range(TASKS)))
         return rate_since(begun, next(numbers))
@@ -106,22 +120,41 @@ async def tasks(system: Ours, seconds: float) -> Work:
 
 
 @asynccontextmanager
-async def read(system: System, seconds: float) -> Work:
+async def _read(make: Callable[[], Load], system: System, seconds: float) -> Work:
     """A turn reads a whole topic, so that nothing is fetched in vain. Its time goes from the first
     records to the last, without what a client needs to begin and to end."""
-    count = math.ceil(system.records_to_read * seconds / POOL) * POOL
+    load = make()
+    times = math.ceil(system.records_to_read * SMALL * seconds / load.size)
+    count = times * len(load)
 
     async def turn() -> Figures:
         async with aclosing(system.read(topic, count)) as sizes:
             steps = [(time.perf_counter(), size) async for size in sizes if size]
-        check("bytes read", sum(size for _, size in steps), count * SMALL)
+        check("bytes read", sum(size for _, size in steps), times * load.size)
         (begun, first), (end, _) = steps[0], steps[-1]
-        return {RATE: (count - first / SMALL) / (end - begun), RECORDS: count}
+        return {RATE: (count - first * len(load) / load.size) / (end - begun), RECORDS: count}
 
     async with new_topic(system) as topic:
-        for _ in range(count // POOL):
-            await system.writers["batches"](topic, VALUES)
+        for _ in range(times):
+            await system.writers["calls" if load.keys else "batches"](topic, load)
         await system.flush()
+        yield turn
+
+
+read = partial(_read, real)
+
+
+@asynccontextmanager
+async def best_case(system: System, seconds: float) -> Work:
+    """Batches and reading of uniform records."""
+    async with (
+        _bulk("batches", uniform, system, seconds) as writing,
+        _read(uniform, system, seconds / 2) as reading,
+    ):
+
+        async def turn() -> Figures:
+            return {RATE: (await writing())[RATE], "read": (await reading())[RATE]}
+
         yield turn
 
 
@@ -130,7 +163,7 @@ async def mixed(system: System, seconds: float) -> Work:
     """Some of everything, to warm a system up. Java compiles by the number of calls, of which
     single writes make the most."""
     async with (
-        batches(system, seconds / 2) as bulk,
+        calls(system, seconds / 2) as bulk,
         one_write(system, seconds * 2) as single,
         read(system, seconds / 10) as reading,
     ):
@@ -148,9 +181,9 @@ async def memory(system: Ours, seconds: float) -> Work:
     async with read(system, seconds / 3) as reading, new_topic(system) as topic:
 
         async def turn() -> Figures:
-            for value in VALUES[: math.ceil(10 * seconds)]:
-                await system.writers["batches"](topic, VALUES)
-                await system.write_one(topic, value)
+            for record in real().records[: math.ceil(4 * seconds)]:
+                await system.writers["batches"](topic, real())
+                await system.write_one(topic, record)
             await system.flush()
             await reading()
             return {"mb": system.memory_mb()}
@@ -173,8 +206,9 @@ async def _pause(system: System, topic: str, blow: signal.Signals) -> float:
     time without an acknowledgement."""
     group = await system.leader(topic)
     node = psutil.Process(group)
-    for value in VALUES[:WRITES_AFTER]:
-        await system.write_one(topic, value)
+    records = real().records
+    for record in records[:WRITES_AFTER]:
+        await system.write_one(topic, record)
     longest, left = 0.0, WRITES_AFTER
     last = time.perf_counter()
     if blow is signal.SIGKILL:
@@ -183,7 +217,7 @@ async def _pause(system: System, topic: str, blow: signal.Signals) -> float:
         os.kill(group, blow)
     async with asyncio.timeout(LONGEST_PAUSE_S):
         while left:
-            await system.write_one(topic, VALUES[left])
+            await system.write_one(topic, records[left])
             now = time.perf_counter()
             longest, last = max(longest, now - last), now
             left -= not wait_for_end([node], 0)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from peers.servers import Commands, Servers
+    from peers.system import Load, Record
 
 VERSION: Final = "2.15.3"
 START_S: Final = 60.0
@@ -149,11 +150,11 @@ class Nats:
 
     # Writing
 
-    async def _write_batch(self, topic: str, values: Sequence[bytes]) -> None:
-        for start in range(0, len(values), BATCH):
+    async def _write_batch(self, topic: str, load: Load) -> None:
+        for start in range(0, len(load), BATCH):
             if len(self._batches) >= BATCHES:
                 await self._some_batch()
-            part = values[start : start + BATCH]
+            part = load.values[start : start + BATCH]
             self._batches.add(
                 asyncio.create_task(self._write_atomic(next(self._next[topic]), part))
             )
@@ -175,20 +176,21 @@ class Nats:
         }  # fmt: skip
         await self._stream.publish(name, values[-1], headers=headers, timeout=START_S)
 
-    async def _write_each(self, topic: str, values: Sequence[bytes]) -> None:
+    async def _write_each(self, topic: str, load: Load) -> None:
         """The client lets 4,000 messages wait for their acknowledgement."""
         publish, names = self._stream.publish_async, self._next[topic]
-        for value in values:
-            await publish(next(names), value)
+        for _, value, headers in load.records:
+            await publish(next(names), value, headers=headers and dict(headers))
 
     async def flush(self) -> None:
         while self._batches:
             await self._some_batch()
         await self._stream.publish_async_completed()
 
-    async def write_one(self, topic: str, value: bytes) -> None:
+    async def write_one(self, topic: str, record: Record) -> None:
         (name,) = self._streams[topic]
-        once = {"Nats-Msg-Id": str(next(self._numbers))}  # a repeat is not stored
+        _, value, headers = record
+        once = {**(headers or {}), "Nats-Msg-Id": str(next(self._numbers))}  # no repeat is stored
         while True:
             with contextlib.suppress(Error):
                 await self._stream.publish(name, value, ANSWER_S, headers=once)

@@ -1,4 +1,4 @@
-"""This project's cluster, with its client. Release 0.3 runs this module, too."""
+"""This project's cluster, with its client. Release 0.4 runs this module, too."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from aegis_cluster.bench.figures import FSYNC, MEMORY
 from aegis_cluster.bench.stage import family, running_stage
 from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.errors import OutcomeUnknown, Refused
+from aegis_cluster.node.local_cluster.node_files import Wanted
 from aegis_cluster.versions import PROGRAM
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.bench.stage import Stage
     from aegis_cluster.client.publish.producer import Producer
-    from peers.system import Writer
+    from peers.system import Load, Record, Writer
 
 DRAIN_AFTER: Final = 1_000
 """Messages from one `drain` to the next, as the documentation advises."""
@@ -45,7 +46,7 @@ async def running(place: Path, *, synced: bool, encrypted: bool = False) -> Asyn
 
 
 def nodes_in(
-    place: Path, *, synced: bool = True, **options: bool
+    place: Path, *, synced: bool = True, **options: Any
 ) -> contextlib.AbstractAsyncContextManager[Stage]:
     return running_stage(place, FSYNC if synced else MEMORY, 3, probe=cluster_status, **options)
 
@@ -76,8 +77,6 @@ class OurNodes:
         return process_group(self.stage, leaders[0])
 
     async def restart(self) -> None:
-        from aegis_cluster.node.local_cluster.node_files import Wanted  # not in release 0.3
-
         await asyncio.to_thread(self.stage.cluster.up, Wanted())
 
 
@@ -98,22 +97,26 @@ class Ours(OurNodes):
 
     # Writing
 
-    async def _write_batch(self, topic: str, values: Sequence[bytes]) -> None:
+    async def _write_batch(self, topic: str, load: Load) -> None:
         if len(self._calls) == CALLS:
             await self._calls.popleft()
-        self._calls.append(asyncio.create_task(self._engine.publish_many(topic, values)))
+        call = self._engine.publish_many(topic, load.values, keys=load.keys)
+        self._calls.append(asyncio.create_task(call))
 
-    async def _post(self, topic: str, values: Sequence[bytes]) -> None:
+    async def _post(self, topic: str, load: Load) -> None:
         post = self._producer.post
-        for start in range(0, len(values), DRAIN_AFTER):
-            for value in values[start : start + DRAIN_AFTER]:
-                post(topic, value)
+        for start in range(0, len(load), DRAIN_AFTER):
+            for key, value, headers in load.records[start : start + DRAIN_AFTER]:
+                if headers is None:
+                    post(topic, value, key)
+                else:
+                    post(topic, value, key, headers=headers)
             await self._producer.drain()
 
-    async def _send(self, topic: str, values: Sequence[bytes]) -> None:
+    async def _send(self, topic: str, load: Load) -> None:
         send = self._producer.send
-        for value in values:
-            await send(topic, value)
+        for key, value, headers in load.records:
+            await send(topic, value, key=key, headers=headers)
 
     async def flush(self) -> None:
         while self._calls:
@@ -123,10 +126,11 @@ class Ours(OurNodes):
     async def write_keyed(self, topic: str, keys: Sequence[str], values: Sequence[Any]) -> None:
         await self._engine.publish_many(topic, values, keys=keys)
 
-    async def write_one(self, topic: str, value: bytes) -> None:
+    async def write_one(self, topic: str, record: Record) -> None:
+        key, value, headers = record
         while True:
             with contextlib.suppress(Refused, OutcomeUnknown):
-                await self._engine.publish(topic, value)
+                await self._engine.publish(topic, value, key=key, headers=headers)
                 return
 
     # Reading

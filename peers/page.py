@@ -6,6 +6,7 @@ between `<!-- NAME -->` and `<!-- end of NAME -->`. `python -m peers.page` makes
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import statistics
@@ -14,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.bench.report import markdown, number
 from chaos.rolling.programs import ROOT
-from peers.picture import BROKERS, PANELS, plot
+from peers.picture import BROKERS, ENCRYPTED, PANELS, PLAIN, plot
 from peers.rows import MAIN, ROWS
-from peers.sides import BUILDS, NATS, SIDES
+from peers.sides import BUILDS, NATS, SIDES, UNSYNCED
 from peers.whole import median_of, values_of, whole
 
 if TYPE_CHECKING:
@@ -33,6 +34,13 @@ PAGES: Final = (
     ROOT / "README.md",
 )
 LOAD: Final = PANELS | {("one_write", "p99"): "p99, µs"}
+CPU_ROWS: Final = ("calls", "read", "one_write")
+CPU_KINDS: Final = {
+    "client": "Client",
+    "brokers": "Three shards or brokers",
+    "gateways": "Three gateways",
+    "others": "Other processes",
+}
 FAULTS: Final = {
     ("failover", "killed"): "`kill -9` of the leader, ms",
     ("failover", "stopped"): "Graceful stop, ms",
@@ -60,6 +68,29 @@ def _medians(rows: Rows, columns: Mapping[tuple[str, str], str], sides: Iterable
     values = {side: [median_of(rows, side, *column) for column in columns] for side in sides}
     cells = [(SIDES[side].title, *map(_cell, its)) for side, its in values.items() if any(its)]
     return _right(markdown(("", *columns.values()), cells), first=1)
+
+
+def _encrypted_and_plain(rows: Rows) -> str:
+    """The figures with encryption, each with the plain one in brackets."""
+    cells = []
+    for encrypted, plain in zip(ENCRYPTED, PLAIN, strict=False):
+        line = [SIDES[plain].title]
+        for panel in PANELS:
+            first, second = (_cell(median_of(rows, side, *panel)) for side in (encrypted, plain))
+            line.append(f"{first} ({second})")
+        cells.append(tuple(line))
+    return _right(markdown(("", *PANELS.values()), cells), first=1)
+
+
+def _cpu(rows: Rows) -> str:
+    """The CPU time of a record in each kind of process."""
+    cells = []
+    for row, side in itertools.product(CPU_ROWS, BROKERS):
+        times = [values_of(rows, side, row, f"{kind}_cpu_us") for kind in CPU_KINDS]
+        if any(times) and side not in (NATS, UNSYNCED):
+            shown = (number(statistics.median(us)) if us else "–" for us in times)
+            cells.append((f"`{row}`", SIDES[side].title, *shown))
+    return _right(markdown(("Row", "System", *CPU_KINDS.values()), cells), first=2)
 
 
 def ratio(own: Sequence[float], peer: Sequence[float]) -> str:
@@ -173,7 +204,8 @@ def parts(rows: Rows) -> dict[str, str]:
         "scenarios": _listed(("scenario", "figure", "unit"), scenarios),
         "limits": _listed(("limit", "figure", "unit"), limits),
         "own_runs": _runs(rows, (name for name in rows if name not in ROWS)),
-        "figures": _medians(rows, PANELS, (side for side in BROKERS if side != NATS)),
+        "figures": _encrypted_and_plain(rows),
+        "cpu": _cpu(rows),
     }
 
 

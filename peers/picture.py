@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from peers.sides import BUILDS, GATEWAY, KAFKA, NATS, OURS, SIDES, UNSYNCED
+from peers.sides import BUILDS, GATEWAY, KAFKA, KEYS, NATS, OURS, SIDES, TLS, TLS_GATEWAY, UNSYNCED
 from peers.whole import median_of
 
 if TYPE_CHECKING:
@@ -12,12 +12,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 PANELS: Final = {
-    ("batches", "rate"): "Batch writes, records/s",
+    ("calls", "rate"): "Writes, records/s",
     ("read", "rate"): "Reads, records/s",
     ("one_write", "p50"): "Median write latency, µs",
 }
 """By row and figure."""
-BROKERS: Final = (*BUILDS[OURS], *BUILDS[GATEWAY], KAFKA, UNSYNCED, NATS)
+ENCRYPTED: Final = (*BUILDS[KEYS], *BUILDS[TLS_GATEWAY], TLS)
+PLAIN: Final = (*BUILDS[OURS], *BUILDS[GATEWAY], KAFKA, UNSYNCED, NATS)
+BROKERS: Final = (*ENCRYPTED, *PLAIN)
 _OWN, _PEER = "#2a7f62", "#9aa0a6"
 
 

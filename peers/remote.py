@@ -7,6 +7,7 @@ import os
 import select
 import sys
 import tempfile
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -20,11 +21,18 @@ from chaos.rolling.programs import ROOT, NotThere, Program, released
 from peers.sides import COMPILED, RELEASED, SIDES
 
 STOP_S: Final = 60.0
+CLIENT, BROKERS, GATEWAYS, OTHERS = "client", "brokers", "gateways", "others"
+_KINDS: Final = {
+    "aegis_cluster.node.shard_main": BROKERS,
+    "kafka.Kafka": BROKERS,
+    "aegis_cluster.kafka": GATEWAYS,
+}
+"""By a word of a process's command line."""
 
 
 def program_of(build: str) -> Program:
     """Raises `ConfigError` if that build of this project is not there."""
-    if build in RELEASED:
+    if build == RELEASED:
         try:
             return released(build)
         except NotThere as error:
@@ -32,6 +40,11 @@ def program_of(build: str) -> Program:
     if build == COMPILED and not os.environ.get("AEGIS_HAS_COMPILED"):
         raise ConfigError("./tools/bench compiles it, with a C compiler and without --pure")
     return Program(build, ROOT / "build" / "compiled" if build == COMPILED else ROOT)
+
+
+def _kind_of(process: psutil.Process) -> str:
+    words = process.cmdline()
+    return next((kind for word, kind in _KINDS.items() if word in words), OTHERS)
 
 
 class Remote:
@@ -70,13 +83,14 @@ class Remote:
             raise Unavailable(answer["error"])
         return answer["result"]
 
-    def cpu_s(self) -> tuple[float, float]:
-        """The CPU time so far of the player, and of the processes that it has started."""
-        times = {}
+    def cpu_us(self) -> Counter[str]:
+        """The CPU time so far of the player, and of the processes that it has started, by kind."""
+        times = Counter[str]()
         for process in self._tree.members():
             with suppress(psutil.Error):
-                times[process.pid] = sum(process.cpu_times()[:4])
-        return times.pop(self._process.pid, 0.0), sum(times.values())
+                kind = CLIENT if process.pid == self._process.pid else _kind_of(process)
+                times[kind] += round(sum(process.cpu_times()[:4]) * 1e6)
+        return times
 
     def close(self) -> None:
         """End all its processes, and remove their files."""

@@ -15,6 +15,7 @@ from peers.sides import (
     RELEASE,
     SIDES,
     TLS,
+    TLS_GATEWAY,
     UNSYNCED,
 )
 from peers.system import RATE
@@ -69,24 +70,46 @@ MAIN: Final = {
         _cost("Memory of the nodes, MB", "mb", (RELEASE,), 1.1, 1.1),
         _cost("Memory with gateways, MB", "mb", ("release-gateway",), 1.1, 1.1, own=GATEWAY),
     ), warm_s=None, rounds=3),
-    "batches": Row("load.batches", (
-        Line("Batch writes, records/s", (*_BROKERS, RELEASE), (3, 4)),
-        Line("Batch writes with confluent-kafka, records/s", _KAFKAS, (1.2, 1.5), GATEWAY),
+    "calls": Row("load.calls", (
+        Line("Keyed writes, one call a record, records/s", _BROKERS, (2.5, 3)),
+        Line("The same with confluent-kafka", _KAFKAS, (1.5, 1.5), GATEWAY),
+        Line("The same, encrypted", (TLS,), (2.2, 2.5), KEYS),
+        Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
     )),
     "read": Row("load.read", (
-        Line("Reading one by one, records/s", _BROKERS, (2, 2.5)),
-        Line("Reading with confluent-kafka, records/s", _KAFKAS, (1, 1.2), GATEWAY),
+        Line("Reading one by one, records/s", _BROKERS, (1.5, 2)),
+        Line("The same with confluent-kafka", _KAFKAS, (1.1, 1.2), GATEWAY),
+        Line("The same, encrypted", (TLS,), (1.5, 2), KEYS),
+        Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
     ), rounds=3),
     "one_write": Row("load.one_write", (
         Line("One write at a time, writes/s", _BROKERS, (2, 3)),
-        Line("One write at a time with confluent-kafka, writes/s", _KAFKAS, own=GATEWAY),
+        Line("The same with confluent-kafka", _KAFKAS, own=GATEWAY),
+        Line("The same, encrypted", (TLS,), (1.8, 2.2), KEYS),
+        Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
     ), warm_s=20),
-    "tasks": Row("load.tasks", (
-        Line("64 tasks that each await a keyed message, writes/s", (RELEASE,), (2, 3)),
-    )),
+    "uniform": Row("load.best_case", (
+        Line("Batches of 100 bytes each without keys, records/s", _KAFKAS),
+        Line("Reading them one by one, records/s", _KAFKAS, figure="read"),
+    ), warm_s=3, rounds=3),
     "append": Row("events.one_writer", (
-        Line("One event appended at a time, appends/s", _POSTGRES, (1, 1.3)),
+        Line("One event appended at a time, appends/s", _POSTGRES, (0.8, 1.1)),
     )),
+    "events": Row("events.many_writers", (
+        Line("64 writers append, appends/s", _POSTGRES),
+        Line("64 writers append, `partitions=1`", _POSTGRES, figure="single_rate", divisor=RATE),
+        Line("64 writers load and append, appends/s", _POSTGRES, (1.5, 2), figure="load"),
+        Line("64 writers load and append, `partitions=1`", _POSTGRES, figure="single_load",
+             divisor="load"),
+    ), rounds=3),
+    "functions": Row("functions.delays", (
+        Line("Filter, map and sum with lambdas, records/s", (RELEASE,), (2, 2.5)),
+        Line("The same by another key", (RELEASE,), figure="carrier"),
+    ), warm_s=None, rounds=3),
+    "sql": Row("asking.sql", (
+        Line("SQL over the flights, records/s", (), (4, 4), divisor="loop",
+             program="A loop over `subscribe`"),
+    ), rounds=3),
     "sum": Row("windows.our_sum", (
         Line("Windowed sum, exactly once, records/s", _KAFKAS, (3, 3), program="Kafka Streams"),
     ), "windows.streams", "windows.prepare_streams", warm_s=60, rounds=3),
@@ -98,39 +121,31 @@ MAIN: Final = {
     ), "capture.debezium", "capture.prepare", warm_s=60, rounds=3),
 }  # fmt: skip
 ROWS: Final = MAIN | {
-    "calls": Row("load.calls", (
-        Line("One call per record, records/s", _BROKERS, (2, 2)),
-        Line("One call per record with confluent-kafka, records/s", _KAFKAS, own=GATEWAY),
+    "batches": Row("load.batches", (
+        Line("Keyed batches, records/s", _BROKERS),
+        Line("The same with confluent-kafka", _KAFKAS, own=GATEWAY),
     ), warm_s=3, rounds=3),
+    "tasks": Row("load.tasks", (
+        Line("64 tasks that each await a message, writes/s", (RELEASE,), (1, 1)),
+    ), rounds=3),
     "awaited": Row("load.awaited", (
         Line("One awaited `send` per record, records/s", _KAFKAS, (1, 1)),
     ), "load.calls", warm_s=3, rounds=3),
     "large": Row("load.large", (
-        Line("Batches of 1 KB records, MB/s", _BROKERS),
-        Line("Batches of 1 KB records with confluent-kafka, MB/s", _KAFKAS, own=GATEWAY),
+        Line("Batches of 1 KB records, MB/s", _BROKERS, figure="mb"),
+        Line("The same with confluent-kafka", _KAFKAS, own=GATEWAY, figure="mb"),
     ), warm_s=3, rounds=3),
     "windows": Row("windows.our_count", (
         Line("Windowed count, exactly once, records/s", (KAFKA,), (3, 3), program="Quix Streams"),
     ), "windows.quix", "windows.prepare_quix", warm_s=None, rounds=3),
-    "events": Row("events.many_writers", (
-        Line("64 writers append, appends/s", _POSTGRES, (3, 3)),
-        Line("64 writers append, `partitions=1`", _POSTGRES, figure="single_rate", divisor=RATE),
-        Line("64 writers load and append, appends/s", _POSTGRES, (2, 2), figure="load"),
-        Line("64 writers load and append, `partitions=1`", _POSTGRES, figure="single_load",
-             divisor="load"),
-    ), rounds=3),
-    "sql": Row("asking.sql", (
-        Line("SQL over the flights, records/s", (), (5, 5), divisor="loop",
-             program="A loop over `subscribe`"),
-    ), rounds=3),
     "jobs": Row("jobs.turns.ours", (
         Line("Empty jobs, async handler, jobs/s", ("celery",), (5, 5)),
         Line("Empty jobs, handler in threads, jobs/s", ("celery",), (5, 5), figure="plain",
              divisor=RATE),
     ), "jobs.redis.jobs", warm_s=None, rounds=3),
     "jobs_before": Row("jobs.turns.ours", (
-        Line("Empty jobs, async handler, jobs/s", ("release-0.4",), (1, 1)),
-        Line("Empty jobs, handler in threads, jobs/s", ("release-0.4",), (1, 1), figure="plain"),
+        Line("Empty jobs, async handler, jobs/s", (RELEASE,), (1, 1)),
+        Line("Empty jobs, handler in threads, jobs/s", (RELEASE,), (1, 1), figure="plain"),
     ), warm_s=None, rounds=3),
     "results": Row("jobs.turns.results", (
         Line("Tasks with a stored result, async handler, tasks/s", ("celery",), (5, 5)),
@@ -150,13 +165,4 @@ ROWS: Final = MAIN | {
         _cost("Pause after `kill -9` with confluent-kafka, ms", "killed", (KAFKA,), own=GATEWAY),
         _cost("Pause at a graceful stop, ms", "stopped", (KAFKA, NATS)),
     ), warm_s=None, rounds=3),
-    "keys": Row("load.batches", (
-        Line("Encrypted batch writes, records/s", (TLS,), (2.5, 2.5), KEYS),
-    )),
-    "keys_read": Row("load.read", (
-        Line("Encrypted reading, records/s", (TLS,), own=KEYS),
-    ), rounds=3),
-    "keys_one_write": Row("load.one_write", (
-        Line("One encrypted write at a time, writes/s", (TLS,), own=KEYS),
-    ), warm_s=20),
 }  # fmt: skip

@@ -10,7 +10,7 @@ from aegis_cluster.bench.figures import FSYNC, less_is_better
 from aegis_cluster.bench.run import Plan, run
 from aegis_cluster.bench.scenarios import GROWTH
 from aegis_cluster.cli.connection import cluster_status
-from peers import asking, backlog, events, later
+from peers import asking, backlog, events, later, shards
 from peers.later import Figure
 from peers.ours import nodes_in
 
@@ -25,6 +25,7 @@ NAMES: Final = (
     "backlog",
     "sql_memory",
     "event_costs",
+    "shards",
 )
 SCENARIOS: Final = (
     "read_batches", "partitions", "exactly_once", "rebalance", "subscription",
@@ -48,6 +49,8 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
         figures = await backlog.figures(place, how.tell)
     elif name == "sql_memory":
         figures = await asking.memory(place)
+    elif name == "shards":
+        figures = await shards.figures(place, seconds, rounds)
     elif name == "event_costs":
         figures = await events.costs(place, seconds, rounds)
     else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 PURE, COMPILED = "pure", "compiled"
-RELEASED: Final = ("0.3.0", "0.4.0")
+RELEASED: Final = "0.4.0"
 
 
 class Side(NamedTuple):
@@ -21,7 +21,7 @@ class Side(NamedTuple):
 
 OURS, GATEWAY, KEYS, RELEASE = "ours", "gateway", "keys", "release"
 KAFKA, UNSYNCED, TLS, NATS = "kafka", "kafka-unsynced", "kafka-tls", "nats"
-DIRECTORY = "directory"
+DIRECTORY, TLS_GATEWAY = "directory", "tls-gateway"
 SIDES: Final = {
     OURS: Side("Aegis Cluster", OURS, PURE),
     "compiled": Side("Aegis Cluster, compiled", OURS, COMPILED),
@@ -32,10 +32,13 @@ SIDES: Final = {
     NATS: Side("NATS JetStream", NATS),
     KEYS: Side("Aegis Cluster with keys", OURS, PURE, is_encrypted=True),
     "compiled-keys": Side("Aegis Cluster with keys, compiled", OURS, COMPILED, is_encrypted=True),
+    TLS_GATEWAY: Side("Aegis Cluster with confluent-kafka and TLS", GATEWAY, PURE, True),
+    "compiled-tls-gateway": Side(
+        "Aegis Cluster with confluent-kafka and TLS, compiled", GATEWAY, COMPILED, True
+    ),
     TLS: Side("Kafka with TLS", KAFKA, is_encrypted=True),
-    RELEASE: Side("Release 0.3", OURS, "0.3.0"),
-    "release-gateway": Side("Release 0.3 with confluent-kafka", GATEWAY, "0.3.0"),
-    "release-0.4": Side("Release 0.4", OURS, "0.4.0"),
+    RELEASE: Side("Release 0.4", OURS, RELEASED),
+    "release-gateway": Side("Release 0.4 with confluent-kafka", GATEWAY, RELEASED),
     "postgres": Side("PostgreSQL with standbys", "events"),
     "celery": Side("Celery on Redis", "jobs.redis"),
     DIRECTORY: Side("Celery on a directory", "jobs.directory", PURE),
@@ -46,6 +49,7 @@ BUILDS: Final = {
     OURS: (OURS, "compiled"),
     GATEWAY: (GATEWAY, "compiled-gateway"),
     KEYS: (KEYS, "compiled-keys"),
+    TLS_GATEWAY: (TLS_GATEWAY, "compiled-tls-gateway"),
     DIRECTORY: (DIRECTORY, "compiled-directory"),
 }
 """The pure and the compiled side of each way to use this project."""

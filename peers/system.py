@@ -31,8 +31,24 @@ Turn: TypeAlias = "Callable[[], Awaitable[Figures]]"
 Work: TypeAlias = "AsyncIterator[Turn]"
 """A context manager gets a system and the seconds of a turn. It prepares the input, yields the
 function that does a turn, and then checks what all turns have left."""
-Writer: TypeAlias = "Callable[[str, Sequence[bytes]], Awaitable[None]]"
-"""Hands values for a topic to the client. It may return before they are stored."""
+Record: TypeAlias = "tuple[str | None, bytes, dict[str, str] | None]"
+"""A key, a value and headers."""
+Writer: TypeAlias = "Callable[[str, Load], Awaitable[None]]"
+"""Hands records for a topic to the client. It may return before they are stored."""
+
+
+class Load:
+    """Records, and their columns for the calls that take many. Those calls take no headers."""
+
+    def __init__(self, records: Sequence[Record]) -> None:
+        self.records = records
+        self.values = [value for _, value, _ in records]
+        keys = [key for key, _, _ in records]
+        self.keys = keys if any(keys) else None
+        self.size = sum(map(len, self.values))
+
+    def __len__(self) -> int:
+        return len(self.records)
 
 
 class System(Protocol):
@@ -43,7 +59,7 @@ class System(Protocol):
     stop_signal: Signals
     """Lets a node hand over and end."""
     records_to_read: int
-    """For each second of a turn. Ours are more than a shard keeps in memory."""
+    """Of 100 bytes, for each second of a turn. Ours are more than a shard keeps in memory."""
 
     async def create(self, topic: str, partitions: int) -> None:
         """Create a topic with a replica on every node, and return when it is served."""
@@ -54,7 +70,7 @@ class System(Protocol):
     async def flush(self) -> None:
         """Return when everything that was written is acknowledged."""
 
-    async def write_one(self, topic: str, value: bytes) -> None:
+    async def write_one(self, topic: str, record: Record) -> None:
         """Write a record, and return when it is acknowledged. Tries until then."""
 
     def read(self, topic: str, count: int) -> AsyncGenerator[int, None]:

@@ -108,6 +108,15 @@ def check(results: list[Result], wanted: list[Result]) -> None:
         raise WrongCount(f"There are {len(results)} results for {len(wanted)}; {wrong} differ.")
 
 
+async def results_in(system: Ours, sink: str) -> list[Result]:
+    """Read what a processor of ours has committed."""
+    results = []
+    async for key, value, headers in system.committed(sink):
+        start = int(datetime.fromisoformat(headers["window-start"]).timestamp())
+        results.append(((start, key), round(value * 100)))
+    return results
+
+
 @asynccontextmanager
 async def _ours(job: Job, system: Ours, seconds: float) -> Work:
     """The clock runs from the end of the first tenth until the last record is committed."""
@@ -129,11 +138,7 @@ async def _ours(job: Job, system: Ours, seconds: float) -> Work:
             while [*(await engine.group(sink).lag()).values()] != [0] * 3:  # noqa: ASYNC110
                 await asyncio.sleep(LOOK_S)
             figures = rate_since(begun, count - before)
-        results = []
-        async for key, value, headers in system.committed(sink):
-            start = int(datetime.fromisoformat(headers["window-start"]).timestamp())
-            results.append(((start, key), round(value * 100)))
-        check(results, closed(wanted))
+        check(await results_in(system, sink), closed(wanted))
         return figures | {RECORDS: count}
 
     yield turn

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
@@ -61,7 +62,7 @@ class Stage:
         """Create a topic, and return when all its leaders serve."""
         config = TopicConfig(
             partitions=self.partitions if partitions is None else partitions,
-            replication_factor=NODES,
+            replication_factor=len(self.nodes),
         )
         await self.engine.create_topic(name, config, timeout=TOPIC_SECONDS)
         await self.engine.offsets(name, timeout=TOPIC_SECONDS)  # every leader has answered
@@ -112,26 +113,33 @@ async def running_stage(
     partitions: int,
     *,
     probe: Probe,
+    nodes: int = NODES,
+    shards: int = 1,
     kafka: bool = False,
     secure: bool = False,
+    tls: tuple[Path, Path] | None = None,
 ) -> AsyncIterator[Stage]:
-    """Start three nodes with their data in `directory`, and stop them at the end.
+    """Start nodes with their data in `directory`, and stop them at the end.
 
     kafka: whether they serve Kafka clients, too.
     secure: whether they have keys; the settings must then name those of the client.
+    tls: the certificate and the key of their gateways.
     """
     cluster = LocalCluster(directory, probe=probe, tell=lambda _: None)
-    base_port = free_base_port(NODES)
-    wanted = Wanted(NODES, 1, base_port, secure, kafka, base_port + 150 if kafka else None)
+    base_port = free_base_port(nodes)
+    wanted = Wanted(nodes, shards, base_port, secure, kafka, base_port + 150 if kafka else None)
     for node in ensure_nodes(directory, wanted):
         text = node.file.read_text(encoding="utf-8")
         changed = text.replace('durability = "fsync"', f'durability = "{durability}"')
+        if tls is not None:
+            certificate, key = (json.dumps(str(path)) for path in tls)
+            changed += f"\n[node.tls]\ncertificate = {certificate}\nkey = {key}\n"
         node.file.write_text(changed, encoding="utf-8")
     with guarded_descendants():
         try:
-            nodes = await in_thread_to_end(partial(cluster.up, wanted))
-            async with StreamingEngine.connect(bootstrap_of(nodes)) as engine:
-                yield Stage(engine, cluster, nodes, durability, partitions, directory, probe)
+            started = await in_thread_to_end(partial(cluster.up, wanted))
+            async with StreamingEngine.connect(bootstrap_of(started)) as engine:
+                yield Stage(engine, cluster, started, durability, partitions, directory, probe)
         finally:
             with contextlib.suppress(ConfigError):
                 await asyncio.to_thread(cluster.down)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import AsyncExitStack
 
 from aegis_cluster.errors import Unavailable
 from peers.player import Requests
+from peers.system import Load
 
 
 class Fake:
@@ -14,7 +16,7 @@ class Fake:
 
     def __init__(self):
         self.sizes = {}
-        self.writers = {"batches": self.write}
+        self.writers = {"batches": self.write, "calls": self.write}
         self.synced = None
 
     async def create(self, topic, partitions):
@@ -26,14 +28,14 @@ class Fake:
     async def sync(self, synced):
         self.synced = synced
 
-    async def write(self, topic, values):
-        self.sizes[topic] += map(len, values)
+    async def write(self, topic, load):
+        self.sizes[topic] += map(len, load.values)
 
     async def flush(self):
         pass
 
-    async def write_one(self, topic, value):
-        await self.write(topic, [value])
+    async def write_one(self, topic, record):
+        await self.write(topic, Load([record]))
 
     async def read(self, topic, count):
         for start in range(0, count, 10_000):
@@ -44,8 +46,8 @@ class Fake:
 
 
 class Forgetful(Fake):
-    async def write(self, topic, values):
-        await super().write(topic, values[1:])
+    async def write(self, topic, load):
+        await super().write(topic, Load(load.records[1:]))
 
 
 class Player:
@@ -66,8 +68,8 @@ class Player:
             raise Unavailable(answer["error"])
         return answer["result"]
 
-    def cpu_s(self):
-        return 0, 0
+    def cpu_us(self):
+        return Counter()
 
     def close(self):
         self.note("close")

@@ -16,7 +16,7 @@ from peers.rows import MAIN, ROWS
 @pytest.mark.versions
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize(
-    ("rows", "durability"), [([*MAIN, "failover"], "fsync"), (["keys"], "memory")]
+    ("rows", "durability"), [([*MAIN, "failover"], "fsync"), (["batches"], "memory")]
 )
 def test_rows_are_measured_with_their_real_servers(tmp_path, rows, durability):
     if not list(PLACE.glob("debezium*")):
