@@ -22,7 +22,7 @@ import threading
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
@@ -316,13 +316,12 @@ def steady_ns() -> int:
     return time.clock_gettime_ns(clock)
 
 
-monotonic_ns: Final[Callable[[], int]] = (
-    partial(time.clock_gettime_ns, _MONOTONIC)
-    if _MONOTONIC is not None and hasattr(time, "clock_gettime_ns")
-    else time.monotonic_ns
-)
-"""The clock of `time.monotonic_ns`, by a call that freezegun and its like leave alone. For our own
-threads in a program whose tests freeze the time."""
+def monotonic_ns() -> int:
+    """The clock of `time.monotonic_ns`, by a call that freezegun and its like leave alone. For
+    our own threads in a program whose tests freeze the time."""
+    if _MONOTONIC is None or not hasattr(time, "clock_gettime_ns"):
+        return time.monotonic_ns()
+    return time.clock_gettime_ns(_MONOTONIC)
 
 
 def monotonic() -> float:
