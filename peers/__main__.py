@@ -19,7 +19,7 @@ from aegis_cluster.cli.bench import run_until_sigterm
 from aegis_cluster.errors import AegisError
 from chaos.rolling.programs import ROOT
 from peers import page, scaling
-from peers.compare import Comparison, How, available
+from peers.compare import Comparison, How, available, sittings
 from peers.rows import MAIN, ROWS
 from peers.sides import SIDES
 
@@ -121,11 +121,13 @@ def main(
 
     for one in DURABILITIES if durability == "both" else (durability,):
         comparison = Comparison(how._replace(synced=one == FSYNC))
-        with closing(comparison.run(sides)) as measured:
-            for name, turns in measured:
-                versions = [version for side in turns for version in sides[name][side]]
-                if turns:
-                    save(one, name, {"seconds": seconds, "versions": versions, "turns": turns})
+        for sitting in sittings(sides):
+            with closing(comparison.run(sitting)) as measured:
+                for name, new in measured:
+                    turns = results.get(one, {}).get(name, {}).get("turns", {}) | new
+                    versions = [version for side in turns for version in sides[name][side]]
+                    if new:
+                        save(one, name, {"seconds": seconds, "versions": versions, "turns": turns})
         failures += comparison.failures
     for name in (name for name in names if name not in ROWS):
         with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory) as place:

@@ -65,6 +65,17 @@ def available(row: Row, only: Collection[str], tell: Callable[[str], None]) -> d
     return versions
 
 
+def sittings(sides: Mapping[str, Collection[str]]) -> Iterator[dict[str, list[str]]]:
+    """The rows with their plain sides, and then with their encrypted ones. All systems at once
+    would leave too little of two cores to the one whose turn it is."""
+    for is_encrypted in (False, True):
+        chosen = {
+            name: [side for side in its if SIDES[side].is_encrypted == is_encrypted]
+            for name, its in sides.items()
+        }
+        yield {name: its for name, its in chosen.items() if its}
+
+
 def is_rising(speeds: Sequence[float]) -> bool:
     """Whether the last third of the turns was faster than the third before it. Thirds grow with
     the time, so a slow rise is not taken for noise."""
