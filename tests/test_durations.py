@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import sqlite3
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -16,7 +16,7 @@ from aegis_cluster.basics.quantities import duration_ms
 from aegis_cluster.cli.app import app
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.config import load_streaming_config
-from aegis_cluster.errors import AegisError, ConfigError, Misuse, OutcomeUnknown
+from aegis_cluster.errors import AegisError, ConfigError, Misuse, OutcomeUnknown, RequestTimeout
 from aegis_cluster.event import AggregateRoot, Event, EventStore
 from aegis_cluster.testing import Sandbox, simulated
 from tests.durations import durations
@@ -59,7 +59,8 @@ class Stage:
 
     def __init__(self, engine, stack, path):
         self.engine, self.enter, self.path = engine, stack.enter_async_context, path
-        stack.push(lambda _, error, __: isinstance(error, OutcomeUnknown))  # of a short timeout
+        # Closing reports the calls whose short timeout has passed, before or after they were sent.
+        stack.enter_context(suppress(RequestTimeout, OutcomeUnknown))
         self.values = {
             **dict.fromkeys(("topic", "topics", "name", "stream", "key", "table", "tables"), "t"),
             **dict.fromkeys(("id", "transactional_id", "application_id"), "x"),
@@ -227,19 +228,24 @@ def test_every_duration_takes_a_number_a_text_and_a_timedelta(public, tmp_path):
         if not is_blocking and it.method != "healthy" and str(it) not in NOT_CALLED:
             by_owner.setdefault(it.owner, []).append(it)
 
+    async def problems_with(owner, its, path):
+        """A call that has timed out can still take effect, so no two classes share an engine."""
+        problems = []
+        engine = StreamingEngine.open(path / "data", durability="memory")
+        async with engine, AsyncExitStack() as stack:
+            await engine.create_topic("t")
+            await engine.publish("t", 0, key="t")
+            stage = Stage(engine, stack, path)
+            made = await stage.of(owner.__name__) if any(it.method for it in its) else None
+            for it in its:
+                target, own = made if it.method else (owner, {})
+                problems += await problems_of(stage, it, target, own)
+        return problems
+
     async def work():
         problems = []
-        engine = StreamingEngine.open(tmp_path / "data", durability="memory")
-        async with engine:
-            for owner, its in by_owner.items():
-                await engine.create_topic("t", exist_ok=True)
-                await engine.publish("t", 0, key="t")
-                async with AsyncExitStack() as stack:
-                    stage = Stage(engine, stack, tmp_path)
-                    made = await stage.of(owner.__name__) if any(it.method for it in its) else None
-                    for it in its:
-                        target, own = made if it.method else (owner, {})
-                        problems += await problems_of(stage, it, target, own)
+        for number, (owner, its) in enumerate(by_owner.items()):
+            problems += await problems_with(owner, its, tmp_path / str(number))
         return problems
 
     problems = asyncio.run(work())
