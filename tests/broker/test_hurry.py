@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
+import statistics
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, cast
 
-from aegis_cluster.broker.replica.slow_commits import HURRY_MS, SlowCommits
+from aegis_cluster.broker.replica.slow_commits import HURRY_MS, HURRY_MS_MAX, SlowCommits
 from tests.broker.harness import Client, Cluster, batch
 
 if TYPE_CHECKING:
@@ -41,14 +43,32 @@ def test_a_quick_commit_leaves_no_reason_to_wake_up() -> None:
     assert hurry.due_ms is None
 
 
-def test_commits_get_more_time_only_while_rounds_have_several_partitions() -> None:
-    hurry, one = SlowCommits(), partition(1, last_index=5, commit_index=4)
-    hurry.crowd = 2
-    hurry.follow(one, 0)
-    assert (hurry.late(HURRY_MS), hurry.late(2 * HURRY_MS)) == ([], [one])
-    hurry.tick()
-    hurry.follow(one, 100)
-    assert hurry.late(100 + HURRY_MS) == [one]
+def slow_among(hurry, times_ms):
+    """Let commits take these times, one after the other, and return whether each was slow."""
+    one, found, now_ms = partition(1, last_index=0, commit_index=0), [], 0
+    for took_ms in times_ms:
+        one.replica.log.last_index += 1
+        one.replica.relies_on_few = True
+        hurry.follow(one, now_ms)
+        now_ms += took_ms
+        found.append(hurry.late(now_ms - 1) == [one])
+        one.replica.commit_index += 1
+        one.replica.relies_on_few = False
+        hurry.follow(one, now_ms)
+    return found
+
+
+def test_on_a_busy_machine_only_the_slowest_commits_are_late() -> None:
+    rng = random.Random(0)
+    found = slow_among(SlowCommits(), [rng.randint(5, 20) for _ in range(2_000)])
+    assert 0.03 < statistics.mean(found) < 0.07
+
+
+def test_the_time_has_a_limit_and_gets_short_again() -> None:
+    hurry = SlowCommits()
+    assert all(slow_among(hurry, [HURRY_MS_MAX + 1] * 100))
+    assert not any(slow_among(hurry, [HURRY_MS_MAX] + [1] * 250))
+    assert slow_among(hurry, [HURRY_MS + 1]) == [True]
 
 
 def test_every_replica_learns_of_a_commit_without_another_entry() -> None:

@@ -16,7 +16,7 @@ from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.broker.replica.leader_changes import LeaderChanges
 from aegis_cluster.broker.replica.move_throttle import Pace
 from aegis_cluster.broker.replica.partition import Partition
-from aegis_cluster.broker.replica.slow_commits import CROWD_MAX, SlowCommits
+from aegis_cluster.broker.replica.slow_commits import SlowCommits
 from aegis_cluster.broker.replica.snapshot_maker import SnapshotMaker
 from aegis_cluster.broker.replica.snapshots import body_from_values, recovered_membership
 from aegis_cluster.errors import Corruption, invariant
@@ -245,7 +245,6 @@ class ReplicaManager:
         self.changes.flush()
         self._ticks += 1
         self.store.rounds.write_behind()
-        self.hurry.tick()
         if self._ticks % LOOK_AT_ALL_TICKS == 0:
             self._awake = {
                 partition.log_id: partition for partition in self._rotation.due(also=self._awake)
@@ -323,8 +322,6 @@ class ReplicaManager:
             if log_id in members:
                 self._waiting[log_id] = members.pop(log_id)
         self._round_members[number] = members
-        if len(members) > self.hurry.crowd:
-            self.hurry.crowd = min(len(members), CROWD_MAX)
         self._round_number += 1
         return number, written
 

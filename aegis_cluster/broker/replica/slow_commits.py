@@ -1,5 +1,9 @@
 """Finds commits that take too long with a bare majority, so that all members are asked.
 
+The idea: a commit is slow if it takes longer than 19 in 20 of the recent ones (hedged requests, as
+in "The Tail at Scale"). With a fixed time, a busy machine would ask all members for every entry,
+which makes it busier.
+
 The Raft core counts in ticks, which are much longer than a commit (`raft/lazy_replication.py`).
 """
 
@@ -15,7 +19,10 @@ if TYPE_CHECKING:
 
 HURRY_MS: Final = 4
 """A time longer than a commit takes on a machine and disk that are not overloaded."""
-CROWD_MAX: Final = 8
+HURRY_MS_MAX: Final = 32
+AFTER_SLOW: Final = 1.2
+AFTER_QUICK: Final = 0.99
+"""The factors for the time after each commit. They cancel if one commit in 20 is slow."""
 
 
 class _Commit(Value):
@@ -31,12 +38,7 @@ class SlowCommits:
         self._commits: dict[LogId, _Commit] = {}
         self.due_ms: int | None = None
         """The time of the next check, or None."""
-        self.crowd = 1
-        """The most partitions in a recent round. A follower answers after all of them, so each adds
-        to the time. Asking a further member would only add load."""
-
-    def tick(self) -> None:
-        self.crowd = max(1, self.crowd - 1)
+        self._wait_ms = float(HURRY_MS)
 
     def follow(self, partition: Partition, now_ms: int) -> None:
         """Watch a leader as long as its newest entries were sent only to a bare majority."""
@@ -46,8 +48,10 @@ class SlowCommits:
             if replica.commit_index < commits[partition.log_id].index:
                 return
             del commits[partition.log_id]
+            if self._wait_ms > HURRY_MS:
+                self._wait_ms *= AFTER_QUICK
         if replica.relies_on_few:
-            due_ms = now_ms + HURRY_MS * self.crowd
+            due_ms = now_ms + round(self._wait_ms)
             commits[partition.log_id] = _Commit(partition, replica.log.last_index, due_ms)
             if self.due_ms is None:
                 self.due_ms = due_ms
@@ -60,4 +64,7 @@ class SlowCommits:
         for commit in ended:
             del self._commits[commit.partition.log_id]
         self.due_ms = min((commit.due_ms for commit in self._commits.values()), default=None)
-        return [one.partition for one in ended if one.partition.replica.commit_index < one.index]
+        slow = [one.partition for one in ended if one.partition.replica.commit_index < one.index]
+        for _ in slow:
+            self._wait_ms = min(self._wait_ms * AFTER_SLOW, HURRY_MS_MAX)
+        return slow
