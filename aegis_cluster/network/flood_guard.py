@@ -29,6 +29,7 @@ from aegis_cluster.limits import (
 )
 from aegis_cluster.network.closing import end_connections
 from aegis_cluster.network.tcp_info import Connection
+from aegis_cluster.network.zeromq import has_input
 from aegis_cluster.network.zmtp import PART_OVERHEAD_BYTES
 
 _SHORT_FRAME: Final = 255
@@ -161,7 +162,7 @@ class ReadAhead:
         return descriptor in self._connections
 
     def _follow(self) -> None:
-        while int(self.monitor.get(zmq.EVENTS)) & zmq.POLLIN:
+        while has_input(self.monitor):
             event = recv_monitor_message(self.monitor)
             descriptor = event["value"]
             self._forget(descriptor)

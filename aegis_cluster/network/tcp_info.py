@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import Final, NamedTuple
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeVar
 
 from aegis_cluster.host import system
+
+T = TypeVar("T")
 
 IS_KNOWN: Final = system.counts_tcp_bytes()
 """Whether this system has these statistics."""
@@ -37,24 +39,21 @@ class Connection:
         self._received = 0
         self._heard_s = time.monotonic()
         """The count of bytes and its last change, for a kernel that does not tell the time."""
-        with self._borrowed() as handle:
-            self.peer = handle.getpeername()
+        self.peer = self._borrow(lambda handle: handle.getpeername())
 
-    @contextmanager
-    def _borrowed(self) -> Iterator[socket.socket]:
+    def _borrow(self, use: Callable[[socket.socket], T]) -> T:
         # Without these arguments, Python would ask the kernel for them in each call.
         kind = (socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
         handle = socket.socket(*kind, fileno=self._descriptor)
         try:
-            yield handle
+            return use(handle)
         finally:
             handle.detach()
 
     def traffic(self) -> Traffic | None:
         """The statistics of the connection; None on a kernel that does not count bytes. Raises
         `OSError` if the connection is closed."""
-        with self._borrowed() as handle:
-            counts = system.tcp_counts(handle)
+        counts = self._borrow(system.tcp_counts)
         if counts is None:
             return None
         if counts.silent_ms is not None:
@@ -68,8 +67,7 @@ class Connection:
     def is_itself(self) -> bool:
         """Whether the descriptor still belongs to this connection."""
         try:
-            with self._borrowed() as handle:
-                return bool(handle.getpeername() == self.peer)
+            return bool(self._borrow(lambda handle: handle.getpeername()) == self.peer)
         except OSError:
             return False
 
@@ -78,9 +76,9 @@ class Connection:
         process from which this one was forked."""
         if os.getpid() != self._pid or not self.is_itself():
             return False
+        how = socket.SHUT_RD if only_input else socket.SHUT_RDWR
         try:
-            with self._borrowed() as handle:
-                handle.shutdown(socket.SHUT_RD if only_input else socket.SHUT_RDWR)
+            self._borrow(lambda handle: handle.shutdown(how))
         except OSError:
             return False
         return True
