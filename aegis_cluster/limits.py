@@ -237,7 +237,7 @@ REQUESTS_WAITING_MAX: Final = 4_096
 """Requests of all clients that wait in one shard for metadata, or for a producer id."""
 REQUEST_WAIT_MS_MAX: Final = 60_000
 LINK_QUEUE_BYTES_MAX: Final = 64 * MIB
-TAIL_CACHE_BYTES: Final = 128 * MIB
+TAIL_CACHE_BYTES: Final = 96 * MIB
 """Recent frames of all partitions of one shard, kept in memory."""
 
 # Raft
