@@ -28,7 +28,7 @@ from aegis_cluster.errors import Unavailable
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from peers import install, servers
 from peers.certificates import certify
-from peers.system import NODES
+from peers.system import LINGER_MS, NODES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
@@ -54,6 +54,7 @@ _NEVER: Final = 2**63 - 1
 
 PRODUCER: Final = {
     "enable.idempotence": True,  # implies acks=all
+    "linger.ms": LINGER_MS,  # it spins while a batch is due and an earlier one is in flight
     "queue.buffering.max.messages": 10 * _QUEUED,
     "delivery.report.only.error": True,  # a call into Python for each record would cost more
 }

@@ -16,6 +16,7 @@ from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.errors import OutcomeUnknown, Refused
 from aegis_cluster.node.local_cluster.node_files import Wanted
 from aegis_cluster.versions import PROGRAM
+from peers.system import LINGER_MS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
@@ -40,7 +41,7 @@ async def running(place: Path, *, synced: bool, encrypted: bool = False) -> Asyn
     encrypted: all links have keys, which the client finds if that is the current directory."""
     async with (
         nodes_in(place, synced=synced, secure=encrypted) as stage,
-        stage.engine.producer() as producer,
+        stage.engine.producer(linger=LINGER_MS / 1_000) as producer,
     ):
         yield Ours(stage, producer)
 

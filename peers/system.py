@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 NODES: Final = 3
 LOOK_S: Final = 0.02
+LINGER_MS: Final = 200
+"""For writers of many records: the time in which a batch can fill. Both clients have 5 ms."""
 RATE, RECORDS = "rate", "records"
 """The main figure of a turn, and the number by which its CPU time is divided."""
 _numbers = itertools.count()
