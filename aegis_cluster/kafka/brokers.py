@@ -42,6 +42,8 @@ REMEMBERED_S: Final = 1_200.0
 """librdkafka is still told of a broker that is down for so long. It remembers a coordinator for 15
 minutes after its last use, and hangs if that has left the metadata (librdkafka#5511). Other clients
 are not told, because their tools fail unless every broker answers."""
+ISOLATED_S: Final = 3.0
+"""Longer than the election of a controller takes."""
 STARTING_S: Final = 3.0
 """How long a new gateway tries to learn all addresses, before it names those that it has."""
 
@@ -75,6 +77,10 @@ class Brokers:
         self.is_cut_off = False
         """Whether there are other nodes, and none that knows a controller has answered the last
         look."""
+        self.unreached: frozenset[NodeId] = frozenset()
+        """The nodes that have not answered the last look, even if they lead."""
+        self._connected_at = cluster.now()
+        """When the last look has ended at which this node was not cut off."""
         self._own = own
         self._cluster = cluster
         self._is_ready = asyncio.Event()
@@ -112,6 +118,13 @@ class Brokers:
 
     def is_down(self, node: NodeId) -> bool:
         return self._misses.get(node, 0) >= MISSES_MAX
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether this node has been cut off for a while, and knows no controller either. What it
+        knows of topics and leaders may then be outdated."""
+        lasts = self._cluster.now() - self._connected_at >= ISOLATED_S
+        return self.is_cut_off and lasts and not self._cluster.metadata.controller
 
     def note_up(self, nodes: Iterable[NodeId]) -> None:
         """Note nodes that have answered, or that lead: clients may reach one that we do not."""
@@ -172,12 +185,14 @@ class Brokers:
         up = await self._ask_states(endpoints)
         self._silent = {node for node, state in up.items() if state.is_gateway_silent}
         self.note_up(up)
+        self.unreached = frozenset(others.keys() - up)
         # If nobody else knows a controller, it may be this node that is cut off.
         self.is_cut_off = bool(others) and not any(state.controller for state in up.values())
         if not self.is_cut_off:
+            self._connected_at = self._cluster.now()
             # A new gateway has seen no node answer, and must not name one that is long dead.
             before = 0 if self._is_ready.is_set() else MISSES_MAX
-            for node in sorted(others.keys() - up):
+            for node in sorted(self.unreached):
                 self._misses[node] = self._misses.get(node, before) + 1
             for node in filter(self._is_gone, others):
                 self._gone_since.setdefault(node, self._cluster.now())

@@ -229,7 +229,7 @@ class Leaders:
         overload, clients would otherwise hear of no leader, stop writing, and connect anew.
         """
         wanted = self._replicas_of(topics, leads)
-        unheard = {log for logs in wanted.values() for log in logs}
+        unheard = {log for logs in wanted.values() for log in logs if log not in leads}
 
         def request(endpoint: str) -> AskMetadata:
             return self._cluster.metadata.request(sorted(set(wanted[endpoint].values())))
@@ -258,21 +258,30 @@ class Leaders:
     def _replicas_of(
         self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]
     ) -> dict[str, dict[LogId, str]]:
-        """Return for each shard its replicas whose leader is still unknown, with their topics."""
+        """Return for each shard the replicas about which it is to be asked, with their topics."""
         metadata = self._cluster.metadata
         wanted: defaultdict[str, dict[LogId, str]] = defaultdict(dict)
         for info in topics:
             for partition in info.partitions:
-                is_led = partition.log_id in leads
-                if not is_led:
-                    for number in metadata.nodes_of(info, partition.partition):
-                        node = metadata.nodes.get(number)
-                        if node is not None and not self._gateway.brokers.is_down(node.node):
-                            endpoint = metadata.routes.control(
-                                node, node.shard_of(partition.log_id)
-                            )
-                            wanted[endpoint][partition.log_id] = info.name
+                log = partition.log_id
+                for number in self._witnesses(info, partition.partition, leads.get(log)):
+                    node = metadata.nodes.get(number)
+                    if node is not None and not self._gateway.brokers.is_down(node.node):
+                        wanted[metadata.routes.control(node, node.shard_of(log))][log] = info.name
         return wanted
+
+    def _witnesses(self, info: TopicInfo, partition: int, lead: Lead | None) -> Sequence[NodeId]:
+        """Return the nodes that may know more of a partition's leader than the own one has said.
+
+        A quiet replica is not told when its leader hands over to a node that cannot reach it.
+        """
+        unreached = self._gateway.brokers.unreached
+        if lead is not None and (not unreached or lead.node in {self._gateway.node, *unreached}):
+            return ()
+        replicas = self._cluster.metadata.nodes_of(info, partition)
+        if lead is None:
+            return replicas
+        return () if unreached.isdisjoint(replicas) else (lead.node,)
 
     async def _ask(self, endpoint: str, request: AskMetadata) -> Metadata | None:
         names = request.topics

@@ -75,9 +75,9 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
         _hide_leaders(topics, {node for node, _, _ in brokers}, caller.version)
     if caller.connection.is_librdkafka:
         brokers = sorted(brokers + gateway.brokers.lately_reached_by(listener))
-        rows = (row for topic in topics for row in topic.partitions)
-        if gateway.brokers.is_cut_off and any(row.leader_id < 0 for row in rows):
-            _send_away(caller, "This node reaches no majority")
+    is_impatient = caller.connection.is_librdkafka and gateway.brokers.is_cut_off
+    if (is_impatient or gateway.brokers.is_isolated) and any(map(_lacks_leader, topics)):
+        _send_away(caller, "This node reaches no majority")
     if caller.version < _NAMELESS_SINCE:
         for topic in topics:
             topic.name = topic.name or ""
@@ -94,9 +94,14 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
     )
 
 
+def _lacks_leader(topic: MetadataResponseTopic) -> bool:
+    is_unknown = topic.error_code == ErrorCode.LEADER_NOT_AVAILABLE
+    return is_unknown or any(row.leader_id < 0 for row in topic.partitions)
+
+
 def _send_away(caller: Caller, why: str) -> None:
-    """End librdkafka's connection after this answer. It keeps asking the broker that it has used
-    last, however little that knows."""
+    """End the connection after this answer. However little a broker knows, librdkafka keeps asking
+    the one that it has used last, and other clients one whose connection is idle."""
     caller.connection.refusal = f"{why}, so the client should ask another broker."
 
 
@@ -173,7 +178,9 @@ def _is_by_id(asked: MetadataRequestTopic) -> bool:
 def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
     is_finalized = versions.may_write(versions.UNDERSCORED_TOPICS, gateway.cluster.metadata.release)
     if name == OFFSETS_TOPIC or (is_topic_name(name) and (is_finalized or name[:2] != "__")):
-        return ErrorCode.LEADER_NOT_AVAILABLE if creates else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        if creates or gateway.brokers.is_isolated:  # the others may have created it since
+            return ErrorCode.LEADER_NOT_AVAILABLE
+        return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     # Tools look for Kafka's own topics, such as `__transaction_state`.
     is_own = name.startswith("__") and not creates
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_own else ErrorCode.INVALID_TOPIC_EXCEPTION
@@ -204,8 +211,11 @@ def _partition(
 
 
 def _controller(gateway: Gateway, listener: str) -> int:
-    """Return the broker for changes of topics. Any broker forwards them, so it only has to live."""
+    """Return the broker for changes of topics. Any broker forwards them, so it only has to be on
+    the side of the majority."""
     node = gateway.cluster.metadata.controller
+    if gateway.brokers.is_isolated:
+        node = min(gateway.brokers.unreached, default=node)
     broker = gateway.brokers.of(node or gateway.node)
     return broker.node if broker.reached_by(listener) else gateway.node
 
@@ -255,7 +265,8 @@ async def find_coordinator(
     codes = (coordinator.error_code for coordinator in coordinators)
     has_failed = ErrorCode.COORDINATOR_NOT_AVAILABLE in codes
     peer.failed_searches = peer.failed_searches + 1 if has_failed else 0
-    if peer.is_librdkafka and peer.failed_searches >= SEARCHES_MAX:
+    is_stuck = peer.is_librdkafka and peer.failed_searches >= SEARCHES_MAX
+    if is_stuck or (has_failed and gateway.brokers.is_isolated):
         _send_away(caller, "This node knows no coordinator")
     if caller.version >= 4:
         return FindCoordinatorResponse(coordinators=coordinators)

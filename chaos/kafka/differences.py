@@ -41,6 +41,8 @@ NOT_OFFERED: Final = (
     " from the throttle of partition reassignment.",
     "Transactions with two-phase commits (KIP-939), and the feature `metadata.version`.",
     "Delegation tokens, telemetry, and records in the formats before Kafka 0.11.",
+    "DescribeTopicPartitions, and so kafka-python's `describe_topic_partitions`. Use"
+    " `describe_topics`.",
     "Tiered storage, and so `kafka-get-offsets --time earliest-local`.",
     "`kafka-metadata-quorum`, `kafka-transactions abort` (use `aegis txn`) and its"
     " `--transactional-id-pattern`.",
@@ -393,7 +395,9 @@ _BROKERS: Final = (
     ),
     Difference(
         "a broker that finds no coordinator three times, or is cut off and knows no leader",
-        "Answers, and then closes librdkafka's connection, so that it asks another broker.",
+        "Answers, and then closes librdkafka's connection, so that it asks another broker. Once"
+        " it has been cut off for 3 s, it does so with all clients, names another broker as the"
+        " controller, and answers `LEADER_NOT_AVAILABLE` for topics that it does not know.",
         "Only answers.",
     ),
     Difference(

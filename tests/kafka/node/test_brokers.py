@@ -10,10 +10,12 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import NotReady
 from aegis_cluster.kafka import brokers
+from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.cluster import (
     ApiVersionsRequest,
     FindCoordinatorRequest,
     MetadataRequest,
+    MetadataRequestTopic,
 )
 from aegis_cluster.kafka.metadata import SEARCHES_MAX
 from aegis_cluster.testing import simulated
@@ -215,10 +217,11 @@ def test_librdkafka_is_told_of_a_cut_off_broker_until_it_has_forgotten_its_coord
         world.run(main())
 
 
+@pytest.mark.parametrize("software", ["librdkafka", "apache-kafka-java"])
 @pytest.mark.parametrize(
     "question", [MetadataRequest(None), FindCoordinatorRequest(coordinator_keys=["billing"])]
 )
-def test_a_cut_off_broker_sends_librdkafka_away(question):
+def test_a_cut_off_broker_sends_clients_away(question, software):
     async def keep_asking(line):
         for _ in range(SEARCHES_MAX + 1):
             line.send(question)
@@ -229,7 +232,7 @@ def test_a_cut_off_broker_sends_librdkafka_away(question):
         await asyncio.sleep(2)
         with conversation("node-3") as talk:
             line = await talk.dial()
-            await line.ask("versions", ApiVersionsRequest("librdkafka", "2.15.0"))
+            await line.ask("versions", ApiVersionsRequest(software, "2.15.0"))
             await line.insist("before the cut", question)
             world.network.cut([(1, 3), (2, 3), (3, 1), (3, 2)], break_after_us=1)
             await asyncio.sleep(NOTICED_S)
@@ -238,6 +241,47 @@ def test_a_cut_off_broker_sends_librdkafka_away(question):
 
     with simulated(1) as world:
         world.run(main())
+
+
+def test_a_cut_off_broker_neither_denies_a_new_topic_nor_calls_itself_the_controller():
+    question = MetadataRequest([MetadataRequestTopic(name="orders")], False)
+
+    async def main():
+        await asyncio.sleep(2)
+        with conversation("node-3") as talk:
+            line = await talk.dial()
+            await line.ask("before the cut", question, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+            world.network.block([(1, 3), (2, 3), (3, 1), (3, 2)])
+            await asyncio.sleep(NOTICED_S)
+            told = await line.ask("in the cut", question, ErrorCode.LEADER_NOT_AVAILABLE)
+            assert told.controller_id == 1
+            with pytest.raises((ConnectionError, EOFError)):
+                await line.ask("again", question)
+            world.network.mend()
+            await asyncio.sleep(NOTICED_S)
+            line = await talk.dial()
+            for _ in range(2):
+                await line.ask("after the cut", question, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+
+    with simulated(1) as world:
+        world.run(main())
+
+
+def test_all_brokers_name_the_true_leaders_while_two_nodes_do_not_reach_each_other():
+    """The third node takes over their idle partitions, and then hands them back."""
+
+    async def main():
+        await create_orders(world, partitions=3)
+        await asyncio.sleep(1)
+        for host in ALL.values():
+            assert await leaders_of(host) == [1, 2, 3]
+        await asyncio.sleep(NOTICED_S)
+        world.network.block([(1, 2), (2, 1)])
+        await asyncio.sleep(2 * NOTICED_S)
+        return [await leaders_of(host) for host in ALL.values()]
+
+    with simulated(1) as world:
+        assert world.run(main()) == [[1, 2, 3]] * 3
 
 
 def test_a_copy_of_a_cluster_does_not_name_the_brokers_of_its_original():
