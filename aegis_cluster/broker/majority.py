@@ -15,7 +15,7 @@ def missing_majority(env: Environment) -> str | None:
     """Name the nodes to start if this shard hears too few of those that elect the controller."""
     voters = _voters(env)
     heard = {key.node for key in env.links.ups()} | {env.here.node}
-    silent = [_name(env, node) for node in voters if node not in heard]
+    silent = [node_name(env, node) for node in voters if node not in heard]
     needed = len(voters) // 2 + 1 - (len(voters) - len(silent))
     if needed <= 0 or not silent:
         return None
@@ -57,7 +57,7 @@ def _voters(env: Environment) -> list[NodeId]:
     return sorted(table.nodes or env.addresses)[:METADATA_VOTERS]
 
 
-def _name(env: Environment, node: NodeId) -> str:
+def node_name(env: Environment, node: NodeId) -> str:
     info = env.table.nodes.get(node)
     address = env.addresses.get(node)
     if info is not None:

@@ -91,7 +91,9 @@ def test_a_leader_sends_nothing_to_a_full_follower() -> None:
     cluster.tick(100)
     assert sent == [], "the full follower would refuse every entry"
     words = [one["why"] for one in leader.alive.damaged]
-    assert any(f"Node {full.key.node} takes no messages" in why and "t/0" in why for why in words)
+    name = full.alive.context.name
+    assert any(why.startswith(f"{name} takes no messages") and "t/0" in why for why in words)
+    assert full.alive.damaged[0]["why"].startswith(f"The disk of {name} is full")
     leader.partition(log_id).step_aside()
     cluster.until(lambda: cluster.leader(log_id) not in (None, leader), "another leads")
     assert cluster.leader(log_id) is other, "the full node is not chosen"

@@ -21,6 +21,7 @@ from statistics import median
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.maintenance.disk_advice import advice_for
+from aegis_cluster.broker.majority import node_name
 from aegis_cluster.ids import METADATA_LOG, NodeId
 from aegis_cluster.limits import MIB
 
@@ -104,7 +105,7 @@ class Disks:
 
     def _why_stuck(self) -> str:
         return (
-            f"The disk of node {self._env.here.node} has not finished a sync for"
+            f"The disk of {self._env.context.name} has not finished a sync for"
             f" {self._waited_ms // 1_000} s, so other nodes lead its partitions. Check the disk, or"
             " stop the node."
         )
@@ -116,7 +117,7 @@ class Disks:
         )
         left = "free, and refused: a quota?" if has_free else "left"
         return (
-            f"The disk of node {self._env.here.node} is full"
+            f"The disk of {self._env.context.name} is full"
             f" ({max(store.space.free_bytes, 0) // MIB} MiB {left}): it takes no messages until"
             " there is room. Delete topics, shorten their retention, or make the disk larger."
         )
@@ -216,8 +217,8 @@ class Disks:
         problems += [
             (
                 "other disk",
-                f"Node {node} takes no messages because its disk is full: it lags in {len(names)}"
-                f" partitions that are led here ({', '.join(names[:5])}"
+                f"{node_name(self._env, node)} takes no messages because its disk is full: it lags"
+                f" in {len(names)} partitions that are led here ({', '.join(names[:5])}"
                 f"{', …' if len(names) > 5 else ''}) and catches up when it has room again.",
             )
             for node, names in sorted(lacking.items())

@@ -305,13 +305,13 @@ class SnapshotCopies:
 
     def report(self) -> list[dict[str, Any]]:
         """Return the snapshots that do not fit on the disk, for a status answer."""
-        node = self._env.context.me.node
+        node = self._env.context.name
         partitions = self._env.partitions
         return [
             {
                 "group": log_id,
                 "topic": partitions[log_id].name.topic,
-                "why": f"The disk of node {node} has no room for the state of"
+                "why": f"The disk of {node} has no room for the state of"
                 f" {partitions[log_id].name} ({size // MIB + 1} MiB, and as much to spare): this"
                 " replica is brought up once there is. Delete topics, shorten their retention, or"
                 " make the disk larger.",
