@@ -17,6 +17,7 @@ from cryptography import x509
 
 from aegis_cluster import versions
 from aegis_cluster.config import own_node_config
+from tests.monitoring.test_alerts import CASES
 from tests.needs import HELM, PROMTOOL, needs_helm
 
 ROOT = Path(__file__).parents[2]
@@ -219,29 +220,65 @@ def test_wrong_values_are_refused(values, words):
     assert words in done.stderr
 
 
-def test_the_rules_fire_for_this_release_and_use_metrics_that_exist(tmp_path):
-    (rules,) = of_kind(rendered(ALL), "PrometheusRule")
-    source = "".join(
-        file.read_text() for file in (ROOT / "aegis_cluster/http/metrics").glob("*.py")
-    )
-    for metric in re.findall(r"(\w+)\{", json.dumps(rules["spec"])):
-        assert f'"{metric}"' in source
-    series = {
-        'kafka_brokers{namespace="team",pod="shop-aegis-0"}': "4x20",
-        'kafka_brokers{namespace="team",pod="other-aegis-0"}': "5x20",
-        'aegis_offline_partitions{namespace="team",pod="shop-aegis-0"}': "0x20",
-        'aegis_node_recent_deaths{namespace="team",pod="shop-aegis-0",reason="memory"}': "0x5 1x15",
+def test_each_rule_of_the_manual_fires_for_this_release_and_no_other(tmp_path):
+    def of_pod(pod, series):
+        own = f'namespace="team",pod="{pod}"'
+        return {
+            name.replace("{", f"{{{own},") if "{" in name else f"{name}{{{own}}}": values.strip()
+            for name, values in series.items()
+        }
+
+    def case(own, other, *alerts, at="30m"):
+        series = of_pod("shop-aegis-0", own) | of_pod("other-aegis-0", other)
+        firing = 'count by (alertname) (ALERTS{alertstate="firing",aegis_cluster="shop-aegis"})'
+        samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts]
+        return {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": it} for name, it in series.items()],
+            "promql_expr_test": [{"expr": firing, "eval_time": at, "exp_samples": samples}],
+        }
+
+    (rules,) = of_kind(rendered(f"{ALL},backup.maxAgeHours=1"), "PrometheusRule")
+    troubles = {name: values for series in CASES.values() for name, values in series.items()}
+    late = {
+        "kafka_brokers": "4x60",
+        "aegis_nodes": "4x60",
+        "aegis_last_backup_age_seconds": "4000x60",
     }
-    firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
-    alerts = [
-        {"labels": f'{{alertname="Aegis{it}"}}', "value": 1}
-        for it in ("NodeDown", "KilledForMemory")
+    tests = [
+        case(troubles, {}, *CASES.keys() - {"AegisUnreachable"}),
+        case({}, troubles, "AegisUnreachable", "AegisBackupMissing", at="61m"),
+        case(late, {}, "AegisNodeDown", "AegisBackupOld"),
     ]
+    (tmp_path / "rules.yaml").write_text(json.dumps(rules["spec"]))
+    (tmp_path / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": tests}))
+    subprocess.run([PROMTOOL, "test", "rules", tmp_path / "test.yaml"], check=True)
+
+
+def test_alerts_name_the_pod_and_not_the_number_of_its_node(tmp_path):
+    own = 'namespace="team",pod="shop-aegis-0",instance="10.0.0.7:9100"'
+    series = {
+        f'aegis_disk_nearly_full{{{own},node="1"}}': "0x20",
+        f'aegis_disk_nearly_full{{{own},node="2"}}': "1x20",
+        f'kafka_broker_info{{{own},id="1",address="shop-aegis-0:7100"}}': "1x20",
+        f'kafka_broker_info{{{own},id="2",address="shop-aegis-1:7100"}}': "1x20",
+    }
+    labels = {"severity": "warning", "namespace": "team", "aegis_cluster": "shop-aegis"}
+    alert = {
+        "exp_labels": labels | {"node": "2", "address": "shop-aegis-1:7100"},
+        "exp_annotations": {
+            "summary": "The disk of the node at shop-aegis-1:7100 is nearly full.",
+            "description": "Run `aegis cluster status`.",
+        },
+    }
     case = {
         "interval": "1m",
-        "input_series": [{"series": name, "values": values} for name, values in series.items()],
-        "promql_expr_test": [{"expr": firing, "eval_time": "15m", "exp_samples": alerts}],
+        "input_series": [{"series": name, "values": it} for name, it in series.items()],
+        "alert_rule_test": [
+            {"alertname": "AegisDiskNearlyFull", "eval_time": "10m", "exp_alerts": [alert]}
+        ],
     }
+    (rules,) = of_kind(rendered(ALL), "PrometheusRule")
     (tmp_path / "rules.yaml").write_text(json.dumps(rules["spec"]))
     (tmp_path / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": [case]}))
     subprocess.run([PROMTOOL, "test", "rules", tmp_path / "test.yaml"], check=True)

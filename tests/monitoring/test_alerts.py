@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.needs import PROMTOOL, needs_prometheus
 
 ROOT = Path(__file__).parents[2]
-RULES = ROOT / "nodes" / "alerts.yml"
+RULES = ROOT / "nodes" / "chart" / "alerts.yml"
 METRIC = r"\b(?:aegis|kafka)_\w+"
 BLOCKS = dict(re.findall(r"- alert: (\w+)\n(.*?)labels: ", RULES.read_text(), re.DOTALL))
 
@@ -23,7 +23,10 @@ CASES = {
     "AegisPartitionsOffline": {"aegis_offline_partitions": "1x60"},
     "AegisUnderReplicated": {"aegis_under_replicated_partitions": "1x60"},
     "AegisFrequentElections": {'aegis_shard_leader_changes_total{reason="silence"}': "0+1x60"},
-    "AegisDiskNearlyFull": {"aegis_disk_nearly_full": "1x60"},
+    "AegisDiskNearlyFull": {
+        'aegis_disk_nearly_full{node="2"}': "1x60",
+        'kafka_broker_info{id="2"}': "1x60",
+    },
     "AegisBackupOld": {"aegis_last_backup_age_seconds": "100000x60"},
     "AegisDelayedMessagesOverdue": {"aegis_later_overdue_seconds": "90x60"},
     "AegisDelayedMessagesDropped": {"aegis_later_dropped_total": "_x20 4x40"},
@@ -51,6 +54,10 @@ CALM = {
     'aegis_consumer_state{consumer="crashed once",state="failed"}': "0x28 1 0x30",
     'aegis_queue_tasks{state="waiting"}': "50x60",
     "aegis_consumers_listed": "1x60",
+    'aegis_offline_partitions{instance="cut off"}': "34x60",
+    'aegis_offline_partitions{instance="serves"}': "0x60",
+    'aegis_consumergroup_offsets_age_seconds{instance="cut off"}': "0+60x60",
+    'aegis_consumergroup_offsets_age_seconds{instance="serves"}': "1x60",
 }
 
 
@@ -76,16 +83,20 @@ def test_each_metric_of_a_rule_exists():
 
 @needs_prometheus
 def test_promtool_accepts_the_rules_and_each_fires_alone(tmp_path):
-    def case(series, *alerts):
+    def case(series, *alerts, at="30m"):
         firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
         samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts]
         return {
             "interval": "1m",
             "input_series": [{"series": name, "values": it.strip()} for name, it in series.items()],
-            "promql_expr_test": [{"expr": firing, "eval_time": "30m", "exp_samples": samples}],
+            "promql_expr_test": [{"expr": firing, "eval_time": at, "exp_samples": samples}],
         }
 
-    tests = [case(CALM), *(case(series, name) for name, series in CASES.items())]
+    moved = {
+        'aegis_later_dropped_total{instance="old address"}': "4x80 stale",
+        'aegis_later_dropped_total{instance="new address"}': "_x81 4x40",
+    }
+    tests = [case(CALM), case(moved, at="100m"), *(case(it, name) for name, it in CASES.items())]
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
     subprocess.run([PROMTOOL, "check", "rules", RULES], check=True)
     subprocess.run([PROMTOOL, "test", "rules", tmp_path / "test.yml"], check=True)

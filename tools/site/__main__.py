@@ -15,7 +15,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 BUILD: Final = ROOT / "build" / "docs"
 SOURCES: Final = (
     "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "LICENSE", "docs/**/*.*",
-    "examples/*.*", "nodes/alerts.yml",
+    "examples/*.*", "nodes/chart/alerts.yml",
 )  # fmt: skip
 
 

@@ -26,26 +26,30 @@ spec:
     {{- end }}
 {{- end }}
 {{- if .Values.prometheus.rules }}
-{{- $pods := printf "{namespace=%q, pod=~\"%s-[0-9]+\"}" .Release.Namespace $name }}
-{{- $deaths := replace "}" ", reason=\"memory\"}" $pods }}
-{{- $alerts := list
-  (list "Unreachable" "critical" "5m" (printf "absent(kafka_brokers%s)" $pods) "No node reports on the cluster.")
-  (list "NodeDown" "warning" "5m" (printf "max(kafka_brokers%s) < %d" $pods (int .Values.replicas)) "A node does not answer.")
-  (list "PartitionsOffline" "critical" "1m" (printf "max(aegis_offline_partitions%s) > 0" $pods) "Partitions have no leader.")
-  (list "UnderReplicated" "warning" "15m" (printf "max(aegis_under_replicated_partitions%s) > 0" $pods) "Replicas are out of sync.")
-  (list "ShardStuck" "critical" "1m" (printf "aegis_shard_stuck_seconds%s > 0" $pods) "A shard is stuck.")
-  (list "DiskNearlyFull" "warning" "5m" (printf "aegis_node_disk_nearly_full%s > 0" $pods) "A node's volume is nearly full.")
-  (list "KilledForMemory" "warning" "0m" (printf "delta(aegis_node_recent_deaths%s[1h]) > 0" $deaths) "A process was killed for lack of memory.")
-  (list "ConsumerFailed" "critical" "3m" (printf "max by (kind, consumer) (max_over_time(aegis_consumer_state%s[1m])) > 0" (replace "}" ", state=\"failed\"}" $pods)) "A consumer has ended with an error.")
-  (list "ConsumerStuck" "critical" "5m" (printf "max by (kind, consumer) (aegis_consumer_state%s) > 0" (replace "}" ", state=\"stuck\"}" $pods)) "A consumer makes no progress.")
-  (list "ConsumerLagging" "warning" "10m" (printf "max by (kind, consumer) (aegis_consumer_lag_seconds%s) > 300" $pods) "A consumer is stopped, or far behind.")
-  (list "TasksGivenUp" "warning" "1m" (printf "max by (kind, consumer) (aegis_queue_tasks%s) > 0" (replace "}" ", state=~\"parked|dead\"}" $pods)) "A queue has parked tasks or dead letters.")
-}}
+{{- $groups := (.Files.Get "alerts.yml" | fromYaml).groups }}
+{{- $rules := dict }}
+{{- range $groups }}{{ range .rules }}{{ $_ := set $rules .alert . }}{{ end }}{{ end }}
+
+{{- /* The chart knows what should exist, so it also misses a cluster, a pod or a backup that never came. */}}
+{{- $_ := set $rules.AegisUnreachable "expr" "absent(kafka_brokers)" }}
+{{- $_ = set $rules.AegisUnreachable "for" "5m" }}
+{{- $_ = set $rules.AegisNodeDown "expr" (printf "%s or max by (job) (kafka_brokers) < %d" $rules.AegisNodeDown.expr (int .Values.replicas)) }}
 {{- if .Values.backup.enabled }}
-{{- $age := printf "aegis_last_backup_age_seconds%s" $pods }}
 {{- $hours := int .Values.backup.maxAgeHours }}
-{{- $alerts = append $alerts (list "BackupOld" "warning" "10m" (printf "min(%s) > %d * 3600" $age $hours) "The last backup is too old.") }}
-{{- $alerts = append $alerts (list "BackupMissing" "warning" (printf "%dh" $hours) (printf "absent(%s)" $age) "No backup has succeeded yet.") }}
+{{- $_ = set $rules.AegisBackupOld "expr" (replace "26 * 3600" (printf "%d * 3600" $hours) $rules.AegisBackupOld.expr) }}
+{{- $missing := dict "alert" "AegisBackupMissing" "expr" "absent(aegis_last_backup_age_seconds)" "for" (printf "%dh" $hours) }}
+{{- $_ = set $missing "labels" (dict "severity" "warning") }}
+{{- $_ = set $missing "annotations" (dict "summary" (printf "No backup has succeeded yet. Look at the Jobs of the CronJob %s-backup." $name)) }}
+{{- $groups = append $groups (dict "name" "aegis-backups" "rules" (list $missing)) }}
+{{- end }}
+
+{{- /* Each metric gets this selector, which then merges with one that it has. */}}
+{{- $ofRelease := printf "${0}{namespace=%q, pod=~\"%s-[0-9]+\"}" .Release.Namespace $name }}
+{{- range $groups }}
+{{- range .rules }}
+{{- $_ = set . "expr" (regexReplaceAll "\\b(aegis|kafka)_\\w+" .expr $ofRelease | replace "}{" ", ") }}
+{{- $_ = merge .labels (dict "namespace" $.Release.Namespace "aegis_cluster" $name) }}
+{{- end }}
 {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -56,13 +60,5 @@ metadata:
   labels: {{ toJson $labels }}
 spec:
   groups:
-    - name: {{ $name }}
-      rules:
-        {{- range $alerts }}
-        - alert: Aegis{{ index . 0 }}
-          expr: {{ index . 3 | quote }}
-          for: {{ index . 2 }}
-          labels: {severity: {{ index . 1 }}, namespace: {{ quote $.Release.Namespace }}, aegis_cluster: {{ $name }}}
-          annotations: {summary: {{ index . 4 | quote }}}
-        {{- end }}
+    {{- toYaml $groups | nindent 4 }}
 {{- end }}

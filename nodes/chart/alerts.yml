@@ -1,5 +1,6 @@
 # Prometheus alert rules for Aegis Cluster; docs/operations/monitoring.md describes them.
 # Each cluster needs its own `job`. The limits are starting points: adjust them to your application.
+# The chart installs them too. It scrapes every node, and one that is cut off sees an outage.
 groups:
   - name: aegis-nodes
     rules:
@@ -20,14 +21,15 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Shard {{ $labels.shard }} of {{ $labels.instance }} is stuck.
+          summary: Shard {{ $labels.shard }} of {{ or $labels.pod $labels.instance }} is stuck. Look at its disk and its CPU.
       - alert: AegisProcessKilled
         expr: delta(aegis_node_recent_deaths[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A process of {{ $labels.instance }} has died ({{ $labels.reason }}).
+          summary: A process of {{ or $labels.pod $labels.instance }} has died ({{ $labels.reason }}).
+          description: Run `aegis cluster status`.
       - alert: AegisPartitionsOffline
-        expr: max by (job) (aegis_offline_partitions) > 0
+        expr: min by (job) (aegis_offline_partitions) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -37,7 +39,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replicas are out of sync. `aegis_replica_out_of_sync` has the reasons.
+          summary: Replicas are out of sync. Run `aegis cluster status`.
       - alert: AegisFrequentElections
         expr: sum by (job) (changes(aegis_shard_leader_changes_total{reason!="handover"}[15m])) > 10
         for: 5m
@@ -45,11 +47,15 @@ groups:
         annotations:
           summary: Leaders change again and again. The nodes' logs have the reasons.
       - alert: AegisDiskNearlyFull
-        expr: max by (job, node) (aegis_disk_nearly_full) > 0
+        # A node's number need not be the one in its name.
+        expr: >-
+          max by (job, node, address) (label_replace(kafka_broker_info, "node", "$1", "id", "(.*)"))
+          and on (job, node) aegis_disk_nearly_full > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The disk of node {{ $labels.node }} is nearly full.
+          summary: The disk of the node at {{ $labels.address }} is nearly full.
+          description: Run `aegis cluster status`.
       - alert: AegisBackupOld
         expr: min by (job) (aegis_last_backup_age_seconds) > 26 * 3600
         for: 10m
@@ -64,8 +70,9 @@ groups:
           summary: Delayed messages for {{ $labels.topic }} do not arrive.
       - alert: AegisDelayedMessagesDropped
         expr: >-
-          increase(aegis_later_dropped_total[1h]) > 0
-          or (aegis_later_dropped_total unless aegis_later_dropped_total offset 1h)
+          max by (job) (increase(aegis_later_dropped_total[1h])) > 0
+          or (max by (job) (aegis_later_dropped_total)
+          unless max by (job) (aegis_later_dropped_total offset 1h))
         labels: {severity: warning}
         annotations:
           summary: Delayed messages were deleted with their topic.
@@ -136,7 +143,7 @@ groups:
       - alert: AegisConsumersIncomplete
         expr: >-
           max by (job) (aegis_consumers_listed) == 0
-          or max by (job) (aegis_consumergroup_offsets_age_seconds) > 120
+          or max by (job) (min by (job, consumergroup) (aegis_consumergroup_offsets_age_seconds)) > 120
         for: 5m
         labels: {severity: warning}
         annotations:
