@@ -112,7 +112,9 @@ def _state(consumer: ConsumerSummary) -> Finding:
         do = f"{do.removesuffix('.')}, {consumer.client}."
     if consumer.cause == "no_progress" and (details := _DETAILED.get(consumer.kind)):
         do += f" `aegis explain {details} {shlex.quote(consumer.name)}` says which one it is."
-    is_idle = consumer.state == "stopped" and consumer.lag == 0
+    if consumer.cause == "overtaken" and (details := _DETAILED.get(consumer.kind)):
+        do = f"See `aegis explain {details} {shlex.quote(consumer.name)}` first. {do}"
+    is_idle = consumer.cause == "no_process" and consumer.lag == 0
     blocks = consumer.state in (*_DOWN, "unknown") and not is_idle
     return Finding(consumer.cause, what, do, blocks, (consumer.client,) if consumer.client else ())
 

@@ -29,6 +29,7 @@ class Behind(NamedTuple):
     seconds: the age of the first record that waits.
     still_s: the time for which it has not moved.
     obstacle: a key of `states.OBSTACLES`.
+    is_overtaken: retention has deleted its position. What is gone is not among the records.
     """
 
     topic: str
@@ -37,6 +38,7 @@ class Behind(NamedTuple):
     seconds: float | None
     still_s: float = 0.0
     obstacle: str = ""
+    is_overtaken: bool = False
 
 
 class Tasks(Struct, frozen=True):

@@ -39,6 +39,10 @@ class Readers:
         seconds = None if age.is_bound and age.seconds < 1 else age.seconds
         return Behind(*at, lag, seconds, still_s, "transaction" if is_held else "")
 
+    def _is_deleted(self, at: TopicPartition, position: int) -> bool:
+        bounds = self._survey.topics[at.topic][at.partition].bounds
+        return bounds is not None and 0 <= position < bounds.start
+
     def _partitions(self, topic: str) -> list[TopicPartition]:
         return [TopicPartition(topic, n) for n in range(len(self._survey.topics.get(topic, ())))]
 
@@ -69,7 +73,7 @@ class Readers:
             found = await self._behind(at, position, still_s)
             if position < 0 and found.records and not report:  # only its member knows its start
                 found = Behind(*at, None, None, 0, "not_committed")
-            behind.append(found)
+            behind.append(found._replace(is_overtaken=self._is_deleted(at, position)))
         is_hidden = HIDDEN_TOPIC in named or bool(described and described.has_hidden_topics)
         commits = (self._commit_s(described, at) for at in positions)
         return Facts(
@@ -151,7 +155,8 @@ class Readers:
                 lag = done.lag(bounds.end, bounds.start) if found.records else done.replayed
                 # A task that was replayed from before the position has no known age.
                 seconds = (found.seconds if found.records else None) if lag else 0.0
-                found = found._replace(records=lag, seconds=seconds)
+                is_overtaken = self._is_deleted(at, done.position + done.ahead)
+                found = found._replace(records=lag, seconds=seconds, is_overtaken=is_overtaken)
             behind.append(found._replace(obstacle=found.obstacle or "limit" * is_limited))
         running = state.counts.held if state.running is None else len(state.running)
         delayed = state.counts.delayed

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.monitoring.explain.findings import counted, seconds
+from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
 from aegis_cluster.monitoring.model import ConsumerSummary, LastError, TopicLag, kind_of, name_of
 from aegis_cluster.wire.messages.reports import SILENT, Report
 
@@ -52,7 +52,7 @@ def judged(facts: Facts, stuck_s: float | None = None) -> ConsumerSummary:
     lag, lag_s = _lag(facts.behind, is_partial=bool(facts.missing))
     processes = _processes(facts, report)
     verdict = _verdict(facts, report, processes, STUCK_S if stuck_s is None else stuck_s)
-    is_left = verdict.state == "stopped" and bool(lag or lag_s)
+    is_left = verdict.state == "stopped" and bool(lag or lag_s or verdict.cause == "overtaken")
     has_given_up = bool(tasks and (tasks.parked or tasks.dead))
     fault = row and row.fault
     by_topic = groupby(sorted(facts.behind, key=lambda it: it.topic), lambda it: it.topic)
@@ -131,6 +131,9 @@ def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _V
     if not processes:
         if report.state == "failed" or (not report.state and _has_crashed(facts, CRASHED_S)):
             return _Verdict("failed", "error", "It has ended with an error.")
+        if lost := [f"{it.topic}/{it.partition}" for it in facts.behind if it.is_overtaken]:
+            why = f"No process runs it, and retention has deleted its position in {listed(lost)}."
+            return _Verdict("stopped", "overtaken", why)
         return _Verdict("stopped", "no_process", "No process runs it.")
     if report.state == "waiting":
         return _Verdict("stuck", "retrying", report.trouble)

@@ -14,6 +14,7 @@ import pytest
 from aegis_cluster import Background, Message, Schedule, Worker, versions
 from aegis_cluster.broker.groups import reports
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
+from aegis_cluster.cli.consumers.consumer_commands import show_consumers, troubled_consumers
 from aegis_cluster.client import reporter
 from aegis_cluster.client.admin.status import take_survey
 from aegis_cluster.errors import Forbidden, Misuse, UnsupportedVersion
@@ -375,3 +376,50 @@ def test_in_an_outage_consumers_stay_and_are_unknown(cluster, tmp_path):
         (it.label, "unknown", None) for it in map(judged, before.facts)
     ]
     assert len(after.facts) == 3
+
+
+def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(cluster):
+    async def read(engine, name):
+        async with engine.subscribe("orders", group=name, start="earliest") as orders:
+            await orders.poll(100, timeout=5)
+        async with engine.persistent_subscription("orders", name) as queue:
+            await queue.ack(await queue.poll(timeout=5))
+
+    cluster.topics("orders", partitions=1, retention="60s")
+    for name in ("late", "done"):
+        cluster.run("app", lambda engine: engine.publish_many("orders", [1, 2, 3]))
+        cluster.run("app", lambda engine, name=name: read(engine, name))
+    cluster.sleep(150)
+    found = cluster.run("admin", lookup.take)
+    assert {it.label: (it.lag, it.needs_attention) for it in map(judged, found.facts)} == {
+        "group done": (0, False),
+        "group late": (0, True),
+        "queue orders/done": (0, False),
+        "queue orders/late": (0, True),
+    }
+    explained = lookup.explain_in(found, "orders/late", "queue")
+    assert explained["blocked"]
+    assert "retention has deleted its position in orders/0" in explained["summary"]
+    assert "`aegis explain subscription orders/late`" in explained["findings"][0]["do"]
+    assert [*troubled_consumers(view_of(map(judged, found.facts)))] == [
+        "group late is stopped and queue orders/late is stopped"
+    ]
+
+
+def view_of(consumers):
+    return {"consumers": msgspec.to_builtins(list(consumers))}
+
+
+def test_the_status_says_why_a_running_queue_needs_attention(cluster, capsys):
+    async def handle(job):
+        raise KeyError("address")
+
+    cluster.topics("mails", partitions=1)
+    cluster.run("app", lambda engine: engine.publish("mails", 1))
+    cluster.start("app", running(Worker("mails", "send", handle, max_deliveries=1)))
+    cluster.sleep(10)
+    show_consumers(view_of(look(cluster).values()))
+    assert (
+        "mails/send: It has given up 1 task. Last error: KeyError: 'address'. See `aegis explain"
+        in " ".join(capsys.readouterr().out.split())
+    )

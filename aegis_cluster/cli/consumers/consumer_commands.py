@@ -114,10 +114,15 @@ def troubled_consumers(view: dict[str, Any]) -> Iterator[str]:
 
 
 def _trouble(it: ConsumerSummary) -> str:
-    if it.tasks and (it.state == "running" or not it.lag) and it.state != "failed":
-        given_up = it.tasks.parked + (it.tasks.dead or 0)
-        return f"{it.label} has given up {counted(given_up, 'task')}"
-    return f"{it.label} {causes.state_in_words(it)}"
+    return f"{it.label} {_given_up(it) or causes.state_in_words(it)}"
+
+
+def _given_up(it: ConsumerSummary) -> str:
+    """Its parked and dead tasks, if only they need attention."""
+    is_well = it.state in ("running", "starting") or (it.cause == "no_process" and not it.lag)
+    if not (it.tasks and is_well):
+        return ""
+    return f"has given up {counted(it.tasks.parked + (it.tasks.dead or 0), 'task')}"
 
 
 def show_consumers(view: dict[str, Any]) -> None:
@@ -143,8 +148,9 @@ def _show(consumers: Sequence[ConsumerSummary], empty: str, told: int | None = N
             known = "an unknown number" if dead is None else f"{dead:,}"
             say(f"{it.name} has {running:,} running, {parked:,} parked and {known} dead.")
     for it in [it for it in consumers if it.needs_attention][:told]:
-        error = f" Last error: {it.last_error}" if it.last_error else ""
-        say(f"{it.name}: {it.why}{error} See `{causes.explaining(it)}`.", colour="yellow")
+        why = f"It {given_up}." if (given_up := _given_up(it)) else it.why
+        error = f" Last error: {str(it.last_error).removesuffix('.')}." if it.last_error else ""
+        say(f"{it.name}: {why}{error} See `{causes.explaining(it)}`.", colour="yellow")
 
 
 def _row(it: ConsumerSummary) -> tuple[object, ...]:

@@ -97,8 +97,8 @@ def _limit_of_sight(nodes: list[dict[str, Any]]) -> Iterator[str]:
     lost = [node["name"] for node in nodes if not _answers(node) and not node.get("reached_by")]
     if 2 * len(lost) > len(nodes):
         yield (
-            f"This is the view from this machine. If {listed(lost)} run behind a network cut, they"
-            " may have leaders and serve other clients."
+            f"This is the view from this machine. If {listed(lost)} run behind a network cut, or"
+            " with other keys than this command, they may have leaders and serve other clients."
         )
 
 

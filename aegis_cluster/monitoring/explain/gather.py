@@ -167,7 +167,7 @@ async def topic(engine: StreamingEngine, look: Look, name: str) -> Explanation:
     partitions = partitions_of(await look())
     readers: tuple[ReaderFacts, ...] | None
     try:
-        queues = await _subscriptions_of(engine, name)
+        queues = await _subscriptions_of(engine, partitions, name)
         readers = (*await _groups_of(engine, partitions, name, {q.name for q in queues}), *queues)
     except AegisError as error:
         if not _is_silence(error):
@@ -207,14 +207,20 @@ def _bounds(partitions: Partitions) -> dict[str, list[Bounds | None]]:
     return bounds
 
 
-async def _subscriptions_of(engine: StreamingEngine, topic: str) -> list[ReaderFacts]:
+async def _subscriptions_of(
+    engine: StreamingEngine, partitions: Partitions, topic: str
+) -> list[ReaderFacts]:
     readers = []
     for listing in await engine.list_subscriptions(topic, timeout=ANSWER_S):
         with suppress(SubscriptionNotFound):
             described = await engine.persistent_subscription(topic, listing.name).describe(
                 timeout=ANSWER_S
             )
-            lag = sum(described.lag.values())
+            lag = 0
+            for at, unsettled in described.lag.items():
+                start = (partitions[at].log_start if at in partitions else None) or 0
+                deleted = max(0, start - described.positions[at])
+                lag += max(0, unsettled - deleted)
             readers.append(
                 ReaderFacts("subscription", described.name, len(described.consumers), lag)
             )

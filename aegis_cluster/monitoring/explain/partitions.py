@@ -131,9 +131,10 @@ def _no_quorum(
         is_own = facts.no_majority or is_internal_topic(facts.name.partition("/")[0])
         command = "cluster recover" if is_own else f"partition recover {facts.name}"
         do = (
-            f"Start {names} (`aegis cluster up` starts what is dead). After a permanent loss,"
+            f"{_start(names)} After a permanent loss,"
             f" `aegis {command}` goes on with the replicas that are left. This is the view from"
-            " this machine: behind a network cut, a majority may serve other clients."
+            " this machine: behind a network cut, or with other keys than this command, a majority"
+            " may serve other clients."
         )
     if damaged:
         verb = "is" if len(damaged) == 1 else "are"
@@ -155,7 +156,7 @@ def _with_leader(facts: PartitionFacts) -> Iterator[Finding]:
             "no_majority",
             f"{facts.name} is led by {facts.leader}, but new clients may be unable to use it:"
             f" {facts.no_majority}",
-            "`aegis cluster up` starts what is dead; `aegis cluster recover` gives it up.",
+            f"{_start('the missing nodes')} `aegis cluster recover` gives them up.",
         )
     for name in facts.limits:
         what, do = LIMITS.get(name, (f"reached its limit {name!r}.", ""))
@@ -189,10 +190,15 @@ def _with_leader(facts: PartitionFacts) -> Iterator[Finding]:
             yield from _weak(facts, replica, spare=len(held) - facts.majority)
 
 
+def _start(nodes: str) -> str:
+    """`aegis cluster up` knows only the nodes that it has set up."""
+    return f"Start {nodes}: by Kubernetes or systemd, or in a local cluster by `aegis cluster up`."
+
+
 def _about(missing: list[ReplicaFacts]) -> str:
     dead = [replica.node for replica in missing if not replica.alive]
     if dead:
-        return f"Start {listed(dead)} (`aegis cluster up` starts what is dead)."
+        return _start(listed(dead))
     return "They are alive and catch up automatically; if they do not, look at their logs."
 
 
@@ -206,7 +212,7 @@ def _weak(facts: PartitionFacts, replica: ReplicaFacts, *, spare: int) -> Iterat
         yield Finding(
             "replica_missing",
             f"{replica.node} does not answer, so its copy of {facts.name} falls behind; {risk}.",
-            f"Start {replica.node} (`aegis cluster up` starts what is dead).",
+            _start(replica.node),
             who=(replica.node,),
         )
     elif replica.damage is not None:

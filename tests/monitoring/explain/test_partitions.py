@@ -122,3 +122,10 @@ def test_a_replica_is_in_sync_although_another_shard_of_its_node_is_down() -> No
     found = partitions_of({"nodes": nodes, "topics": [{"name": "orders", "partitions": [one]}]})
     (facts,) = found.values()
     assert [finding.code for finding in explain_partition(facts)] == ["serves"]
+
+
+@pytest.mark.parametrize(
+    "case", ["one node away", "no quorum", "a leader in a cluster without a majority"]
+)
+def test_only_a_local_cluster_is_told_to_run_cluster_up(case: str) -> None:
+    assert "in a local cluster by `aegis cluster up`" in explain_partition(CASES[case][0])[-1].do

@@ -113,3 +113,27 @@ def test_the_cluster_is_asked_for_settings_and_readers(*, answers: bool) -> None
     starts = ["orders takes writes", "Settings that differ from the defaults: retention 30d.", last]
     assert len(found) == 3
     assert all(one.what.startswith(start) for one, start in zip(found, starts, strict=True))
+
+
+def test_deleted_messages_do_not_wait_for_a_queue() -> None:
+    at = TopicPartition("orders", 0)
+
+    class WithQueue(Engine):
+        async def list_subscriptions(self, *_: Any, **__: Any) -> list[Any]:
+            return [SimpleNamespace(name="mails")]
+
+        def persistent_subscription(self, *_: Any) -> Any:
+            async def describe(**_: Any) -> Any:
+                return SimpleNamespace(name="mails", consumers=(), positions={at: 1}, lag={at: 9})
+
+            return SimpleNamespace(describe=describe)
+
+    one = {"partition": 0, "group": 9, "leader": "node-1", "log_start": 8, "high_watermark": 10}
+    one |= {"last_stable": 10, "replicas": ["node-1"], "in_sync": ["node-1"]}
+    node = {"name": "node-1", "alive": True, "shards": []}
+
+    async def look() -> dict[str, Any]:
+        return {"nodes": [node], "topics": [{"name": "orders", "partitions": [one]}]}
+
+    found = asyncio.run(gather.topic(WithQueue(), look, "orders")).findings
+    assert "Subscription mails has no consumers, and 2 messages wait." in [it.what for it in found]
