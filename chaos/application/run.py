@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
+from unittest import mock
 
 from aegis_cluster import AegisError
+from aegis_cluster.stream.deployments import deployment
+from aegis_cluster.stream.sinks.table_sink import TableSink, address_digest
 from chaos.application.application import Application
 from chaos.application.cluster import Cluster
 from chaos.application.events import EVENTS
@@ -55,8 +61,8 @@ def draw_plan(seed: int) -> Plan:
 
 def run(plan: Plan, tell: Callable[[str], None] = lambda _: None) -> Outcome:
     cluster, nodes = Cluster(), Random(f"nodes {plan.seed}").choice((1, 1, 1, 3))
-    with tempfile.TemporaryDirectory(prefix="aegis-") as files, cluster.running(plan.seed, nodes):
-        shop, names = Shop(cluster, Path(files)), _with_needs(plan.features)
+    with _directory() as directory, cluster.running(plan.seed, nodes):
+        shop, names = Shop(cluster, directory), _with_needs(plan.features)
         features = [kind(name, shop) for name, kind in FEATURES.items() if name in names]
         app = Application(shop, features, tell)
         try:
@@ -72,6 +78,21 @@ def problems_of(seed: int) -> list[str]:
     return [
         f"{each}; to repeat: {plan.command}" for each in run(plan).findings if not known_as(each)
     ]
+
+
+@contextmanager
+def _directory() -> Iterator[Path]:
+    """Its name differs from run to run, so it is left out of the digest that a table sink
+    stores."""
+
+    def digest(sink: TableSink) -> str:
+        return address_digest(replace(sink, database=str(sink.database).replace(files, "")))
+
+    with (
+        tempfile.TemporaryDirectory(prefix="aegis-") as files,
+        mock.patch.object(deployment, "address_digest", digest),
+    ):
+        yield Path(files)
 
 
 def _live(app: Application, plan: Plan) -> None:

@@ -15,6 +15,7 @@ import time
 import uuid
 from contextlib import closing, suppress
 from pathlib import Path
+from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -199,6 +200,19 @@ def _drawn() -> list[object]:
 
 async def _draw() -> list[object]:
     return _drawn()
+
+
+def test_what_a_library_draws_does_not_change_the_random_values_of_others() -> None:
+    async def draw(library_draws: int) -> list[object]:
+        for _ in range(library_draws):
+            FunctionType(_drawn.__code__, globals() | {"__name__": "library"})()
+        return _drawn()[:3]
+
+    def once(library_draws: int) -> list[object]:
+        with simulated(1, nodes=0) as world:
+            return world.run(draw(library_draws))
+
+    assert once(0) == once(3)
 
 
 def test_random_values_and_clocks_follow_the_seed_and_are_restored_afterwards() -> None:

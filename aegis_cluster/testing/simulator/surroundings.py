@@ -16,10 +16,12 @@ Functions that a module imported by name (`from time import monotonic`) stay rea
 from __future__ import annotations
 
 import gc
+import inspect
 import itertools
 import os
 import random
 import socket
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -80,9 +82,12 @@ class Surroundings:
         time."""
         self._looks = 0
         self._scheduler = scheduler
-        self._rng = rng
+        self._seed = rng.getrandbits(64)
+        self._rngs = {"aegis_cluster": rng}
+        """By the package that asks. A library may draw when it is imported or fills a cache, which
+        only the first simulation of a process sees."""
         self._parts = parts
-        self._chance: Any = random.Random(rng.getrandbits(64)).getstate()
+        self._chance: Any = random.Random(self._seed).getstate()
         """The simulated state of the module `random`."""
         self._depth = 0
         self._thread = 0
@@ -137,8 +142,8 @@ class Surroundings:
             (time, "clock_gettime", lambda clock: self._clock_us(clock) / SECOND),
             (time, "clock_gettime_ns", lambda clock: self._clock_us(clock) * 1_000),
             (time, "sleep", self.sleep),
-            (os, "urandom", self._rng.randbytes),
-            (*python_internals.SYSTEM_RANDOMNESS, self._rng.randbytes),
+            (os, "urandom", self._random_bytes),
+            (*python_internals.SYSTEM_RANDOMNESS, self._random_bytes),
             (os, "getpid", lambda: self.process.number if self.process else 1),
             (socket, "gethostname", lambda: self.process.name if self.process else "simulation"),
             (threading.Thread, "start", _no_thread),
@@ -160,6 +165,12 @@ class Surroundings:
             return (simulated if get_ident() == thread else real)(*arguments, **options)
 
         return call
+
+    def _random_bytes(self, count: int) -> bytes:
+        package = _calling_package()
+        if package not in self._rngs:
+            self._rngs[package] = random.Random(f"{self._seed} {package}")
+        return self._rngs[package].randbytes(count)
 
     # ---- the running process
 
@@ -194,6 +205,18 @@ class Surroundings:
     def sleep(self, seconds: float) -> None:
         """Advance the clock of the running code only."""
         self.ahead_us += max(0, round(seconds * SECOND))
+
+
+def _calling_package() -> str:
+    """The package of the innermost caller outside this module and the standard library."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        package = module.partition(".")[0]
+        if module != __name__ and package not in sys.stdlib_module_names:
+            return package
+        frame = frame.f_back
+    return ""
 
 
 def _no_thread(thread: threading.Thread) -> None:
