@@ -254,6 +254,7 @@ MAY_RUN_TOOLS = ("bench.", "testing.")
 TIME_NAME = re.compile(r"(_s|_ms|_us|pause|delay|wait|sleep)$", re.IGNORECASE)
 MAY_GROW = {
     "aegis_cluster/basics/concurrency/backoff.py": {"self.first_s"},
+    "aegis_cluster/broker/replica/slow_commits.py": {"self._wait_ms"},  # a percentile of commits
     "aegis_cluster/cdc/postgres/source.py": {"SLOT_MS"},  # the timeout for making a slot
     "aegis_cluster/stream/runtime/commits.py": {"self._transaction_s"},  # that of a transaction
 }
