@@ -41,7 +41,7 @@ async def running(place: Path, *, synced: bool, encrypted: bool = False) -> Asyn
     encrypted: all links have keys, which the client finds if that is the current directory."""
     async with (
         nodes_in(place, synced=synced, secure=encrypted) as stage,
-        stage.engine.producer(linger=LINGER_MS / 1_000) as producer,
+        stage.engine.producer(linger=f"{LINGER_MS}ms") as producer,
     ):
         yield Ours(stage, producer)
 
