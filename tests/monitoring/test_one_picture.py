@@ -7,7 +7,7 @@ group, which is None if it is unknown.
 import asyncio
 import json
 import re
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -22,6 +22,7 @@ from aegis_cluster.kafka.share.acknowledging import ACCEPT
 from aegis_cluster.node.local_cluster.catching_up import CatchingUp
 from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT, KAFKA_PORT
+from chaos.kafka.wire import framed, response_in
 from tests.http.test_dashboard import begin_group
 from tests.http.visitors import Site
 from tests.kafka.share.members import Member, set_configs
@@ -106,9 +107,18 @@ class Interfaces:
                 with suppress(asyncio.CancelledError):
                     await consumer.stop()
 
-        with self.broker.wire(self.address) as wire:  # aiokafka knows no share groups
-            (topic,) = (row for row in wire.ask(MetadataRequest(None)).topics if row.name == "t")
-            (shared,) = wire.ask(DescribeShareGroupOffsetsRequest([AskedShareGroup("g")])).groups
+        async def ask(request):
+            """A broker without a majority closes the connection after its answer."""
+            reader, writer = await asyncio.open_connection(self.visitor.address[0], KAFKA_PORT)
+            with closing(writer):
+                writer.write(framed(request, None))
+                size = int.from_bytes(await reader.readexactly(4))
+                return response_in(await reader.readexactly(size), request, None)
+
+        topics = self.broker.call(ask, MetadataRequest(None)).topics
+        (topic,) = (row for row in topics if row.name == "t")
+        offsets = DescribeShareGroupOffsetsRequest([AskedShareGroup("g")])
+        (shared,) = self.broker.call(ask, offsets).groups  # aiokafka knows no share groups
         lags = {name: self.broker.call(lag, name) for name in GROUPS if name != "g"}
         lags["g"] = None if shared.error_code else shared.topics[0].partitions[0].lag
         return len(topic.partitions[0].isr_nodes), lags
