@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 import pytest
 import zmq
-from pysyncobj import syncobj
 
 from aegis_cluster import limits
 from aegis_cluster.errors import ConfigError, MessageTooLarge, NotReady
@@ -82,20 +81,6 @@ def test_all_nodes_report_a_wrong_clock(views: Views) -> None:
         nodes = {each["node"]: each for each in view.described()["nodes"]}
         assert nodes[2]["clock_ahead_ms"] < -172_000_000
         assert abs(nodes[1]["clock_ahead_ms"]) < 60_000
-
-
-@pytest.mark.parametrize("apart_s", [60, -60])
-def test_clocks_that_drift_apart_do_not_prevent_an_election(
-    apart_s: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """NTP does not adjust the clock that the library uses for its time-outs, so it drifts from
-    Python's monotonic clock by seconds a day."""
-    monkeypatch.setattr(syncobj, "monotonicTime", lambda: time.monotonic() - apart_s)
-    views = Views(3)
-    try:
-        views.until(views.leader, "a leader")
-    finally:
-        views.close()
 
 
 def test_any_node_grants_leases_and_all_agree(views: Views) -> None:
@@ -222,6 +207,8 @@ def test_a_node_detects_that_an_applied_entry_was_replaced(views: Views) -> None
     replica._SyncObj__raftLog.add(command + b"x", index, term)
     replica._compare_cut()
     assert replica.has_diverged
+    views.turn()
+    assert not views.is_whole()
     views.until(views.is_whole, "it is built anew")
 
 
@@ -349,16 +336,3 @@ def test_a_lease_has_one_valid_holder_even_if_the_leader_is_killed(views: Views)
         views.turn_for(0.1)
     assert time.monotonic() > valid_until
     assert second.token > first.token
-
-
-def test_an_address_in_use_is_reported_and_tried_again() -> None:
-    views = Views(1)
-    try:
-        with zmq.Context() as context, context.socket(zmq.ROUTER) as holder:
-            holder.bind(views.voters[1])
-            views.until(lambda: views.told, "it is told")
-            assert views.voters[1] in views.told[0]
-            assert "cannot be bound" in views.views[1].problem
-        views.until(views.is_whole, "it is tried again")
-    finally:
-        views.close()

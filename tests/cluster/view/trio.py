@@ -38,7 +38,7 @@ class SteadyTime:
 
     def __init__(self) -> None:
         self._now_s = self._looked_s = time.monotonic()
-        self._users = 0
+        self._is_in_use = False
         self._patches = [
             mock.patch.object(transport, "time", self),
             mock.patch.object(view_module, "time", self),
@@ -46,17 +46,17 @@ class SteadyTime:
         ]
 
     def begin(self) -> None:
-        if self._users == 0:
-            self.__init__()
-            for patch in self._patches:
-                patch.start()
-        self._users += 1
+        # The time of a second cluster would be a pause of the first, which then elects anew.
+        assert not self._is_in_use, "only one cluster of views can run at a time"
+        self.__init__()
+        self._is_in_use = True
+        for patch in self._patches:
+            patch.start()
 
     def end(self) -> None:
-        self._users -= 1
-        if self._users == 0:
-            for patch in self._patches:
-                patch.stop()
+        self._is_in_use = False
+        for patch in self._patches:
+            patch.stop()
 
     def step(self) -> None:
         looked_s = time.monotonic()
@@ -157,6 +157,7 @@ class Views:
         for node in self.nodes:
             if node not in self.views:
                 self.start(node)
+        self.turn()  # a node that was paused reports what it knew before
         self.until(self.is_whole, "all nodes agree")
         return self.leader()
 
