@@ -109,6 +109,13 @@ groups:
         annotations:
           summary: No process runs the {{ $labels.kind }} {{ $labels.consumer }}, and work waits.
           description: Run `aegis explain {{ $labels.kind }} {{ $labels.consumer }}`.
+      - alert: AegisConsumerOvertaken
+        expr: max by (job, kind, consumer) (aegis_consumer_overtaken) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Retention has deleted work of the stopped {{ $labels.kind }} {{ $labels.consumer }}.
+          description: Run `aegis explain {{ $labels.kind }} {{ $labels.consumer }}`.
       - alert: AegisConsumerLagging
         expr: >-
           max by (job, kind, consumer) (aegis_consumer_lag_seconds) > 300

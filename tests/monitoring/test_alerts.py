@@ -37,6 +37,7 @@ CASES = {
         'aegis_consumer_state{state="stopped"}': "1x60",
         "aegis_consumer_lag": "7x60",
     },
+    "AegisConsumerOvertaken": {"aegis_consumer_overtaken": "1x60"},
     "AegisConsumerLagging": RUNS | {"aegis_consumer_lag_seconds": "400x60"},
     "AegisConsumerErrors": RUNS | {"aegis_consumer_last_error_age_seconds": "20x60"},
     "AegisTasksGivenUp": {'aegis_queue_tasks{state="dead"}': "1x60"},

@@ -19,6 +19,7 @@ from aegis_cluster.client import reporter
 from aegis_cluster.client.admin.status import take_survey
 from aegis_cluster.errors import Forbidden, Misuse, UnsupportedVersion
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
+from aegis_cluster.http.metrics.consumers import consumer_metrics
 from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.census import census_of
 from aegis_cluster.monitoring.states import STUCK_S, judged
@@ -397,6 +398,9 @@ def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(c
         "queue orders/done": (0, False),
         "queue orders/late": (0, True),
     }
+    (metric,) = (it for it in consumer_metrics(found) if it.name == "aegis_consumer_overtaken")
+    overtaken = [labels["consumer"] for labels, value in metric.samples if value]
+    assert sorted(overtaken) == ["late", "orders/late"]
     explained = lookup.explain_in(found, "orders/late", "queue")
     assert explained["blocked"]
     assert "retention has deleted its position in orders/0" in explained["summary"]

@@ -25,6 +25,9 @@ def consumer_metrics(found: Found) -> Iterator[Metric]:
     lag = Metric("aegis_consumer_lag", "Number of records, tasks or ticks that it has not done.")
     lag_s = Metric("aegis_consumer_lag_seconds", "Age of the oldest of them.")
     unknown = Metric("aegis_consumer_lag_unknown", "1 if a part of its lag is not known.")
+    overtaken = Metric(
+        "aegis_consumer_overtaken", "1 if it is stopped, and retention has deleted its position."
+    )
     error = Metric(
         "aegis_consumer_last_error_age_seconds", "Time since its last error, with the type."
     )
@@ -38,6 +41,7 @@ def consumer_metrics(found: Found) -> Iterator[Metric]:
         unknown.add(int(consumer.unknown is not None), **labels)
         if consumer.state != "unknown":
             processes.add(consumer.processes, **labels)
+            overtaken.add(int(consumer.cause == "overtaken"), **labels)
         for part in consumer.topics:
             for metric, value in ((lag, part.lag), (lag_s, part.lag_seconds)):
                 if value is not None:
@@ -52,7 +56,7 @@ def consumer_metrics(found: Found) -> Iterator[Metric]:
                 oldest.add(round(counts.oldest_seconds, 3), **labels)
     listed = Metric("aegis_consumers_listed", "0 while consumers may be missing here.")
     listed.add(int(found.unknown is None))
-    yield from (state, processes, lag, lag_s, unknown, error, tasks, oldest, listed)
+    yield from (state, processes, lag, lag_s, unknown, overtaken, error, tasks, oldest, listed)
 
 
 def _resources(subject: Subject) -> dict[str, str]:

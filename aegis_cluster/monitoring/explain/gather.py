@@ -48,6 +48,7 @@ from aegis_cluster.monitoring.explain.subscriptions import (
     SubscriptionFacts,
     explain_subscription,
     label,
+    unsettled,
 )
 from aegis_cluster.monitoring.explain.topics import (
     ReaderFacts,
@@ -216,11 +217,7 @@ async def _subscriptions_of(
             described = await engine.persistent_subscription(topic, listing.name).describe(
                 timeout=ANSWER_S
             )
-            lag = 0
-            for at, unsettled in described.lag.items():
-                start = (partitions[at].log_start if at in partitions else None) or 0
-                deleted = max(0, start - described.positions[at])
-                lag += max(0, unsettled - deleted)
+            lag = unsettled(described, partitions.values())
             readers.append(
                 ReaderFacts("subscription", described.name, len(described.consumers), lag)
             )

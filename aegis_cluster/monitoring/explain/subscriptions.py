@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -40,8 +40,17 @@ class SubscriptionFacts:
 
     @property
     def lag(self) -> int:
-        """The number of messages that are not settled."""
-        return sum(self.state.lag.values())
+        return unsettled(self.state, self.partitions)
+
+
+def unsettled(state: SubscriptionDescription, partitions: Iterable[PartitionFacts]) -> int:
+    """The number of messages that are not settled, without those that retention has deleted."""
+    starts = {partition.name: partition.log_start or 0 for partition in partitions}
+    total = 0
+    for at, lag in state.lag.items():
+        deleted = max(0, starts.get(str(at), 0) - state.positions[at])
+        total += max(0, lag - deleted)
+    return total
 
 
 def label(topic: str, name: str) -> str:

@@ -57,6 +57,11 @@ CASES = {
     ),
     "at a limit of a newer release": (facts(limits=("new",)), ["limit_new"], ["'new' is reached"]),
     "lost": (facts(lost=3, skipped=1), ["lost"], ["removed 3 messages", "1 of them is skipped"]),
+    "lost without consumers": (
+        facts(replace(OPEN, log_start=43), lost=3, consumers=(), held=0),
+        ["lost", "no_consumers"],
+        ["removed 3 messages", "2 messages wait"],
+    ),
     "lost and skipped": (facts(lost=3, skipped=3), ["moves", "lost"], ["removed 3 messages"]),
     "delayed": (
         facts(delayed=1, to_bury=1),
