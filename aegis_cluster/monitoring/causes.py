@@ -107,7 +107,10 @@ def _state(consumer: ConsumerSummary) -> Finding:
     if consumer.state == "failed" and consumer.last_error:
         what += f" {consumer.last_error}"
     if consumer.state == "stopped":
-        do = f"Start it. If it is retired, run `{retiring(consumer)}`."
+        do = (
+            "Start it, or see in its log why its process ends. If it is retired, run"
+            f" `{retiring(consumer)}`."
+        )
     elif consumer.cause == "no_progress" and consumer.client:
         do = f"{do.removesuffix('.')}, {consumer.client}."
     if consumer.cause == "no_progress" and (details := _DETAILED.get(consumer.kind)):

@@ -251,6 +251,7 @@ class Parent:
             pause_s = restarts.pause_s(child.ready_s)
             text = "Process %d %s; another one starts in %.1f s."
             log.warning(text, child.process.pid, _ending(child), pause_s)
+            self._report_crash(child)
             await asyncio.sleep(pause_s)
         elif self._sources is not None:
             await self._until_reloaded(child)
@@ -259,6 +260,13 @@ class Parent:
         else:
             return False
         return True
+
+    def _report_crash(self, child: Child) -> None:
+        """A process that exits in order has reported its own error."""
+        queues = list(child.status.queues.values())
+        if queues and not child.status.is_exiting:
+            jobs = child.process.board.jobs()
+            self._supervising.start(self._settler.report_crash(_ending(child), queues, jobs))
 
     async def _until_reloaded(self, child: Child) -> None:
         note(f"{self._program.name} {_ending(child)}; it starts again when a file changes.")

@@ -16,11 +16,12 @@ from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded, log_failure, retry_delay_s
 from aegis_cluster.client.subscriptions.settling import EXTEND, Decision, settle_as_nobody
 from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.monitoring.explain.findings import listed
+from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.cli.runner.scoreboard import Queue, RunningJob
-    from aegis_cluster.client.connection.cluster import ClusterClient
 
 EXTEND_S: Final = 3.0
 FAIL_S: Final = 10.0
@@ -40,7 +41,7 @@ class Settler:
     async def start(self) -> None:
         """Open a directory before any child does, so that no job can freeze or kill its node."""
         if self._is_directory:
-            await self._cluster()
+            await self._opened()
 
     async def extend(self, jobs: list[RunningJob]) -> None:
         """Keep jobs locked for an `ack_timeout`, even if their process ends."""
@@ -59,6 +60,16 @@ class Settler:
             await together(lambda job: self._fail(job, tracebacks.get(str(job), "")), jobs)
         except AegisError as error:
             log.warning("Jobs that have timed out wait for their ack_timeout. %s", error)
+
+    async def report_crash(self, how: str, queues: list[Queue], jobs: list[RunningJob]) -> None:
+        """Give the queues of a dead process their last error, or they would only seem stopped."""
+        with suppress(AegisError):  # the log has it
+            reporter = (await self._opened()).session.reporter
+            for queue in queues:
+                own = [str(job) for job in jobs if job.queue.key == queue.key]
+                during = f", while it ran {listed(own)}" if own else ""
+                crash = ChildProcessError(f"Its process {how}{during}.")
+                reporter.error(Subject("queue", queue.topic, queue.name), crash, is_fatal=True)
 
     async def close(self) -> None:
         engine = self._engine
@@ -85,13 +96,18 @@ class Settler:
         await settle_as_nobody(calls, queue.token, failure, [job.lock], FAIL_S)
 
     async def _calls(self, queue: Queue) -> SubscriptionCalls:
-        return SubscriptionCalls(await self._cluster(), queue.topic, queue.name)
+        return SubscriptionCalls((await self._opened()).cluster, queue.topic, queue.name)
 
-    async def _cluster(self) -> ClusterClient:
+    async def _opened(self) -> StreamingEngine:
         async with self._opening:
-            if self._engine is not None:
-                with suppress(AegisError):  # its embedded node has failed
-                    return self._engine.cluster
+            if self._engine is None or _has_failed(self._engine):
                 await self.close()
-            self._engine = await self._connect().__aenter__()
-            return self._engine.cluster
+                self._engine = await self._connect().__aenter__()
+            return self._engine
+
+
+def _has_failed(engine: StreamingEngine) -> bool:
+    """Whether its embedded node has failed."""
+    with suppress(AegisError):
+        return engine.cluster.failure is not None
+    return True

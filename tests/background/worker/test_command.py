@@ -63,6 +63,7 @@ jobs = Worker(TOPIC, "workers", work, **rules)
 hasty = Worker(TOPIC, "workers", work, time_limit="1s", **rules)
 hasty_loop = Worker(TOPIC, "workers", blocking, time_limit="1s", ack_timeout="1h", **rules)
 patient = Worker(TOPIC, "workers", work, time_limit="8s", ack_timeout="6s", **rules)
+stubborn = Worker(TOPIC, "workers", work, max_deliveries=None)
 nowhere = Worker("missing", "workers", work)
 number = 7
 
@@ -176,6 +177,22 @@ def test_a_job_that_ends_its_process_becomes_a_dead_letter_alone(shop):
         worker.until_it_says("ended with code 3; another one starts", times=2)
     assert (letter.message.payload, letter.delivery_count) == ("exit", 2)
     assert letter.error
+
+
+def test_a_queue_whose_process_keeps_crashing_has_failed(shop, cluster):
+    errors = []
+
+    def has_failed():
+        found = json.loads(cluster.run("consumer", "list", "--json"))
+        (queue,) = (it for it in found if it["name"] == f"{shop.topic}/workers")
+        errors.append(queue["last_error"])
+        return queue["state"] == "failed"
+
+    with shop.worker("app:stubborn", jobs=["exit"]) as worker:
+        worker.until_it_says("ended with code 3; another one starts")
+        wait_until(has_failed, "for the report")
+    told = rf"Its process ended with code 3, while it ran {shop.topic}/\d+/0\."
+    assert re.fullmatch(told, errors[-1]["text"])
 
 
 @pytest.mark.sampled

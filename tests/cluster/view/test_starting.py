@@ -19,7 +19,8 @@ def test_clocks_that_drift_apart_do_not_prevent_an_election(apart_s: float) -> N
     Python's monotonic clock by seconds a day."""
     views = Views(3)
     try:
-        with mock.patch.object(syncobj, "monotonicTime", lambda: TIME.monotonic() - apart_s):
+        with mock.patch.object(syncobj, "monotonicTime") as library_time:
+            library_time.side_effect = lambda: TIME.monotonic() - apart_s
             views.until(views.leader, "a leader")
     finally:
         views.close()
