@@ -2,7 +2,7 @@
 
 image:
   repository: aegis-cluster # build it from nodes/Dockerfile, and push it to your registry
-  tag: "" # default: the chart's appVersion
+  tag: "" # in quotes, or YAML reads 1.10 as 1.1; default: the chart's appVersion
   pullPolicy: IfNotPresent
   pullSecrets: [] # names
 

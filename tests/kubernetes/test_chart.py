@@ -205,6 +205,7 @@ def test_the_certificate_has_every_name_that_clients_use():
     ("values", "words"),
     [
         ("replica=3", "replica"),
+        ("image.tag=110", "want string"),
         ("replicas=0", "minimum"),
         ("secret=short", "pattern"),
         ("settings.peers=a", "the chart sets it"),
