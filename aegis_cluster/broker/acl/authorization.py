@@ -197,8 +197,8 @@ class Authorization:
                 AuditEvent(caller, "login", _CONNECT, AccessResult.REFUSED, None, detail)
             )
         return Forbidden(
-            f"User {caller.user!r} was removed, and this key is revoked. Make another one with"
-            " `aegis keys new`, and have an administrator add it to the nodes.",
+            f"User {caller.user!r} was removed, and this key is revoked. An administrator makes"
+            " another with `aegis keys issue`, or for key files with `aegis keys new`.",
             user=caller.user,
         )
 
