@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.errors import NotLeader
 from aegis_cluster.ids import LogId
 from aegis_cluster.storage.files.snapshot import snapshot_path
 from aegis_cluster.wire.codes import error_from_reply
@@ -58,7 +58,8 @@ def test_a_topic_can_be_deleted_while_the_name_of_its_snapshot_is_synced() -> No
     )
 
 
-def test_a_read_from_disk_is_refused_when_its_topic_is_deleted() -> None:
+def test_a_read_from_disk_is_sent_elsewhere_when_its_replica_is_removed() -> None:
+    """An offset out of range would end the reader, even if the replica has only moved."""
     cluster = Cluster(1)
     log_id, _ = filled(cluster, replicas=1)
     host = cluster.host(1)
@@ -73,7 +74,7 @@ def test_a_read_from_disk_is_refused_when_its_topic_is_deleted() -> None:
     reply = client.reply(number)
     assert reply is not None
     ((code, *details),) = reply.fields[0]
-    assert isinstance(error_from_reply(code, details), OffsetOutOfRange)
+    assert isinstance(error_from_reply(code, details), NotLeader)
 
 
 def test_a_removed_replica_is_not_opened_again_from_the_older_metadata_on_disk() -> None:

@@ -141,7 +141,9 @@ class Indexer:
                 self._later(partial(find, self._index), partial(done, self._lost))
 
         def done(lost: int, result: object) -> None:
-            if isinstance(result, IndexDamaged) and tries:
+            if self._partitions.get(partition.log_id) is not partition:
+                refuse(_gone())
+            elif isinstance(result, IndexDamaged) and tries:
                 self._start_over(result, lost)
                 self.read(partition, index, find, answer, refuse, tries - 1)
             elif isinstance(result, Exception):

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.broker.quotas.delays import is_patient
 from aegis_cluster.broker.records.sessions import FetchSession, FetchSessions
-from aegis_cluster.errors import AegisError, Corruption, Forbidden, OffsetOutOfRange
+from aegis_cluster.errors import AegisError, Corruption, Forbidden, NotLeader, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import (
     FETCH_BYTES_MAX,
@@ -472,9 +472,11 @@ class Fetches:
             fields = [answer.fields for answer in answers]
             parts: list[Part] = [answer.data or b"" for answer in answers]
             for slot, result in results.items():
-                if isinstance(result, OffsetOutOfRange) and self._env.has(partitions[slot]):
+                if isinstance(result, AegisError) and not self._env.has(partitions[slot]):
+                    fields[slot] = refusal(NotLeader("The replica was removed during the read."))
+                elif isinstance(result, OffsetOutOfRange):
                     continue  # just deleted; the next fetch gets the new log start
-                if isinstance(result, Corruption):
+                elif isinstance(result, Corruption):
                     fields[slot] = refusal(partitions[slot].integrity.unreadable(result))
                 elif isinstance(result, AegisError):
                     fields[slot] = refusal(result)

@@ -16,6 +16,7 @@ from aegis_cluster.errors import (
     InvalidBatch,
     InvalidTopic,
     NotLeader,
+    NotReady,
     OutcomeUnknown,
     PeerViolation,
     Throttled,
@@ -299,6 +300,26 @@ def test_events_that_were_being_indexed_when_the_index_was_dropped_are_indexed_a
     replies = [one for one in store.client.replies if one.correlation in numbers]
     assert [sum(count for _, count, _ in one.fields[4]) for one in replies] == [5, 5]
     assert caplog.text.count("is rebuilt") == 1
+
+
+def test_a_read_whose_replica_is_removed_meanwhile_is_to_be_repeated(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = Store(nodes=1)
+    store.append(["a", NO_STREAM, ids(0)])
+    store.read("a")
+    shard = store.client.host.alive
+    jobs: deque[Any] = deque()
+    monkeypatch.setattr(shard.events._indexer, "_read_later", lambda *job: jobs.append(job))
+    number = store.client.send(Api.EVENT_READ, [store.log_id, "a", None, None, True, 1 << 20])
+    store.cluster.settle()
+    shard.manager.remove(store.log_id)
+    while jobs:
+        work, done = jobs.popleft()
+        done(work())
+    reply = store.client.reply(number)
+    assert isinstance(error_from_reply(reply.code, reply.fields), NotReady)
+    assert "is rebuilt" not in caplog.text
 
 
 def test_without_a_reader_many_appends_are_indexed_together(
