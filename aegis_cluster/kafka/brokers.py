@@ -120,11 +120,15 @@ class Brokers:
         return self._misses.get(node, 0) >= MISSES_MAX
 
     @property
+    def stays_cut_off(self) -> bool:
+        """Whether this node has been cut off for longer than an election takes."""
+        return self.is_cut_off and self._cluster.now() - self._connected_at >= ISOLATED_S
+
+    @property
     def is_isolated(self) -> bool:
-        """Whether this node has been cut off for a while, and knows no controller either. What it
-        knows of topics and leaders may then be outdated."""
-        lasts = self._cluster.now() - self._connected_at >= ISOLATED_S
-        return self.is_cut_off and lasts and not self._cluster.metadata.controller
+        """Whether this node stays cut off, and knows no controller either. What it knows of topics
+        and leaders may then be outdated."""
+        return self.stays_cut_off and not self._cluster.metadata.controller
 
     def note_up(self, nodes: Iterable[NodeId]) -> None:
         """Note nodes that have answered, or that lead: clients may reach one that we do not."""

@@ -53,6 +53,7 @@ class Logins:
         """The mechanism that a client has chosen, or the challenge that it has to answer."""
         self._admitted: WeakKeyDictionary[Peer, tuple[str, Credential]] = WeakKeyDictionary()
         gateway.tasks.start(self._keep_checking())
+        gateway.brokers.watch()  # to know whether a refusal can be trusted
 
     async def step(self, peer: Peer, message: bytes) -> bytes:
         """Answer the next message of a login that has begun. Raises `Unauthorized`."""
@@ -154,6 +155,8 @@ async def authenticate(
         if name := error.details.get("user"):
             peer.refusal += f" The name was {name[:USER_NAME_CHARS_MAX]!r}."
         gateway.state(Rules).record_failed_login(peer, name or "")
+        if gateway.brokers.stays_cut_off:  # the others may have a newer password
+            raise HangUp(f"{peer.refusal} But this node reaches no majority.") from error
         return SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
     if peer.user is not None:  # a program that starts after `aegis acl add` has its ACLs
         await gateway.state(Rules).renew()

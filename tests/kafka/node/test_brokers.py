@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
@@ -17,10 +18,12 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataRequest,
     MetadataRequestTopic,
 )
+from aegis_cluster.kafka.messages.security import SaslAuthenticateRequest, SaslHandshakeRequest
 from aegis_cluster.kafka.metadata import SEARCHES_MAX
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.supervisor import SimulatedSupervisor
 from aegis_cluster.wire.descriptions import Listener
+from tests.kafka.guarded import GuardedBroker
 from tests.kafka.test_failures import conversation, create_orders
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -265,6 +268,27 @@ def test_a_cut_off_broker_neither_denies_a_new_topic_nor_calls_itself_the_contro
 
     with simulated(1) as world:
         world.run(main())
+
+
+def test_a_cut_off_broker_refuses_no_login_because_its_users_may_be_outdated():
+    def is_answered():
+        wire = broker.wire(third)
+        wire.ask(SaslHandshakeRequest("PLAIN"))
+        wire.send(SaslAuthenticateRequest(b"\0ann\0wrong"))
+        with suppress(ConnectionError, EOFError):
+            return bool(wire.read(4))
+        return False
+
+    with simulated(1) as world:
+        broker = GuardedBroker(world)
+        *_, third = world.kafka.split(",")
+        assert is_answered()
+        broker.call(world.network.block, [(1, 3), (2, 3), (3, 1), (3, 2)])
+        broker.sleep(NOTICED_S)
+        assert not is_answered()
+        broker.call(world.network.mend)
+        broker.sleep(NOTICED_S)
+        assert is_answered()
 
 
 def test_all_brokers_name_the_true_leaders_while_two_nodes_do_not_reach_each_other():
