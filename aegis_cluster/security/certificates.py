@@ -3,7 +3,8 @@
 The idea: the files are read once a second, by their paths, so it does not matter whether they are
 written again, renamed or reached by other links. Each new connection gets the newest good ones.
 
-The rule it protects: files that are incomplete or do not belong together never replace good ones.
+The rule it protects: files that are incomplete, expired or do not belong together never replace
+good ones.
 """
 
 from __future__ import annotations
@@ -11,12 +12,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from aegis_cluster.errors import ConfigError
 
 LOOK_S: Final = 1.0
+_HAS_EXPIRED: Final = 10
+"""OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED."""
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +47,10 @@ class RenewedContext(ssl.SSLContext):
         self._files = files
         self._seen = self._judged = _contents(files)
         self._current = _loaded(files)
+        try:
+            _require_unexpired(files, self._current)
+        except ConfigError as error:
+            log.warning("%s Clients refuse it until it is replaced.", error)
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
         return self._current.wrap_bio(*arguments, **options)
@@ -62,6 +70,7 @@ class RenewedContext(ssl.SSLContext):
         try:
             _require_whole(self._files, self._seen)
             renewed = _loaded(self._files)
+            _require_unexpired(self._files, renewed)
         except ConfigError as error:
             log.warning("%s The earlier files stay in use.", error)
         else:
@@ -89,6 +98,26 @@ def _require_whole(files: TlsFiles, contents: list[bytes]) -> None:
         last = content.rstrip().rpartition(b"\n")[2]
         if last.startswith(b"-") and not (last.startswith(b"-----END") and last.endswith(b"-----")):
             raise ConfigError(f"The file {path} of `[node.tls]` is incomplete.", key="node.tls")
+
+
+def _require_unexpired(files: TlsFiles, server: ssl.SSLContext) -> None:
+    """Python cannot read a certificate's dates, so a client that trusts it begins a handshake."""
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
+    try:
+        client.load_verify_locations(files.certificate)
+        asking = client.wrap_bio(back, there)
+        for end in (asking, server.wrap_bio(there, back, server_side=True), asking):
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except OSError as error:  # all else is for the real clients to judge
+        if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == _HAS_EXPIRED:
+            raise ConfigError(
+                f"The certificate {files.certificate} of `[node.tls]` has expired.", key="node.tls"
+            ) from error
 
 
 def _loaded(files: TlsFiles) -> ssl.SSLContext:

@@ -6,8 +6,12 @@ import asyncio
 import logging
 import ssl
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.security import certificates
@@ -127,3 +131,30 @@ def test_the_authorities_of_clients_are_renewed_too(tmp_path, pairs):
     assert accepted() == [False, True, False]
     authorities.write_text(pairs[2][0].read_text())
     assert accepted() == [False, False, True]
+
+
+def expire(certificate, key):
+    """Sign the certificate again, for a day long ago."""
+    old = x509.load_pem_x509_certificate(certificate.read_bytes())
+    day = datetime(2020, 1, 1, tzinfo=UTC)
+    builder = x509.CertificateBuilder(
+        old.issuer, old.subject, old.public_key(), 1, day, day + timedelta(1), [*old.extensions]
+    )
+    signed = builder.sign(load_pem_private_key(key.read_bytes(), None), SHA256())
+    certificate.write_bytes(signed.public_bytes(Encoding.PEM))
+
+
+@pytest.mark.parametrize("is_mutual", [False, True])
+def test_an_expired_certificate_replaces_no_other_and_is_told_at_a_start(
+    tmp_path, pairs, is_mutual, caplog
+):
+    clients = str(pairs[2][0]) if is_mutual else ""
+    server = live(tmp_path, clients)
+    assert not caplog.records
+    expire(*pairs[1])
+    swap(tmp_path, "b")
+    settle(server)
+    assert connects(server, pairs[0][0].read_text(), pairs[2])
+    assert "has expired. The earlier files stay in use." in caplog.text
+    live(tmp_path, clients)
+    assert "has expired. Clients refuse it" in caplog.text
