@@ -202,6 +202,29 @@ def test_the_certificate_has_every_name_that_clients_use():
 
 
 @pytest.mark.parametrize(
+    ("damaged", "commands", "code"),
+    [
+        (0, "create verify prune", 0),
+        (1, "create verify create--full verify prune", 0),
+        (2, "create verify create--full verify", 3),
+    ],
+)
+def test_a_backup_that_is_damaged_is_followed_by_a_full_one(damaged, commands, code, tmp_path):
+    """damaged: the number of verifications that fail."""
+    (job,) = of_kind(rendered("backup.enabled=true,backup.existingClaim=own"), "CronJob")
+    spec = job["spec"]["jobTemplate"]["spec"]
+    (tmp_path / "aegis").write_text(
+        '#!/bin/sh\necho "$2${3%%/*}" >>said\n'
+        f'[ "$2" != verify ] || [ "$(grep -c verify said)" -gt {damaged} ]\n'
+    )
+    (tmp_path / "aegis").chmod(0o755)
+    command = spec["template"]["spec"]["containers"][0]["command"]
+    done = subprocess.run(command, cwd=tmp_path, env={"PATH": f"{tmp_path}:{os.defpath}"})
+    assert ((tmp_path / "said").read_text().split(), done.returncode) == (commands.split(), code)
+    assert spec["podFailurePolicy"]["rules"][0]["onExitCodes"]["values"] == [3]
+
+
+@pytest.mark.parametrize(
     ("values", "words"),
     [
         ("replica=3", "replica"),

@@ -123,7 +123,8 @@ def verify(location: str, wanted: str | None, as_json: bool) -> None:
         )
         raise CommandFailed(
             f"{location} has a damaged backup, which cannot be restored.{newest} `aegis backup"
-            " create --full` takes one that relies on no other."
+            " create --full` takes one that relies on no other, and `aegis backup delete` removes"
+            " one that stays damaged."
         )
 
 

@@ -12,6 +12,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      podFailurePolicy: # another full backup would not repair what the first has left damaged
+        rules: [{action: FailJob, onExitCodes: {operator: In, values: [3]}}]
       template:
         metadata:
           {{- include "aegis.jobMetadata" (list $ "backup") | nindent 10 }}
@@ -27,7 +29,10 @@ spec:
                 - |
                   aegis backup create "$0"
                   {{- if .verify }}
-                  aegis backup verify "$0"
+                  if ! aegis backup verify "$0"; then
+                    aegis backup create --full "$0"
+                    aegis backup verify "$0" || exit 3
+                  fi
                   {{- end }}
                   aegis backup prune "$0" --keep {{ int .keep }}
                 - {{ .place | default (printf "/backups/%s" (include "aegis.name" $)) | quote }}
