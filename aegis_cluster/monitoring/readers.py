@@ -33,7 +33,7 @@ class Readers:
         if row.report is None or (bounds := row.bounds) is None:
             return Behind(*at, None, None, still_s, "no_leader")
         if not (lag := bounds.lag(position)):
-            return Behind(*at, 0, 0.0)
+            return Behind(*at, 0, 0.0, still_s)
         age = await self._ages.of(self._survey, at, position, self._deadline)
         is_held = row.report.last_stable <= age.offset
         seconds = None if age.is_bound and age.seconds < 1 else age.seconds

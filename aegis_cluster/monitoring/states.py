@@ -131,9 +131,8 @@ def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _V
     if not processes:
         if report.state == "failed" or (not report.state and _has_crashed(facts, CRASHED_S)):
             return _Verdict("failed", "error", "It has ended with an error.")
-        if lost := [f"{it.topic}/{it.partition}" for it in facts.behind if it.is_overtaken]:
-            why = f"No process runs it, and retention has deleted its position in {listed(lost)}."
-            return _Verdict("stopped", "overtaken", why)
+        if lost := _lost(facts.behind):
+            return _Verdict("stopped", "overtaken", f"No process runs it, and {lost}.")
         return _Verdict("stopped", "no_process", "No process runs it.")
     if report.state == "waiting":
         return _Verdict("stuck", "retrying", report.trouble)
@@ -146,6 +145,11 @@ def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _V
         "running",
         f"It runs in {processes} {'process' if processes == 1 else 'processes'}.",
     )
+
+
+def _lost(rows: Sequence[Behind]) -> str:
+    lost = [f"{row.topic}/{row.partition}" for row in rows if row.is_overtaken]
+    return f"retention has deleted its position in {listed(lost)}" if lost else ""
 
 
 def _has_crashed(facts: Facts, within_s: float) -> bool:
@@ -165,6 +169,8 @@ def _has_crashed(facts: Facts, within_s: float) -> bool:
 def _stuck(facts: Facts, report: Report, stuck_s: float) -> _Verdict | None:
     if offline := [row for row in facts.behind if row.obstacle == "no_leader"]:
         return _Verdict("stuck", "no_leader", _obstacle(offline[0]))
+    if lost := _lost([row for row in facts.behind if row.still_s >= stuck_s]):
+        return _Verdict("stuck", "overtaken", f"It is alive, but does not move, and {lost}.")
     held = [row for row in facts.behind if min(row.seconds or 0, row.still_s) >= stuck_s]
     if not held or (facts.tasks and not facts.tasks.waiting):
         return None

@@ -114,7 +114,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Retention has deleted work of the stopped {{ $labels.kind }} {{ $labels.consumer }}.
+          summary: Retention has deleted work of the {{ $labels.kind }} {{ $labels.consumer }}.
           description: Run `aegis explain {{ $labels.kind }} {{ $labels.consumer }}`.
       - alert: AegisConsumerLagging
         expr: >-

@@ -410,6 +410,23 @@ def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(c
     ]
 
 
+def test_a_consumer_that_hangs_stays_stuck_when_retention_takes_its_work(cluster):
+    async def read(engine, group, hangs_at):
+        async with engine.subscribe("orders", group=group, start="earliest") as orders:
+            async for order in orders:
+                if order.payload == hangs_at:
+                    await orders.commit()
+                    await asyncio.Event().wait()
+
+    cluster.topics("orders", partitions=1, retention="60s")
+    cluster.run("app", lambda engine: engine.publish_many("orders", [1, 2, 3, 4]))
+    cluster.start("app", lambda engine: read(engine, "hung", 2))
+    cluster.start("app", lambda engine: read(engine, "well", None))
+    cluster.sleep(150)
+    found = {it.name: (it.state, it.cause, it.lag) for it in look(cluster).values()}
+    assert found == {"hung": ("stuck", "overtaken", 0), "well": ("running", "running", 0)}
+
+
 def view_of(consumers):
     return {"consumers": msgspec.to_builtins(list(consumers))}
 

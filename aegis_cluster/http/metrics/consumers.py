@@ -26,7 +26,7 @@ def consumer_metrics(found: Found) -> Iterator[Metric]:
     lag_s = Metric("aegis_consumer_lag_seconds", "Age of the oldest of them.")
     unknown = Metric("aegis_consumer_lag_unknown", "1 if a part of its lag is not known.")
     overtaken = Metric(
-        "aegis_consumer_overtaken", "1 if it is stopped, and retention has deleted its position."
+        "aegis_consumer_overtaken", "1 if it does not move, and retention has deleted its position."
     )
     error = Metric(
         "aegis_consumer_last_error_age_seconds", "Time since its last error, with the type."
