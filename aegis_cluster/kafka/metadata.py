@@ -77,7 +77,7 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
         brokers = sorted(brokers + gateway.brokers.lately_reached_by(listener))
     is_impatient = caller.connection.is_librdkafka and gateway.brokers.is_cut_off
     if (is_impatient or gateway.brokers.is_isolated) and any(map(_lacks_leader, topics)):
-        _send_away(caller, "This node reaches no majority")
+        _send_away(caller, "No majority answers this node in time")
     if caller.version < _NAMELESS_SINCE:
         for topic in topics:
             topic.name = topic.name or ""

@@ -156,7 +156,7 @@ async def authenticate(
             peer.refusal += f" The name was {name[:USER_NAME_CHARS_MAX]!r}."
         gateway.state(Rules).record_failed_login(peer, name or "")
         if gateway.brokers.stays_cut_off:  # the others may have a newer password
-            raise HangUp(f"{peer.refusal} But this node reaches no majority.") from error
+            raise HangUp(f"{peer.refusal} But no majority answers this node in time.") from error
         return SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
     if peer.user is not None:  # a program that starts after `aegis acl add` has its ACLs
         await gateway.state(Rules).renew()
