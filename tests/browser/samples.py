@@ -43,7 +43,7 @@ VIEWS = {
     "streams": "events",
     "streams/events": MARKUP,
     f"streams/events/{IN_PATH}": MARKUP,
-    "feeds": "Records",
+    "feeds": "Offsets",
     "schemas": MARKUP,
     f"schemas/{IN_PATH}": "doc",
     "sql": "Look into",

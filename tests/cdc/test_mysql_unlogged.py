@@ -118,8 +118,11 @@ def test_children_of_cascading_keys_get_their_changes_without_a_truncate(
             ]  # fmt: skip
             await feed.crash()
             await feed.news()
-            learnt = feed.runner.source._opened()._snapshots._sent  # in the background
-            while not ("c" in learnt and learnt["c"].is_complete):
+            reader = feed.runner.source._opened()
+            learnt = reader._snapshots._sent  # in the background, unless the server logs cascades
+            while "c" in reader._schema.children and not (
+                "c" in learnt and learnt["c"].is_complete
+            ):
                 await feed.news()
             server.run("UPDATE t SET id = 8 WHERE id = 7")
             assert not truncated(await feed.news())
