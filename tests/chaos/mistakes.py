@@ -326,8 +326,8 @@ def a_follower_moves_its_log_start(patch: pytest.MonkeyPatch) -> None:
     """A follower deletes old segments, although only the leader may decide that."""
     right = Partition.tick
 
-    def tick(self: Partition) -> None:
-        right(self)
+    def tick(self: Partition, *arguments: Any) -> None:
+        right(self, *arguments)
         if not self.leads and not self.is_internal and len(self.log.segments) > 2:
             self.drop_before(self.log.segments[1].base_index)
 
