@@ -189,7 +189,8 @@ def run(arguments: Sequence[str]) -> int:
     try:
         with interrupts.recovered():
             result = app.main(args=list(arguments), prog_name=PROGRAM, standalone_mode=False)
-    except (click.Abort, KeyboardInterrupt):
+    except (click.Abort, KeyboardInterrupt) as interrupt:
+        interrupts.discard_leftovers(interrupt)
         return INTERRUPTED
     except OutputClosed:
         # Otherwise the interpreter would complain at its end that it cannot flush its buffer.

@@ -7,9 +7,12 @@ drop it in silence, or turn it into another error, as the creation of a class do
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 import threading
+import traceback
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -49,6 +52,21 @@ def recovered() -> Iterator[None]:
         if _is_from_interrupt(error):
             raise KeyboardInterrupt from None
         raise
+    finally:
+        sys.unraisablehook = report
+
+
+def discard_leftovers(interrupt: BaseException) -> None:
+    """Free what a Ctrl-C has left half made, such as an event loop, without its complaints."""
+    report = sys.unraisablehook
+    sys.unraisablehook = lambda _: None
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            error: BaseException | None = interrupt
+            while error is not None:
+                traceback.clear_frames(error.__traceback__)
+                error = error.__context__
+            gc.collect()
     finally:
         sys.unraisablehook = report
 

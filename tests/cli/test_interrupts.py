@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import importlib
 import signal
+import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -69,3 +72,13 @@ def test_while_the_command_runs(
     monkeypatch.setattr(connection, "load_streaming_config", interrupted)
     assert run(["consume", "t"]) == 130
     assert not "".join(capsys.readouterr()).strip()
+
+
+def test_while_the_event_loop_is_made(monkeypatch: pytest.MonkeyPatch, recwarn) -> None:
+    complaints: list[object] = []
+    gc.collect()
+    monkeypatch.setattr(sys, "unraisablehook", complaints.append)
+    monkeypatch.setattr(asyncio.SelectorEventLoop, "_make_self_pipe", ctrl_c)
+    assert run(["topic", "list", "--bootstrap", "tcp://127.0.0.1:1"]) == 130
+    gc.collect()
+    assert (complaints, recwarn.list) == ([], [])
