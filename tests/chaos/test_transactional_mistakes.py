@@ -6,13 +6,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
-from aegis_cluster.testing.simulation import Verdict, run_seed
-from aegis_cluster.testing.simulator.scheduler import MS
+from aegis_cluster.broker.transactions.coordinator import TransactionCoordinator
+from aegis_cluster.testing.simulation import Simulation, Verdict
+from aegis_cluster.testing.simulator.scheduler import MS, SECOND
+from aegis_cluster.wire.messages.transactions import Phase
 from chaos.scenarios import transactional
 from tests.chaos import transactional_mistakes as planted
 from tests.planted import find, known_seeds
 
 if TYPE_CHECKING:
+    from aegis_cluster.ids import LogIndex
     from tests.planted import Mistake
 
 pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet")]
@@ -59,7 +62,32 @@ def is_found(seed: int, faults: dict[str, int], load: dict[str, Any]) -> bool:
     if load is FOLDED_AGAIN:
         # A snapshot would replace the compacted log, and release 0.3 makes one for each pass.
         plan.snapshot_frames, plan.finalized = 100_000, 2
-    return run_seed(seed, plan).verdict is Verdict.SAFETY
+    simulation = Simulation(seed, plan)
+    with pytest.MonkeyPatch.context() as patch:
+        if load is CUT_OFF:
+            aim_at_decisions(simulation, patch)
+        return simulation.run().verdict is Verdict.SAFETY
+
+
+def aim_at_decisions(simulation: Simulation, patch: pytest.MonkeyPatch) -> None:
+    """Cut a coordinator off when it decides to commit, and freeze that client, so that the next
+    coordinator aborts. Chance seldom brings the three together."""
+    after_commit = TransactionCoordinator._after_commit
+
+    def aimed(self: TransactionCoordinator, index: LogIndex, name: str) -> None:
+        run = simulation.transactions
+        if run._active and self.fold.get(name).phase is Phase.COMMITTING:
+            replica = self.partition.replica
+            me = int(replica.me.node)
+            others = {int(member.node) for member in replica.membership.members} - {me}
+            simulation.network.cut([(me, other) for other in others], break_after_us=SECOND)
+            simulation.scheduler.after(2 * SECOND, simulation.network.mend)
+            client = run._now[name].program
+            client.pause()
+            simulation.scheduler.after(3 * SECOND, client.resume)
+        after_commit(self, index, name)
+
+    patch.setattr(TransactionCoordinator, "_after_commit", aimed)
 
 
 @pytest.mark.sampled

@@ -18,8 +18,6 @@ from aegis_cluster.broker.transactions.markers import MarkerToSend
 from aegis_cluster.storage.compaction import segments
 from aegis_cluster.wire.frame import FrameKind, frame_payload, rewrite_frame
 from aegis_cluster.wire.layout import batch_header
-from aegis_cluster.wire.markers import Marker
-from aegis_cluster.wire.messages.transactions import Phase
 from aegis_cluster.wire.rewrite import with_records
 
 if TYPE_CHECKING:
@@ -40,8 +38,7 @@ def markers_leave_before_the_decision_is_durable(patch: pytest.MonkeyPatch) -> N
     def after_commit(self: TransactionCoordinator, index: LogIndex, name: str) -> None:
         one = self.fold.get(name)
         assert one is not None
-        number, epoch = one.identity
-        marker = Marker(number, epoch + 1, one.phase is Phase.COMMITTING, self.term)
+        marker = one.marker(self.term % 2**31)
         self._sender.send([MarkerToSend(part, marker, lambda _: None) for part in one.participants])
         right(self, index, name)
 
