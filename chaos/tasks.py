@@ -43,8 +43,6 @@ STATES: Final = {
     TaskExpired: "expired",
     TaskNotFound: "unknown",
 }
-DRIFT: Final = 0.98
-"""The clocks of simulated nodes run a little fast or slow."""
 PROMPT_S: Final = 8
 
 
@@ -77,6 +75,8 @@ class Tasks(Workload):
     cancellation, and none starves beside a free slot."""
 
     knobs = ((filing, "EVERY_MS", 150), (ledger, "PAGE_BYTES", 300), (ledger, "PAGE_ROWS", 1))
+    drift = 0.0
+    """That of the fastest node, whose clock may measure a rate's period."""
 
     async def prepare(self, engine: StreamingEngine) -> None:
         await engine.create_topic(TOPIC, partitions=2, exist_ok=True)
@@ -253,13 +253,19 @@ class Tasks(Workload):
                 spans = [
                     later - first for first, later in zip(starts, starts[count:], strict=False)
                 ]
-                if min(spans, default=10**12) < period_ms * MS * DRIFT:
+                if min(spans, default=10**12) < period_ms * MS / (1 + self.drift):
                     took_s = min(spans) / SECOND
                     self.broken(f"rate_limit{scope} is exceeded: {count + 1} starts in {took_s} s")
 
 
 class TaskSimulation(Simulation):
     workload_kinds = {"tasks": Tasks}  # noqa: RUF012 - as in the base class
+
+    def _new_workload(self, name: str) -> Workload:
+        workload = super()._new_workload(name)
+        if isinstance(workload, Tasks):
+            workload.drift = max(0.0, *(machine.drift for machine in self.plan.machines))
+        return workload
 
 
 def run_seed(seed: int) -> Report:
