@@ -50,8 +50,11 @@ def play(seed, nodes, count=300):
     with simulated(seed, nodes=nodes) as world:
         model = Model(world)
         steps = steps_of(model)
-        for step in model.chance.choices(list(steps), list(steps.values()), k=count):
-            step()
+        for _ in range(3):  # a seed may need more steps to meet enough refusals
+            for step in model.chance.choices(list(steps), list(steps.values()), k=count):
+                step()
+            if model.seen[ErrorCode.TOPIC_AUTHORIZATION_FAILED] > 10:
+                break
         assert not any(gateway.failures for node in world.nodes for gateway in node.gateways)
     return model.seen
 
