@@ -77,6 +77,7 @@ def test_while_the_command_runs(
 def test_while_the_event_loop_is_made(monkeypatch: pytest.MonkeyPatch, recwarn) -> None:
     complaints: list[object] = []
     gc.collect()
+    recwarn.clear()  # of what earlier tests have left
     monkeypatch.setattr(sys, "unraisablehook", complaints.append)
     monkeypatch.setattr(asyncio.SelectorEventLoop, "_make_self_pipe", ctrl_c)
     assert run(["topic", "list", "--bootstrap", "tcp://127.0.0.1:1"]) == 130
