@@ -267,6 +267,11 @@ class SubscriptionSession:
         return self._closed
 
     @property
+    def is_receiving(self) -> bool:
+        """Whether it has locked messages that the program has not got yet."""
+        return bool(self._runs or self._held.waiting)
+
+    @property
     def era(self) -> str:
         return self._era
 

@@ -11,7 +11,7 @@ from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.errors import AegisError, Forbidden
 from aegis_cluster.integrations.celery.bindings import MAILBOXES, Binding, Bindings
 from aegis_cluster.integrations.celery.mailboxes import Mailbox, Mailboxes
-from aegis_cluster.integrations.celery.queues import ARRIVAL_S, Queue
+from aegis_cluster.integrations.celery.queues import Queue
 from aegis_cluster.integrations.celery.reader import Reader
 
 if TYPE_CHECKING:
@@ -190,7 +190,7 @@ class Broker:
             return None
         reader = await self._reader(name, lambda: 0, lambda: None, ack_timeout)
         try:
-            await reader.fetch(1, ARRIVAL_S)
+            reader.keep(await self._queue(name).take(reader.subscription, 1))
         except BaseException:
             await reader.close()
             raise

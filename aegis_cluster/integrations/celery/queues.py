@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from contextlib import suppress
 from datetime import timedelta
@@ -9,14 +10,20 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.message import from_ms, now_ms
-from aegis_cluster.errors import MessageTooLarge, SubscriptionNotFound, TopicNotFound
+from aegis_cluster.client.subscriptions.persistent import session_of
+from aegis_cluster.errors import (
+    MessageTooLarge,
+    RequestTimeout,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
 from aegis_cluster.integrations.celery.address import topic_part
 from aegis_cluster.integrations.topics import provide_topic, topic_exists
 from aegis_cluster.limits import LATER_DELAY_MS_MAX, MESSAGE_BYTES_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
-    from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
+    from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
     from aegis_cluster.client.tasks.options import Priority
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.integrations.celery.envelope import Envelope
@@ -26,7 +33,7 @@ DELAY_MAX: Final = timedelta(milliseconds=LATER_DELAY_MS_MAX, days=-1)
 """A worker holds a task for the rest of a longer delay."""
 AT_ONCE: Final = 1_000
 ARRIVAL_S: Final = 2.0
-"""How long to wait for messages that a queue has counted. Other consumers may take them first."""
+"""How long to wait for messages that a queue has counted, before it counts them again."""
 
 log = logging.getLogger(__name__)
 
@@ -97,11 +104,29 @@ class Queue:
         dropped = await self._cancel_delayed()
         if left := await self.size():
             async with self.subscription() as subscription:
-                while left and (messages := await subscription.poll(min(left, AT_ONCE), ARRIVAL_S)):
+                while left and (messages := await self.take(subscription, min(left, AT_ONCE))):
                     await subscription.ack(messages)
-                    dropped = dropped + len(messages)
-                    left = left - len(messages)
+                    dropped += len(messages)
+                    left -= len(messages)
         return dropped
+
+    async def take(self, subscription: PersistentSubscription, count: int) -> list[LeasedMessage]:
+        """Return up to `count` messages; none only if none wait, however slow the cluster is.
+        Raises `RequestTimeout`."""
+        deadline = self._engine.deadline(None)
+        polling = asyncio.ensure_future(subscription.poll(count, None))
+        try:
+            while not (await asyncio.wait({polling}, timeout=ARRIVAL_S))[0]:
+                is_coming = await self.size() > 0 or _is_receiving(subscription)
+                if not is_coming and not polling.done():
+                    return []
+                if self._engine.cluster.now() > deadline and not polling.done():
+                    raise RequestTimeout(
+                        f"The tasks that wait in {self.topic} have not arrived in time. Try again."
+                    )
+            return polling.result()
+        finally:
+            polling.cancel()
 
     async def _cancel_delayed(self) -> int:
         engine = self._engine
@@ -112,3 +137,8 @@ class Queue:
                 break
             cancelled += done
         return cancelled
+
+
+def _is_receiving(subscription: PersistentSubscription) -> bool:
+    consumer = session_of(subscription)
+    return consumer is not None and consumer.is_receiving

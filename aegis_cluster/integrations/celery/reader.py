@@ -51,7 +51,7 @@ class Reader:
         wake: Callable[[], None],
     ) -> None:
         self.failure: AegisError | None = None
-        self._subscription = subscription
+        self.subscription = subscription
         self._room = room
         self._wake = wake
         self._loop = asyncio.get_running_loop()
@@ -94,15 +94,14 @@ class Reader:
     # ---- for the event loop
 
     async def open(self) -> None:
-        await self._subscription.__aenter__()
+        await self.subscription.__aenter__()
         self._keeping.start(self._keep_locks())
 
     def start(self) -> None:
         self._fetching.start(self._fetch_for_ever())
         self._fetching.start(self._share_spare_ones())
 
-    async def fetch(self, count: int, timeout: float | None) -> None:
-        messages = await self._subscription.poll(count, timeout)
+    def keep(self, messages: list[LeasedMessage]) -> None:
         self._held.update(zip(map(id, messages), messages, strict=True))
         self._ready_at = self._loop.time()
         self._ready.extend(messages)
@@ -111,7 +110,7 @@ class Reader:
         """Fetch no more. What the channel has taken stays locked."""
         await self._fetching.close()
         self._give_back()
-        if (consumer := session_of(self._subscription)) is not None:
+        if (consumer := session_of(self.subscription)) is not None:
             consumer.pause()
 
     async def close(self) -> None:
@@ -122,7 +121,7 @@ class Reader:
         await self._settling.close()
         await self._keeping.close()
         with suppress(AegisError):  # `failure` has it
-            await self._subscription.__aexit__()
+            await self.subscription.__aexit__()
 
     async def _fetch_for_ever(self) -> None:
         try:
@@ -131,7 +130,7 @@ class Reader:
                 if self._ready or (room := self._room()) <= 0:
                     await self._nudged.wait()
                 else:
-                    await outlast(partial(self.fetch, room, None))
+                    self.keep(await outlast(partial(self.subscription.poll, room, None)))
                     self._wake()
         except AegisError as error:
             self.failure = error
@@ -146,14 +145,14 @@ class Reader:
 
     def _give_back(self) -> None:
         spare = [self._held.pop(id(message)) for message in iter(self.take, None)]
-        give_back(self._subscription, spare)
+        give_back(self.subscription, spare)
         self._nudged.set()
 
     async def _keep_locks(self) -> None:
-        while (consumer := session_of(self._subscription)) is not None:
+        while (consumer := session_of(self.subscription)) is not None:
             lock_s = consumer.opened.rules.ack_timeout_ms / 1000
             await asyncio.sleep(min(lock_s / TIMES_IN_A_LOCK, EVERY_S_MAX))
-            await self._reporting(self._subscription.extend(list(self._held.values())))
+            await self._reporting(self.subscription.extend(list(self._held.values())))
 
     def _catch_up_soon(self) -> None:
         if len(self._held) >= BUSY:
@@ -171,7 +170,7 @@ class Reader:
             message, requeue = self._decided.popleft()
             self._held.pop(id(message), None)
             (again if requeue else done).append(message)
-        for settle, messages in (self._subscription.ack, done), (self._subscription.nack, again):
+        for settle, messages in (self.subscription.ack, done), (self.subscription.nack, again):
             if messages:
                 self._settling.start(self._reporting(outlast(partial(settle, messages))))
 
@@ -181,7 +180,7 @@ class Reader:
         except LockLost:
             self._warning.warn(
                 "lost",
-                f"This worker has lost its lock on a task of {self._subscription.topic}, which may"
+                f"This worker has lost its lock on a task of {self.subscription.topic}, which may"
                 " therefore run twice. It was frozen or cut off for longer than ack_timeout.",
             )
         except AegisError as error:

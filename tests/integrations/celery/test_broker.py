@@ -8,6 +8,9 @@ from datetime import timedelta
 import pytest
 
 from aegis_cluster.client.message import from_ms, now_ms
+from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
+from aegis_cluster.errors import RequestTimeout
+from aegis_cluster.integrations.celery import queues
 from aegis_cluster.integrations.celery.broker import Broker
 from aegis_cluster.integrations.celery.envelope import Envelope
 from aegis_cluster.testing.simulator.scheduler import SECOND
@@ -164,6 +167,33 @@ def test_a_purge_takes_delayed_tasks_and_spares_running_ones(run):
         consumer.settle("a", requeue=True)
         await asyncio.sleep(3)
         assert consumer.seen == ["a", "a"]
+
+    run(work)
+
+
+def test_a_slow_cluster_is_not_taken_for_an_empty_queue(run, monkeypatch):
+    monkeypatch.setattr(queues, "ARRIVAL_S", 1e-6)
+
+    async def work(broker):
+        for name, priority in ("a", 0), ("b", 5), ("c", 9), ("d", 9):
+            await broker.publish("", "q", task(name, priority))
+        reader = await broker.fetch_one("q", None)
+        assert reader.take() is not None
+        await reader.close()
+        assert [await broker.purge("q"), await broker.size("q")] == [4, 0]
+
+    run(work)
+
+
+def test_a_purge_that_gets_no_tasks_says_so(run, monkeypatch):
+    async def nothing(*_):
+        await asyncio.Event().wait()
+
+    async def work(broker):
+        await send(broker, "a")
+        monkeypatch.setattr(PersistentSubscription, "poll", nothing)
+        with pytest.raises(RequestTimeout, match=r"wait in celery\.q have not arrived"):
+            await broker.purge("q")
 
     run(work)
 
