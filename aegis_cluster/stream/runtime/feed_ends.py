@@ -115,8 +115,8 @@ class FeedEnds:
         if noted is None:
             if read >= (await stored_offsets(self._tasks.engine, task.source)).stop:
                 task.context.consistency.is_reading = False
-        elif task.position <= noted <= read:
-            task.context.consistency.note(task.position)
+        elif task.position <= noted <= read and task.context.consistency.note(task.position):
+            # Only once: a rebuild reads on when its task has nothing to commit.
             self._tasks.cycle.add(task)
 
     def _warn(self, task: Task, now: float) -> None:

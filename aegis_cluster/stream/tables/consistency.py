@@ -124,10 +124,13 @@ class Consistency:
         elif self.is_at_point:
             self._last_point = end
 
-    def note(self, offset: int) -> None:
-        """Note that the feed is consistent here, though no change says so."""
+    def note(self, offset: int) -> bool:
+        """Note that the feed is consistent here, though no change says so. Returns whether that is
+        new."""
+        is_new = (self.noted, self.incomplete) != (offset, [])
         self.noted = offset
         self.take((), offset)
+        return is_new
 
     def forget(self) -> None:
         """Note that the task goes on at another offset."""

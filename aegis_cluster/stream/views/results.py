@@ -111,8 +111,11 @@ class ResultStep(QueriedStep):
         values = [result.row[name] for name in self._key]
         try:
             return canonical(values[0] if len(values) == 1 else values)
-        except TypeError as error:
-            raise ViewError(f"{error}, or give the view key=()") from None
+        except TypeError:
+            raise ViewError(
+                f"Its key ({', '.join(self._key)}) has a JSON object, a struct or a map, which"
+                " cannot be a key. Select a value out of it, or cast it with ::text"
+            ) from None
 
     def _twice(self, key: Any) -> ViewError:
         return ViewError(

@@ -12,6 +12,7 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, ProcessingFailed, UnsupportedVersion
 from aegis_cluster.stream import StreamProcessor, Sum, TableSink
+from aegis_cluster.stream.runtime import feed_ends
 from aegis_cluster.stream.views import database, step
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import opened_shop
@@ -84,6 +85,26 @@ def test_an_edited_view_sends_only_how_its_result_differs(shop):
         ("Chile", None)
     ]
     assert reported(shop) == [("Ghana", 10, 100)]
+
+
+def test_an_edit_behind_a_migration_ends_although_each_round_is_slow(shop, monkeypatch):
+    async def migrate():
+        async with CDCEngine(shop.engine, SQLiteSource(shop.directory / "shop.db")):
+            await asyncio.sleep(1)  # it notes a consistent point where the view stands
+            run(
+                f"sqlite:{shop.directory}/shop.db",
+                "CREATE TABLE notes (id INTEGER PRIMARY KEY)",
+                "DELETE FROM orders WHERE id = 0",
+            )
+            await asyncio.sleep(3)
+
+    capture(shop)
+    shop.process(viewing(shop, REVENUE))
+    shop.run(migrate())
+    monkeypatch.setattr(feed_ends, "ASK_EVERY_S", 0)
+    running = shop.start(viewing(shop, f"{REVENUE} HAVING country = 'Chile'"))
+    shop.until("it is rebuilt", lambda: reported(shop) == [("Chile", 9, 90)])
+    shop.run(running.stop())
 
 
 def test_duplicates_follow_changes_and_migrations_while_it_runs(shop):
@@ -160,6 +181,15 @@ def test_views_feed_views_and_other_steps(shop):
 def test_a_mistake_is_refused_at_the_start(shop, query, key, words):
     capture(shop)
     shop.refusal(viewing(shop, query, key=key), words, ConfigError)
+
+
+def test_a_struct_in_the_key_stops_it_with_advice_that_works(shop):
+    query = "SELECT {'id': user_id}%s AS who, count(*) AS n FROM shop.orders GROUP BY 1"
+    capture(shop)
+    with pytest.raises(ProcessingFailed, match=r"Its key \(who\) has .* cast it with ::text"):
+        shop.process(viewing(shop, query % ""))
+    shop.process(viewing(shop, query % "::text"))
+    assert reported(shop) == [(f"{{'id': {n}}}", 10) for n in range(3)]
 
 
 def test_too_little_memory_is_refused_at_the_start(shop):
