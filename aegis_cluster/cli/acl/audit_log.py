@@ -20,9 +20,11 @@ from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.errors import RequestTimeout, TopicNotFound
 from aegis_cluster.ids import AUDIT_TOPIC, CDC_TOPIC
 from aegis_cluster.security.acl.advice import grant_for
+from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.security.acl.implied import WRITE_ANY, decide_implied, may_produce
 from aegis_cluster.security.acl.model import ADMINISTER, ANY, OPERATE, Caller, Kind, Need, Operation
 from aegis_cluster.security.acl.rules import IMPLIED_BY, Decision, RuleSet, decide
+from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages import audit
 
 if TYPE_CHECKING:
@@ -120,7 +122,10 @@ async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> 
         elif entry["kind"] in _REFUSALS and entry["resource"] and entry["request"] != "login":
             need = Need(Operation(entry["operation"]), Kind(entry["resource"]), entry["name"])
             counts[Caller(entry["user"], entry["host"]), need] += entry["times"]
-    missing = _missing(rules, counts)
+    await engine.cluster.catch_up(None, engine.deadline(None))
+    topics = engine.cluster.metadata.topics
+    feeds = [name for name, info in topics.items() if info.settings.kind == FEED_KIND]
+    missing = _missing(rules, counts + _for_catalogs(rules, counts, feeds))
 
     def show() -> None:
         for command in dict.fromkeys(row["command"] for row in missing):
@@ -133,6 +138,23 @@ async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> 
             note(f"{left_out:,} more refusals came too fast to be recorded.")
 
     return {"missing": missing, "left_out": left_out}, show
+
+
+def _for_catalogs(
+    rules: RuleSet, counts: Counter[tuple[Caller, Need]], feeds: list[str]
+) -> Counter[tuple[Caller, Need]]:
+    """Return what the readers of the shared control topic lack once the preset --connector has
+    given their feeds topics of their own."""
+
+    def reading(topic: str) -> Need:
+        return Need(Operation.READ, Kind.TOPIC, topic)
+
+    lacking: Counter[tuple[Caller, Need]] = Counter()
+    for (caller, need), times in counts.items():
+        for feed in feeds if need == reading(CDC_TOPIC) else ():
+            if (caller, reading(feed)) in counts or decide(rules, caller, reading(feed)).is_allowed:
+                lacking[caller, reading(control_topic_of(feed))] = times
+    return lacking
 
 
 def _missing(rules: RuleSet, counts: Counter[tuple[Caller, Need]]) -> list[dict[str, Any]]:

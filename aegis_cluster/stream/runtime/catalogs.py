@@ -102,7 +102,13 @@ class Catalogs:
             for name in source.parts
             if may_be_indirect(name, note.indirect, needs_key=source.is_table)
         ]
-        return [*unreadable, *self._shapes.refusals]
+        of_views = [
+            Refusal(f"View {node.name} needs the catalog of feed {feed}. {self._remedy(feed)}")
+            for node in self._topology.views
+            for feed in node.spec.feeds
+            if self._readers[feed].hidden
+        ]
+        return [*unreadable, *of_views, *self._shapes.refusals]
 
     def _remedy(self, feed: str) -> str:
         if not (user := self._cluster.metadata.user):

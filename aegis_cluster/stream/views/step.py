@@ -134,8 +134,7 @@ class ViewStep(ResultStep):
             if (table := TableInput.of(source, self._catalogs or {})) is None:
                 raise ProcessingFailed(
                     f"View {self.node.name} needs the catalog of feed {source.topic}. Start its"
-                    " connector with this release on a finalized cluster, and allow this user to"
-                    " read the catalog.",
+                    " connector with this release on a finalized cluster.",
                     step=self.node.name,
                 )
             if (table := table.needed_by(self._view)) != self._inputs_now.get(side):

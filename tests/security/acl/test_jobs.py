@@ -13,7 +13,7 @@ from chaos.application.known import known_as
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
 
-SOME = ("queue", "transactions", "outgoing", "outbox", "rekeyed_totals")
+SOME = ("queue", "transactions", "outgoing", "outbox", "rekeyed_totals", "views")
 some_or_all = pytest.mark.parametrize(
     "features",
     [SOME, pytest.param(tuple(FEATURES), marks=pytest.mark.release)],
@@ -93,8 +93,10 @@ def test_no_job_fails_while_a_quota_outlasts_its_timeouts(live, direction, resta
 @pytest.mark.usefixtures("without_presets")
 def test_the_advice_of_errors_is_enough_also_on_another_machine(live, features, monkeypatch):
     monkeypatch.setattr(advice, "STOPS_MAX", 4)  # one for each topic or id that its code names
-    # The error of a handler fails its job, and does not stop the worker.
+    # The error of a handler fails its job, and does not stop the worker. A monitor gets no error:
+    # lists have only what their reader may describe.
     commands = (
+        "acl add --user monitoring --monitor",
         "acl add --user queue --producer --topic parcels",
         "acl add --user background --producer --topic shipped",
         "acl enable",
@@ -116,4 +118,6 @@ def test_the_commands_of_an_audit_are_enough_also_on_another_machine(live, featu
         assert {row["command"] for row in missing(app)} <= {None}
         app.cluster.aegis("acl enable")
 
-    assert live(features, ["acl enable --audit"], enforce)[1:] == []
+    # A monitor is refused nothing: lists have only what their reader may describe.
+    commands = ("acl add --user monitoring --monitor", "acl enable --audit")
+    assert live(features, commands, enforce)[1:] == []
