@@ -18,8 +18,14 @@ TIMES_MIN = 10
 @pytest.mark.parametrize("start", range(0, 5 * SEEDS, SEEDS))
 def test_what_is_reported_durable_survives_on_every_path_of_a_round(start):
     paths = Counter()
-    for seed in range(start, start + SEEDS):
+
+    def rare():
+        return {path: paths[path] for path in PATHS if paths[path] < TIMES_MIN}
+
+    for seed in range(start, start + 2 * SEEDS):
+        if seed >= start + SEEDS and not rare():  # a rare path may need a few more seeds
+            break
         print(f"SEED {seed}")  # noqa: T201 - shown by pytest when the seed fails
         paths += PowerCuts(seed).run(STEPS)
     assert paths.keys() <= set(PATHS)
-    assert {path: paths[path] for path in PATHS if paths[path] < TIMES_MIN} == {}
+    assert rare() == {}
