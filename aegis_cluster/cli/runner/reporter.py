@@ -148,6 +148,9 @@ class Reporter:
             self._leave(f"has reached --max-jobs {self._jobs}")
         return True
 
+    def limited(self, job: Job, limit_s: float) -> None:
+        self._board.set_time_limit(self._slots[job], round(limit_s * 1000))
+
     def ended(self, job: Job) -> None:
         if (slot := self._slots.pop(job, None)) is not None:
             self._board.remove(slot)

@@ -35,6 +35,8 @@ _NUMBER: Final = struct.Struct("Q")
 _HEAD: Final = struct.Struct("II")
 """The size and checksum of a value, which one process may read while the other writes it."""
 _SLOT: Final = struct.Struct("Bqqqqqqqqq")
+_TIME_LIMIT_AT: Final = struct.calcsize("Bqqq")
+"""Within a slot."""
 _BEATS_AT = 0
 _USED_AT = 8
 _STATUS_AT = 16
@@ -235,6 +237,11 @@ class Scoreboard:
         _SLOT.pack_into(self._memory, slot, FREE, queue, partition, *own, *lock)
         self._memory[slot] = RUNNING  # last, so that the parent sees no half of a job
         return slot
+
+    def set_time_limit(self, slot: int, limit_ms: int) -> None:
+        """The parent then sees another job, and counts its time from there."""
+        at = slot + _TIME_LIMIT_AT
+        self._memory[at : at + _NUMBER.size] = _NUMBER.pack(limit_ms)
 
     def mark_stuck(self, slot: int, *, is_cancelled: bool = False) -> None:
         self._memory[slot] = CANCELLED if is_cancelled else STUCK

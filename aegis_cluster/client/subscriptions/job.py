@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import sysconfig
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
@@ -32,11 +32,13 @@ class Job:
         "is_settled",
         "message",
         "older_threads",
+        "restart_limit",
         "result",
         "task",
         "unawaited",
     )
     task: asyncio.Task[None]
+    restart_limit: Callable[[Job, int], None]
 
     def __init__(self, message: Any, older_threads: Collection[Thread] = ()) -> None:
         self.message = message
@@ -68,6 +70,15 @@ class Job:
 
 
 JOB: Final[ContextVar[Job | None]] = ContextVar("job", default=None)
+
+
+def restart_time_limit(calls: int = 0) -> None:
+    """Let the time limit of the current job begin now. Any thread of the job may call this.
+
+    calls: so many calls to the cluster get their timeouts on top of it.
+    """
+    if (job := JOB.get()) is not None:
+        job.restart_limit(job, calls)
 
 
 def check_awaited() -> None:

@@ -151,6 +151,9 @@ class Watcher(Protocol):
     def admits(self, runner: Runner, job: Job) -> bool:
         """Note that a job begins, or return False if this process takes no more."""
 
+    def limited(self, job: Job, limit_s: float) -> None:
+        """A job has another time limit, which begins now."""
+
     def ended(self, job: Job) -> None:
         """A job has ended, and its worker settles it."""
 
@@ -421,6 +424,7 @@ class Runner:
                 limit_s = (
                     limit_s if task.header.terms.time_limit_ms is None else self._terms(job)[0]
                 )
+            job.restart_limit = self._restart_limit_soon
             JOB.set(job)
             job.begun = self._loop.time()
             job.due = job.begun + limit_s
@@ -606,6 +610,19 @@ class Runner:
         self._changed.set()
 
     # ---- time limits
+
+    def _restart_limit_soon(self, job: Job, calls: int) -> None:
+        with suppress(RuntimeError):  # the event loop is closed
+            self._loop.call_soon_threadsafe(self._restart_limit, job, calls)
+
+    def _restart_limit(self, job: Job, calls: int) -> None:
+        if job.is_late or job.due == math.inf or job not in self._running:
+            return
+        limit_s = self._terms(job).time_limit_s + calls * self._engine.request_timeout
+        job.due = self._loop.time() + limit_s
+        self._alarm.ring_by(job.due)
+        if self._watcher is not None:
+            self._watcher.limited(job, limit_s)
 
     def _enforce_limits(self, now: float) -> None:
         JOB.set(None)  # the alarm has a copy of the context of the job that set it

@@ -29,6 +29,7 @@ from aegis_cluster import versions
 from aegis_cluster.background.scheduling.schedule import Schedule
 from aegis_cluster.background.worker import Worker
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import check_names, duration, refusal
 from aegis_cluster.client.portal import result_of
 from aegis_cluster.client.session import OBSERVERS
@@ -246,6 +247,8 @@ class TaskBackend(BaseTaskBackend):
     def _outcome(self, task_id: str) -> TaskRecord | None:
         """As `load`, also for a task that a worker of release 0.4 has run. That one writes only
         to the legacy store, under the id in the message."""
+        if not is_unicode(task_id):
+            return None
         record = self.load(task_id)
         is_untouched = record is None or not (record.worker_ids or record.finished_at)
         lacks_value = record and record.status == "SUCCESSFUL" and record.return_value is None

@@ -13,12 +13,14 @@ from django import db
 from django.tasks import TaskContext, TaskResult
 
 from aegis_cluster.basics.concurrency.tasks import meanwhile
-from aegis_cluster.client.subscriptions.job import JOB
+from aegis_cluster.client.subscriptions.job import JOB, restart_time_limit
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import MessageTooLarge, UnsupportedPayload
 
 DATABASE_WAIT_S: Final = 30
 LOOK_S: Final = 0.1
+RECORD_CALLS_MAX: Final = 3
+"""The most calls to the cluster before a task's function, and after it."""
 UNSTORABLE: Final = (TypeError, ValueError, RecursionError, MessageTooLarge, UnsupportedPayload)
 """The errors of a return value. The work is done then, and must not be repeated."""
 
@@ -26,6 +28,21 @@ log = logging.getLogger(__name__)
 
 
 def call(result: TaskResult) -> object:
+    """The time limit is the function's own: an outage while its outcome is stored must not fail a
+    task that has returned in time."""
+    restart_time_limit()
+    try:
+        return _call(result)
+    finally:
+        allow_for_records()
+
+
+def allow_for_records() -> None:
+    """Give the job time to read or store what becomes of its task."""
+    restart_time_limit(RECORD_CALLS_MAX)
+
+
+def _call(result: TaskResult) -> object:
     task = result.task
     args = [TaskContext(task_result=result), *result.args] if task.takes_context else result.args
     if not iscoroutinefunction(task.func):

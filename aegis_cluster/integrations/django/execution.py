@@ -26,7 +26,13 @@ from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
 from aegis_cluster.errors import ConfigError, Forbidden, LockLost
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
-from aegis_cluster.integrations.django.calling import UNSTORABLE, call, is_late, wait_for_databases
+from aegis_cluster.integrations.django.calling import (
+    UNSTORABLE,
+    allow_for_records,
+    call,
+    is_late,
+    wait_for_databases,
+)
 from aegis_cluster.integrations.django.legacy.attempts import LegacyAttempts
 from aegis_cluster.integrations.django.options import options_of
 from aegis_cluster.integrations.django.record import TaskRecord, error_entry, error_in, record_of
@@ -86,6 +92,7 @@ class Executor:
         """
         if tracing.tracer is not None:
             tracing.tracer.name_job(job.payload.task)
+        allow_for_records()
         if job.task_id is None:
             LegacyAttempts(self._backend, job.topic).run(job)
             return

@@ -82,3 +82,16 @@ def test_the_parent_sees_the_jobs_and_only_whole_statuses():
     for is_whole in (False, True):
         child._memory[30] ^= 1
         assert parent.read_status().is_ready == is_whole
+
+
+def test_the_parent_counts_a_new_time_limit_from_when_it_is_set():
+    parent, child = Scoreboard.pair(status())
+    watchdog, slot = Watchdog(), child.add(0, 0, JOB.lock)
+
+    def is_killed(second):
+        if second == 15:
+            child.set_time_limit(slot, 50_000)
+        watchdog.look(1, second, status(), parent.jobs())
+        return watchdog.reason_to_kill()
+
+    assert next(filter(is_killed, range(1, 200))) == 15 + 50 + 6

@@ -7,6 +7,7 @@ import logging
 import threading
 import time
 from datetime import datetime, timedelta
+from unittest import mock
 
 import django
 from django.conf import settings
@@ -17,8 +18,10 @@ from django.test import SimpleTestCase, override_settings
 from django.utils import timezone
 
 from aegis_cluster import ConfigError
+from aegis_cluster.client.subscriptions.job import JOB
 from aegis_cluster.client.subscriptions.letter_headers import TASK
 from aegis_cluster.integrations.django import task_options, workers
+from aegis_cluster.integrations.django.backend import as_json
 from aegis_cluster.integrations.django.execution import Executor
 from aegis_cluster.sync.engine import parts
 from aegis_cluster.testing import Sandbox
@@ -168,6 +171,17 @@ class Contract(SimpleTestCase):
             kinds = [error.exception_class.__name__ for error in result.errors]
             assert (result.status, kinds) == ("FAILED", ["TimeLimitExceeded"])
 
+    def test_the_time_limit_does_not_count_the_storing_of_an_outcome(self):
+        def slowly(value):
+            job = JOB.get()
+            until = time.monotonic() + 1.5  # beyond the limit
+            wait_until(lambda: job.is_late or time.monotonic() > until, "for the limit to pass")
+            return as_json(value)
+
+        with mock.patch("aegis_cluster.integrations.django.execution.as_json", slowly):
+            result = finished(echo.using(backend="hasty").enqueue())
+        assert (result.status, result.errors) == ("SUCCESSFUL", [])
+
     def test_the_time_limit_of_a_task_that_cannot_be_interrupted_is_stored(self):
         self.addCleanup(RELEASED.set)
         result = finished(stuck.using(backend="hasty").enqueue())
@@ -202,6 +216,8 @@ class Contract(SimpleTestCase):
         assert not default_task_backend.cancel(done.id)
         with self.assertRaises(TaskResultDoesNotExist):
             default_task_backend.cancel("tasks.default:none")
+        with self.assertRaises(TaskResultDoesNotExist):
+            default_task_backend.cancel("tasks.default:\ud800")
 
     def test_priorities_unique_tasks_and_expiry(self):
         with Sandbox() as aegis:
