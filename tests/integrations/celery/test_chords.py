@@ -73,3 +73,16 @@ def test_the_callback_starts_once_with_all_values(place):
 
     for members, callbacks in place.run_with_engine(work):
         assert callbacks == [members]
+
+
+def test_a_frozen_chord_that_has_finished_can_be_sent_again(place):
+    async def work(engine):
+        chord, outcomes = Chord(await Results(engine, "celery").values(), "frozen", 3_600), []
+        for value in b"first", b"second":
+            await chord.set_size(2)
+            assert await chord.count("one", value) is None
+            outcomes.append(outcome := await chord.count("other", value))
+            await chord.finish(outcome)
+        return [outcome.values for outcome in outcomes]
+
+    assert place.run_with_engine(work) == [[b"first"] * 2, [b"second"] * 2]
