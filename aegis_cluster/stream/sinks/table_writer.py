@@ -114,7 +114,11 @@ class TableWriter:
                 if isinstance(self._target, PostgresTarget):
                     column = self._target.unfit_column(table, row)
                 place = f"the column {column} of " if column else ""
-                return f" See {place}the row with the key {key!r:.80} for table {table}."
+                return (
+                    f" See {place}the row with the key {key!r:.80} for table {table}. This result"
+                    " is committed: alter the table and start again, or correct the source and run"
+                    f" `aegis stream reset {self._application}`."
+                )
         return ""
 
     async def _write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> None:

@@ -118,7 +118,8 @@ class Incoming(NamedTuple):
         return str(value).rstrip(" ") if self.is_padded else str(value)
 
     def _misfit(self, value: Any) -> ValueError:
-        return ValueError(f"Column {self.name} is {self.kind}, and has the value {value!r:.80}")
+        what = "element" if self.kind.endswith("[]") else "value"
+        return ValueError(f"Column {self.name} is {self.kind}, and has the {what} {value!r:.80}")
 
 
 # ---- out of DuckDB
