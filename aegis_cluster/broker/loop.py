@@ -50,6 +50,8 @@ READ: Final = "read"
 COMPACT: Final = "compact"
 LOOK_MS: Final = 20
 """The interval of the checks in `_look_around`."""
+STALL_MS: Final = 600
+"""Clients give up a shard after a second of silence, which begins up to a ping before its pause."""
 _PEERS: Final = Listener.PEERS
 _CONTROL: Final = Listener.CONTROL
 _DATA: Final = Listener.DATA
@@ -101,6 +103,8 @@ class ShardLoop:
         self._checkpointing = False
         self._look_ms = 0
         """When `_look_around` runs next."""
+        self._doubt_until_ms = 0
+        """Until then, a connection may have ended because this process was paused."""
         self._stopping = False
         sockets.link_timeout_ms = context.timeouts.link_ms  # before the shard opens its links
         self.shard = Shard(
@@ -152,13 +156,15 @@ class ShardLoop:
         if unread[_CONTROL] or has_other_input:
             self._drain(_CONTROL)
             for listener, origin, was_silent in sockets.clients_gone():
-                shard.client_gone(listener, origin, was_silent)
+                has_stalled = self._has_stalled(monotonic_ms())
+                shard.client_gone(listener, origin, was_silent or has_stalled)
         if unread[_DATA]:
             self._drain(_DATA)
         if has_other_input and self._supervisor is not None:
             self._hear_supervisor(self._supervisor)
         now_ms = monotonic_ms()
         if now_ms >= self._look_ms:
+            self._note_stall(now_ms)
             self._look_ms = now_ms + LOOK_MS
             self._look_around(now_ms)
         shard.turn(now_ms)
@@ -167,6 +173,16 @@ class ShardLoop:
             self._sync_behind(self._unsynced)
         if self._store.rounds.blocked:
             self._checkpoint(now_ms)
+
+    def _note_stall(self, now_ms: int) -> None:
+        if self._look_ms and now_ms - self._look_ms >= STALL_MS:
+            self._doubt_until_ms = now_ms + STALL_MS
+
+    def _has_stalled(self, now_ms: int) -> bool:
+        """Whether this process has just been paused. Clients that are alive then give up their
+        connections, so the end of one shows no death."""
+        self._note_stall(now_ms)
+        return now_ms < self._doubt_until_ms
 
     def _look_around(self, now_ms: int) -> None:
         """Run the checks that are not needed in every turn."""
