@@ -83,7 +83,14 @@ class Committer:
         if cycle.records < BUSY_RECORDS:
             wanted_s = WORK_PER_COMMIT * self._took_s - self._interval_s if is_behind else 0.0
             late_s = min(late_s, max(0.0, wanted_s))
+        if is_behind:  # however slow commits are, they take at most half of the time
+            late_s = max(late_s, self._took_s)
         return bool(cycle.changed) and (now >= self._commit_at + late_s or cycle.is_full)
+
+    def note_writing(self, took_s: float) -> None:
+        """Count the writing of committed rows to their tables as a part of the last commit."""
+        self._commit_at += took_s
+        self._took_s += took_s
 
     async def commit_or_go_back(self) -> None:
         """Commit. If the transaction is refused, go back to the last commit, within the group."""

@@ -61,7 +61,9 @@ class FeedEnds:
                 await self._settle(task, subscriber.consumer.buffer.positions().get(source, -1))
                 self._warn(task, now)
         if is_time:
-            self._ask_at = self._cluster.now() + ASK_EVERY_S
+            # A slow view must leave time for the records that wait.
+            took_s = self._cluster.now() - now if subscriber.consumer.buffer.has_more else 0.0
+            self._ask_at = self._cluster.now() + max(ASK_EVERY_S, took_s)
         if now >= self._backlogs_at and not self._tasks.cycle.changed:
             await self._find_ends()
             self._backlogs_at = self._cluster.now() + ASK_EVERY_S

@@ -332,7 +332,7 @@ class StreamWorker(Work):
                 await self._tasks.look_for_lost_rows()
                 if not (self._paused or subscriber.consumer.transactional.must_go_back):
                     await self._tasks.follow_catalogs()
-                is_paused = not await self._table_sinks.write() or self._paused
+                is_paused = not await self._write_tables() or self._paused
                 self._shown.note(subscriber)
                 is_joining = bool(self._tasks.layout.ordered) and not is_paused
                 await (asyncio.sleep(POLL_S) if is_paused else self._process(subscriber))
@@ -352,6 +352,16 @@ class StreamWorker(Work):
                     await committer.commit_or_go_back()
             last_round = now()
             await asyncio.sleep(0)  # lets other tasks run, even if batches are always ready
+
+    async def _write_tables(self) -> bool:
+        """Returns False during an outage of a database, which does not count as a slow commit."""
+        now = asyncio.get_running_loop().time
+        begun = now()
+        has_rows = bool(Databases.unwritten(self._tasks.values()))
+        is_written = await self._table_sinks.write()
+        if has_rows and is_written:
+            self._committer.note_writing(now() - begun)
+        return is_written
 
     async def _process(self, subscriber: Subscriber) -> None:
         """Process a piece of a fill or a rebuild, a batch, and the held records that are due."""

@@ -13,6 +13,8 @@ from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, ProcessingFailed, UnsupportedVersion
 from aegis_cluster.stream import StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.runtime import feed_ends
+from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
+from aegis_cluster.stream.sinks.table_sinks import Databases
 from aegis_cluster.stream.views import database, step
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import opened_shop
@@ -137,6 +139,36 @@ def test_a_backlog_of_transactions_is_one_batch(shop, monkeypatch):
     running.resume()
     shop.until("it has caught up", lambda: reported(shop) == [(200,)])
     assert len(refreshes) <= 3
+    shop.run(running.stop())
+
+
+def test_a_view_with_a_slow_target_catches_up_in_few_commits(shop, monkeypatch):
+    async def slowly(*arguments):
+        writes.append(arguments)
+        await asyncio.sleep(2)
+        return await write(*arguments)
+
+    async def delete_one_by_one():
+        async with CDCEngine(shop.engine, SQLiteSource(shop.directory / "shop.db")):
+            for number in range(12):
+                run(f"sqlite:{shop.directory}/shop.db", f"DELETE FROM orders WHERE id = {number}")
+                await asyncio.sleep(1)
+
+    async def process_in_time(*arguments, **options):
+        await asyncio.sleep(0.1)
+        await process(*arguments, **options)
+
+    writes, write, process = [], Databases.write, ActiveTasks.process
+    capture(shop)
+    running = shop.start(viewing(shop, "SELECT sum(total) AS t FROM shop.orders", key="t"))
+    shop.until("it shows", lambda: reported(shop) == [(300,)])
+    shop.run(running.pause())
+    shop.run(delete_one_by_one())
+    monkeypatch.setattr(Databases, "write", slowly)
+    monkeypatch.setattr(ActiveTasks, "process", process_in_time)
+    running.resume()
+    shop.until("it has caught up", lambda: reported(shop) == [(180,)])
+    assert len(writes) <= 2
     shop.run(running.stop())
 
 
