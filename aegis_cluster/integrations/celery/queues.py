@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import meanwhile, together
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.client.subscriptions.persistent import session_of
 from aegis_cluster.errors import (
@@ -114,8 +114,7 @@ class Queue:
         """Return up to `count` messages; none only if none wait, however slow the cluster is.
         Raises `RequestTimeout`."""
         deadline = self._engine.deadline(None)
-        polling = asyncio.ensure_future(subscription.poll(count, None))
-        try:
+        async with meanwhile(subscription.poll(count, None)) as (polling,):
             while not (await asyncio.wait({polling}, timeout=ARRIVAL_S))[0]:
                 is_coming = await self.size() > 0 or _is_receiving(subscription)
                 if not is_coming and not polling.done():
@@ -124,9 +123,8 @@ class Queue:
                     raise RequestTimeout(
                         f"The tasks that wait in {self.topic} have not arrived in time. Try again."
                     )
-            return polling.result()
-        finally:
-            polling.cancel()
+            messages: list[LeasedMessage] = polling.result()
+            return messages
 
     async def _cancel_delayed(self) -> int:
         engine = self._engine
