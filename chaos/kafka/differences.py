@@ -395,9 +395,9 @@ _BROKERS: Final = (
     ),
     Difference(
         "a broker that finds no coordinator three times, or is cut off and knows no leader",
-        "Answers, and then closes librdkafka's connection, so that it asks another broker. Once"
-        " it has been cut off for 3 s, it does so with all clients, names another broker as the"
-        " controller, and answers `LEADER_NOT_AVAILABLE` for topics that it does not know.",
+        "Answers, and then closes librdkafka's connection, so that it asks another broker. After"
+        " 3 s of a cut, it does so with all clients, names another broker as the controller, and"
+        " answers `LEADER_NOT_AVAILABLE` for unknown topics.",
         "Only answers.",
     ),
     Difference(
