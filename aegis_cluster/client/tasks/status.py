@@ -54,7 +54,7 @@ TaskState: TypeAlias = Literal[
 ]  # fmt: skip
 
 DELAYED: Final = "delayed"
-TOO_LATE: Final = "It has expired while it waited for an attempt."
+TOO_LATE: Final = "It was not begun, or not retried, before its expiry."
 FORGOTTEN: Final = "Its result is no longer kept, or its message was removed before it ran."
 READ_BYTES: Final = 1
 """A fetch returns at least one whole batch."""
