@@ -507,6 +507,7 @@ def test_what_the_user_cannot_see_behind_a_statement_is_said(server: MySQLServer
             as_text = "SET binlog_format = STATEMENT"
             server.run(as_text, "REPLACE INTO other.sums (id, v) SELECT 1, COUNT(*) FROM t")
             assert not await feed.news()
+            assert not await feed.news()  # the reader shows a warning in its next step
             assert "Sessions write to other.sums" in feed.warnings
             server.run(as_text, "UPDATE other.sums SET v = other.f()")
             with pytest.raises(SourceError, match="binlog_format other than ROW"):
