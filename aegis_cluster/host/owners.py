@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+import threading
 from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, TypeAlias
@@ -18,6 +19,20 @@ AnyPath: TypeAlias = "str | os.PathLike[str]"
 
 _MODELS: Final[dict[str, os.stat_result]] = {}
 """By folder, the file whose owner counts instead of the folder's."""
+
+
+class _Turns:
+    """A new folder is root's for a moment. Another thread that creates something in it waits for
+    this lock, or its entry would stay root's."""
+
+    lock = threading.RLock()
+
+    @classmethod
+    def renew(cls) -> None:
+        cls.lock = threading.RLock()
+
+
+system.after_fork(_Turns.renew)
 
 
 def owner_of(folder: AnyPath, model: str) -> int:
@@ -38,7 +53,7 @@ def give(path: AnyPath) -> None:
     """As root, give a new file or folder to the owner of the folder in which it is."""
     if system.is_root():
         folder, name = os.path.split(os.path.abspath(path))
-        with suppress(OSError):  # some file systems have no owners
+        with _Turns.lock, suppress(OSError):  # some file systems have no owners
             system.give_entry(folder, name, _MODELS.get(folder))
 
 
@@ -60,11 +75,13 @@ def give_all(folder: AnyPath, but: Container[str] = ()) -> None:
 @contextmanager
 def creating(path: AnyPath) -> Iterator[None]:
     """`give` a file if the block creates it."""
-    is_new = system.is_root() and not os.path.lexists(path)
-    try:
+    if not system.is_root() or os.path.lexists(path):
         yield
-    finally:
-        if is_new:
+        return
+    with _Turns.lock:
+        try:
+            yield
+        finally:
             give(path)
 
 

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -224,6 +225,19 @@ def test_all_that_root_creates_belongs_to_the_owner(home, is_volume):
     for into in (["--embedded", "--into", f"{home}/one"], ["--into", f"{home}/cluster"]):
         assert not run(["backup", "restore", f"{home}/backups", *into])
     assert {path.lstat().st_uid for path in home.rglob("*") if path != data} == {owner}
+
+
+@needs_root
+def test_what_a_thread_creates_in_a_folder_that_is_just_being_made_is_the_owners(home):
+    chunk = home / "chunks/one"
+    writer = threading.Thread(target=lambda: (chunk.touch(), owners.give(chunk)))
+    with owners.creating(chunk.parent):
+        chunk.parent.mkdir()
+        writer.start()
+        wait_until(chunk.exists, "the other thread has made its file")
+        writer.join(0.1)  # it ends here only if it does not wait for the folder
+    writer.join()
+    assert of_root(home) == []
 
 
 @needs_root
