@@ -100,7 +100,7 @@ class TableWriter:
         return bool(again)
 
     def _after_failure(self, error: Exception) -> str:
-        """Return a sentence about the rejected row, if there is one."""
+        """Return where a rejected row is, and how to go on."""
         with suppress(SourceError, SourceUnavailable), closing(self):
             if isinstance(error, _Lost) and error.details:
                 with ExitStack() as transaction:  # so that a reset may empty the table
@@ -108,18 +108,22 @@ class TableWriter:
                     self._target.move_offset(
                         error.details["key"], HISTORY, error.details["history"]
                     )
-            elif self._at is not None:
-                (table, key, row) = self._at
-                column = None
-                if isinstance(self._target, PostgresTarget):
-                    column = self._target.unfit_column(table, row)
-                place = f"the column {column} of " if column else ""
+            elif self._at is not None or is_conflict(error):
                 return (
-                    f" See {place}the row with the key {key!r:.80} for table {table}. This result"
-                    " is committed: alter the table and start again, or correct the source and run"
-                    f" `aegis stream reset {self._application}`."
+                    f"{self._name_row()} This result is committed: alter the table and start again,"
+                    f" or correct the source and run `aegis stream reset {self._application}`."
                 )
         return ""
+
+    def _name_row(self) -> str:
+        if self._at is None:  # a constraint between rows is checked after the last one
+            return ""
+        table, key, row = self._at
+        column = None
+        if isinstance(self._target, PostgresTarget):
+            column = self._target.unfit_column(table, row)
+        place = f"the column {column} of " if column else ""
+        return f" See {place}the row with the key {key!r:.80} for table {table}."
 
     async def _write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> None:
         in_any_order = False

@@ -191,3 +191,8 @@ def test_a_function_of_a_row_that_may_be_missing_links_nothing(monkeypatch):
     monkeypatch.setattr(scopes, "_is_strict", lambda *_: True)
     with pytest.raises(AssertionError, match="commit"):
         follow(BEHIND_A_NULL, commits=60)
+
+
+def test_an_array_of_arrays_is_refused_by_its_element():
+    with pytest.raises(ValueError, match=r"grid is INTEGER\[\], and has the element \[1, 2\]"):
+        Incoming("grid", "INTEGER[]").array([[[1, 2], [3, 4]]])

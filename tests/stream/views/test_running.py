@@ -18,6 +18,7 @@ from aegis_cluster.stream.sinks.table_sinks import Databases
 from aegis_cluster.stream.views import database, step
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import opened_shop
+from tests.stream.test_reset import enforce
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 REVENUE = """
@@ -286,3 +287,48 @@ def test_a_bad_row_stops_it_until_it_is_corrected(shop, change, words):
     capture(shop, "UPDATE orders SET user_id = 0, total = 1 WHERE id = 0")
     shop.process(app())
     assert reported(shop) == [(0, 2), (1, 20)]
+
+
+LARGE = {
+    "INDEX": "CREATE UNIQUE INDEX large ON v (total / 100) WHERE total > 99",
+    "TRIGGER": "CREATE TRIGGER large BEFORE UPDATE ON v WHEN new.total > 100"
+    " BEGIN SELECT raise(ABORT, 'too large'); END",
+}
+
+
+@pytest.mark.sampled("rule")
+@pytest.mark.parametrize("alters", [True, False], ids=["alter the table", "correct the source"])
+@pytest.mark.parametrize(("rule", "words"), [("INDEX", "UNIQUE"), ("TRIGGER", "with the key 1 ")])
+def test_the_advice_for_a_row_that_the_target_rejects_works(shop, rule, words, alters):
+    def app():
+        return viewing(shop, "SELECT id, total FROM shop.orders WHERE id < 2", key="id")
+
+    report = f"sqlite:{shop.directory}/report.db"
+    capture(shop)
+    shop.process(app())
+    run(report, LARGE[rule])
+    capture(shop, "UPDATE orders SET total = 100 + id WHERE id < 2")
+    with pytest.raises(ProcessingFailed, match=f"{words}.* alter the table") as caught:
+        shop.process(app())
+    if alters:
+        run(report, f"DROP {rule} large")
+    else:
+        capture(shop, "UPDATE orders SET total = 1 WHERE id = 1")
+        shop.aegis(str(caught.value).split("`")[-2].removeprefix("aegis ") + " --yes")
+    shop.process(app())
+    assert reported(shop) == [(0, 100), (1, 101 if alters else 1)]
+
+
+def test_a_view_without_the_right_to_its_feeds_catalog_names_the_acl(shop):
+    async def process(engine):
+        await (await viewing(shop, REVENUE).start(engine)).finish()
+
+    shop.aegis("acl add --user connector --connector shop")
+    capture(shop)
+    enforce(shop, "--processor app --topic shop --output out")
+    shop.aegis("acl remove --user app --allow read --topic aegis.cdc-control.shop")
+    with pytest.raises(ConfigError, match="View v needs the catalog of feed shop") as caught:
+        shop.as_user("app", process)
+    shop.aegis(str(caught.value).split("`")[1].removeprefix("aegis "))
+    shop.as_user("app", process)
+    assert reported(shop) == [("Chile", 10, 100), ("Ghana", 10, 100), (None, 10, 100)]
