@@ -661,6 +661,16 @@ def is_readable(source: Any, wait_s: float = 0.0) -> bool:
     return bool(poll.poll(wait_s * 1_000))
 
 
+def has_hung_up(source: Any) -> bool:
+    """Whether the other end has closed a socket, even if its last bytes are still unread."""
+    if not hasattr(select, "poll"):
+        return False
+    hung_up = getattr(select, "POLLRDHUP", 0) | select.POLLHUP  # macOS has only the second
+    poll = select.poll()
+    poll.register(source, READABLE | hung_up)
+    return any(events & hung_up for _, events in poll.poll(0))
+
+
 def watch(
     loop: asyncio.AbstractEventLoop, descriptor: int, readable: Callable[[], object]
 ) -> Watcher:

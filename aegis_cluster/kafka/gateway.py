@@ -76,6 +76,12 @@ class Peer:
     """What ends with the connection, by its owner."""
     hang_up: Callable[[str], None] | None = None
     """Closes the connection at once, for this reason; None: it is closed."""
+    has_left: Callable[[], bool] = lambda: False
+    """Whether the client has closed the connection. It may know that before `is_closed` does."""
+
+
+class Abandoned(Exception):
+    """The client no longer waits for a request, which therefore ends without a response."""
 
 
 class HangUp(Exception):
@@ -104,6 +110,13 @@ class Caller(msgspec.Struct, frozen=True):
     def user(self) -> str:
         """The name with which the client has logged in; "" if nobody has to."""
         return self.connection.user or ""
+
+    def require_waiting(self) -> None:
+        """Raise `Abandoned` if the client has left. It may have repeated its request at another
+        gateway and gone on, so that this copy would end its next transaction, or undo a later
+        change."""
+        if self.connection.has_left():
+            raise Abandoned
 
 
 @dataclass(slots=True)

@@ -16,10 +16,12 @@ from typing import TYPE_CHECKING, Final, cast
 
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
+from aegis_cluster.host import system
 from aegis_cluster.kafka.connection import BEFORE_LOGIN, Connection
-from aegis_cluster.kafka.gateway import HangUp, Peer
+from aegis_cluster.kafka.gateway import Abandoned, HangUp, Peer
 from aegis_cluster.kafka.memory_pool import MemoryPool
-from aegis_cluster.kafka.messages.records import ProduceRequest
+from aegis_cluster.kafka.messages import groups, share
+from aegis_cluster.kafka.messages.records import FetchRequest, ProduceRequest
 from aegis_cluster.kafka.records.produce import Writer
 from aegis_cluster.kafka.response_writer import ResponseWriter
 from aegis_cluster.kafka.security.access import Rules
@@ -27,6 +29,8 @@ from aegis_cluster.kafka.security.throttling import End, PacedCalls, Pacing
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
+    from socket import socket
+
     from aegis_cluster.kafka.connection import Call
     from aegis_cluster.kafka.gateway import Gateway, Handlers
     from aegis_cluster.kafka.messages.base import Response
@@ -44,6 +48,16 @@ SHORT_READ_BYTES: Final = 16 * limits.KIB
 """The same while memory is short, for connections that `room` has not admitted."""
 _QUIET_S: Final = 1.0
 """The least time between two lines in the log about closed connections."""
+_HARMLESS_WHEN_LATE: Final = (
+    *BEFORE_LOGIN,
+    FetchRequest,
+    groups.LeaveGroupRequest,
+    groups.ConsumerGroupHeartbeatRequest,
+    share.ShareGroupHeartbeatRequest,
+    share.ShareFetchRequest,
+    share.ShareAcknowledgeRequest,
+)
+"""Like writes, these are carried out even if their client has left, which may not wait for them."""
 
 
 class Server:
@@ -133,6 +147,7 @@ class Client(asyncio.Protocol):
         host: str = (transport.get_extra_info("peername") or ("",))[0]
         self._peer.host = host.removeprefix("::ffff:")  # how a socket for IPv6 shows IPv4
         self._peer.hang_up = self.drop
+        self._peer.has_left = partial(_has_ended, transport, transport.get_extra_info("socket"))
         self._timer = self._loop.call_later(GREETING_S, self._check_silence)
         self._server.clients.add(self)
         self._server.pacing.follow(self._server.clients)
@@ -247,7 +262,11 @@ class Client(asyncio.Protocol):
         try:
             if not isinstance(call.request, BEFORE_LOGIN):
                 await self._server.rules.ready()
+            if not isinstance(call.request, _HARMLESS_WHEN_LATE):
+                call.caller.require_waiting()
             end(call, await handler(self._server.gateway, call.caller, call.request))
+        except Abandoned:
+            end(call, None)  # writes without acknowledgements may follow it
         except HangUp as reason:
             self._end(call, reason)
         except Exception:
@@ -273,3 +292,10 @@ class Client(asyncio.Protocol):
             self.drop()
         else:
             self._timer = self._loop.call_later(GREETING_S, self._check_silence)
+
+
+def _has_ended(transport: asyncio.BaseTransport, handle: socket | None) -> bool:
+    """After a pause of this process, the kernel knows of the end before the event loop does."""
+    if transport.is_closing():
+        return True
+    return handle is not None and (handle.fileno() < 0 or system.has_hung_up(handle))

@@ -2,7 +2,8 @@
 
 The rule it protects: what a gateway sends about offsets or the end names the transaction's serial,
 or an epoch that ends with it. So a request that is late or repeated within the cluster never
-affects the next transaction.
+affects the next transaction. The serial is that of the client's own transaction, because the client
+was still waiting after it had been read.
 """
 
 from __future__ import annotations
@@ -141,7 +142,7 @@ async def end_transaction(
         is_second = caller.version >= SECOND_PROTOCOL_SINCE
         if is_second and await can_store(cluster, versions.RAISED_EPOCHS, deadline):
             return EndTxnResponse(0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline))
-        await _end_latest(cluster, request, deadline)
+        await _end_latest(cluster, caller, request, deadline)
     except (AegisError, Refusal) as error:
         return EndTxnResponse(error_code=_code_for(caller, error))
     return EndTxnResponse()
@@ -162,11 +163,14 @@ async def _end_epoch(cluster: ClusterClient, request: EndTxnRequest, deadline: f
     return outcome.follower
 
 
-async def _end_latest(cluster: ClusterClient, request: EndTxnRequest, deadline: float) -> None:
+async def _end_latest(
+    cluster: ClusterClient, caller: Caller, request: EndTxnRequest, deadline: float
+) -> None:
     """End the latest transaction of a producer that keeps its epoch."""
     name = request.transactional_id
     identity = _identity_of(request)
     state = await _state(cluster, name, identity, deadline)
+    caller.require_waiting()
     last = state.past[-1] if state.serial and state.phase is Phase.IDLE else None
     if last is not None and last.identity == identity and last.committed and request.committed:
         return  # also if that has raised the epoch: Flink repeats commits in the first protocol
@@ -190,6 +194,7 @@ async def open_serial(gateway: Gateway, caller: Caller, request: TxnOffsetCommit
     if caller.version >= SECOND_PROTOCOL_SINCE:
         await _join(cluster, request, [partition], deadline)
     state = await _own_state(cluster, request.transactional_id, _identity_of(request), deadline)
+    caller.require_waiting()
     is_missing = all(part.topic_partition != partition for part in state.parts)
     if state.phase is not Phase.OPEN or is_missing:
         is_new = caller.version >= ABORTABLE_SINCE
