@@ -9,15 +9,17 @@ it would take for current, and advises a reset of its own.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from aegis_cluster.basics.topic_roles import PROCESSOR, guessed_role
 from aegis_cluster.client.connection import coordinators
+from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import Continuity, check
 from aegis_cluster.client.topics import TopicConfig
@@ -36,6 +38,9 @@ from aegis_cluster.wire.view_topics import HEADER, header_of, view_in
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.messages.groups import GroupPosition
+
+WATCH_S: Final = 3.0
+"""The interval at which `watch` looks for a new deployment."""
 
 
 class Application:
@@ -91,6 +96,18 @@ class Application:
             raise TopologyChanged(self.unfinished(now))
         if (now.generation, now.places) != (deployment.generation, deployment.places):
             raise superseded(self.id)
+
+    async def watch(self, deployment: Deployment) -> None:
+        """Raise `TopologyChanged` as soon as `require` would. A worker that keeps its partitions
+        gets no assignment at which it would notice."""
+        partition = TopicPartition(self.names.topology_topic, 0)
+        checked = None
+        while True:
+            await asyncio.sleep(WATCH_S)
+            stored = await outlast(lambda: stored_offsets(self.engine, partition))
+            if stored != checked:
+                await outlast(lambda: self.require(deployment))
+                checked = stored
 
     def unfinished(self, deployment: Deployment) -> str:
         return (

@@ -22,6 +22,7 @@ from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.session import Work
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.runtime.commits import Committer
@@ -313,6 +314,9 @@ class StreamWorker(Work):
             yield self._desk.serve()
         if self._tasks.layout.topology.views:
             yield self._shown.publish()
+            # An edit has no revision, so nothing else says that this worker is to be replaced.
+            app = Application(self._tasks.engine, self._tasks.application_id)
+            yield app.watch(self._tasks.layout.deployment)
         if replicas := self._tasks.settings.standby_replicas:
             yield self._tasks.files.keep_standbys(subscriber, replicas)
         if self._tasks.layout.ordered != self._tasks.layout.topology.ordered:

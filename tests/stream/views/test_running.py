@@ -10,7 +10,7 @@ from aegis_cluster import versions
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import ConfigError, ProcessingFailed, UnsupportedVersion
+from aegis_cluster.errors import ConfigError, ProcessingFailed, TopologyChanged, UnsupportedVersion
 from aegis_cluster.stream import StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.runtime import feed_ends
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
@@ -287,6 +287,16 @@ def test_a_bad_row_stops_it_until_it_is_corrected(shop, change, words):
     capture(shop, "UPDATE orders SET user_id = 0, total = 1 WHERE id = 0")
     shop.process(app())
     assert reported(shop) == [(0, 2), (1, 20)]
+
+
+def test_a_worker_that_keeps_its_task_stops_when_an_edited_view_is_deployed(shop):
+    capture(shop)
+    old = shop.start(viewing(shop, REVENUE))
+    shop.until("it shows", lambda: len(reported(shop)) == 3)
+    shop.start(viewing(shop, f"{REVENUE} HAVING country = 'Chile'"))
+    shop.until("the edit shows", lambda: reported(shop) == [("Chile", 10, 100)])
+    with pytest.raises(TopologyChanged, match="Start the worker again"):
+        shop.run(old.wait())
 
 
 LARGE = {
