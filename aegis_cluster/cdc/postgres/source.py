@@ -41,6 +41,11 @@ was open when it began, so each attempt may take twice as long as the one before
 log = logging.getLogger(__name__)
 
 
+def default_slot(feed: str) -> str:
+    """Return the name of a feed's replication slot and publication."""
+    return "aegis_" + re.sub(r"[^a-z0-9_]", "_", feed.lower())[:50]
+
+
 class PostgresSource(LogSource[Reader]):
     """A database of a PostgreSQL server with `wal_level = logical`.
 
@@ -81,7 +86,7 @@ class PostgresSource(LogSource[Reader]):
         database = str(parts.get("dbname") or parts.get("user") or "postgres")
         super().__init__(name or database, on_lost_slot)
         wanted = TableChoice.of(tables, exclude)._replace(descendants=descendants)
-        self._slot = slot or "aegis_" + re.sub(r"[^a-z0-9_]", "_", self._name.lower())[:50]
+        self._slot = slot or default_slot(self._name)
         if not re.fullmatch("[a-z0-9_]+", self._slot):
             raise ConfigError(
                 f"slot = {slot!r}; allowed: small letters a to z, digits and '_'.", key="slot"

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc import engine as capturing
-from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
+from aegis_cluster.cdc.configuration import POSTGRES, ConnectorConfig, source_at
+from aegis_cluster.cdc.postgres.source import default_slot
 from aegis_cluster.cdc.source import NEW_FEED
 from aegis_cluster.cli.output.bars import Meter
 from aegis_cluster.cli.output.terminal import note
@@ -19,6 +21,8 @@ from aegis_cluster.cli.programs.connector import LOOK_S, ShownCapture
 from aegis_cluster.cli.programs.processor import ShownProcessor
 from aegis_cluster.cli.runner.program import Program
 from aegis_cluster.client.topics import TopicConfig
+from aegis_cluster.databases.address import Address
+from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.query.calls import require
 from aegis_cluster.stream import StreamProcessor, TableSink
@@ -69,16 +73,28 @@ class ViewsProgram(Program):
     def load(self) -> None:
         require("duckdb")
         self._processor = StreamProcessor(None, self._application_id, view_memory=self._memory)
-        for name, query in self._queries().items():
+        queries = self._queries()
+        for name, query in queries.items():
             view = self._processor.sql(query, name=name, feed=self._feed, refresh=self._refresh)
             view.sink(TableSink(self._into, name))
         specs = (node.spec for node in self._processor.topology.nodes)
         tables = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
+        if _is_same_database(self._source, self._into):
+            self._require_own_names(queries, tables)
         # Views need only the current rows, so no lost change matters once these are read again.
         source = source_at(
             self._source, name=self._feed, tables=tables, descendants=True, on_lost_slot="snapshot"
         )
         self._config = ConnectorConfig(source, TopicConfig(retention=RETENTION), {})
+
+    def _require_own_names(self, views: Iterable[str], tables: Iterable[str]) -> None:
+        read = {table.lower().removeprefix("public.") for table in tables}
+        for name in views:
+            if name.lower() in read:
+                raise ConfigError(
+                    f"{self._file}: view {name} would write into the source's own table {name}."
+                    " Give the view another name."
+                )
 
     def _queries(self) -> dict[str, str]:
         from aegis_cluster.stream.views.files import views_in
@@ -103,12 +119,37 @@ class ViewsProgram(Program):
             with unlogged(capturing.log), unlogged(membership.LOG):
                 await host.serve(engine, [ShownCapture(capture, config), views])
         except AegisError as error:
-            if NEW_FEED in str(error):
-                error.add_note(
-                    f"To keep the name and the tables, run `aegis topic delete {self._feed}` and"
-                    f" `aegis stream reset {self._application_id}`, and start again."
-                )
+            if advice := self._advice_for(str(error)):
+                error.add_note(advice)
             raise
+
+    def _advice_for(self, error: str) -> str:
+        """Errors name the settings of connectors and processors; say what this command has."""
+        if NEW_FEED in error:
+            drop = ""
+            if self._source.startswith(POSTGRES):
+                slot = default_slot(self._feed)
+                drop = f" drop the slot with SELECT pg_drop_replication_slot('{slot}'),"
+            return (
+                f"Here, that is --name. To keep the name and the tables,{drop} run `aegis topic"
+                f" delete {self._feed}` and `aegis stream reset {self._application_id}`, and start"
+                " again."
+            )
+        if "skip = [" in error:
+            return "Here, that is --skip ID. This command cannot leave out columns."
+        if "keep_rows=" in error or "on_error=" in error:
+            return "This command has no such option, so change the view or the table."
+        return ""
+
+
+def _is_same_database(source: str, into: str) -> bool:
+    """Whether the addresses show that. Through a pooler, they do not."""
+    one, other = Address.of(source), Address.of(into)
+    if one is None or other is None:
+        return False
+    if one.is_postgres or other.is_postgres:
+        return name_of(one) == name_of(other) and "search_path" not in into
+    return os.path.realpath(one.place) == os.path.realpath(other.place)
 
 
 class ShownViews(ShownProcessor):

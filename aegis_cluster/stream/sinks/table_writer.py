@@ -331,7 +331,8 @@ def has_rows(target: Target, table: str) -> bool:
 def foreign_rows(target: Target, table: str, application_id: str) -> SourceError:
     return SourceError(
         f"Table {table} has rows that {application_id} has not written, and that would stay. Name"
-        f" another table, keep them with keep_rows=True, or run: DELETE FROM {target.named(table)}"
+        " another table, keep them with keep_rows=True, or, if nothing else uses the table, run:"
+        f" DELETE FROM {target.named(table)}"
     )
 
 

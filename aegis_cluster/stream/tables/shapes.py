@@ -256,6 +256,8 @@ class Shapes:
             )
         if len(tables) < len(view.sources):  # later messages may widen the columns of a topic
             return Shape()
+        if not all(table.columns for table in tables):  # its obstacle is reported already
+            return Shape()
         try:
             results, way = database.bound(view, tuple(table.columns for table in tables))
         except database.ViewError as error:

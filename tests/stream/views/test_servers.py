@@ -179,6 +179,7 @@ def test_the_command_can_go_on_after_a_row_that_was_too_large(tmp_path):
         run(shop, "INSERT INTO t VALUES (2, zeroblob(9000000))")
         assert running.code() == 1
         (bad,) = re.findall(r'skip = \["(.+)"\]', running.said)
+        assert "--skip ID" in running.said
     run(shop, "UPDATE t SET file = NULL")
     with program(tmp_path, "aegis_cluster.cli", *words, "--skip", bad) as running:
         running.until_it_says("is running")

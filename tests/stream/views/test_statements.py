@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.errors import ConfigError, Misuse
+from aegis_cluster.schemas.catalog import POSTGRES, Catalog, CatalogTable
 from aegis_cluster.stream import StreamProcessor
+from aegis_cluster.stream.tables.planner import distributed
+from aegis_cluster.stream.tables.shapes import Shapes
 from aegis_cluster.stream.views.files import views_in
 from aegis_cluster.testing import TopologyTestDriver
 
@@ -94,3 +97,11 @@ def test_a_file_is_split_outside_of_its_texts_and_comments():
 def test_a_wrong_file_names_its_line(text, words):
     with pytest.raises(ConfigError, match=words):
         views_in(text)
+
+
+def test_a_table_that_the_feed_lacks_gives_its_reason_and_no_syntax_error():
+    app, counts = StreamProcessor(None, "app"), {"shop": 1}
+    app.sql("SELECT * FROM shop.log", name="v")
+    catalog = Catalog(POSTGRES, (CatalogTable("public", "log", obstacle="has no primary key"),))
+    (refusal,) = Shapes(distributed(app.topology, counts), {"shop": catalog}, counts).refusals
+    assert "has no primary key" in refusal.text
