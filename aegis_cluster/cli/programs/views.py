@@ -137,7 +137,7 @@ class ViewsProgram(Program):
             )
         if "skip = [" in error:
             return "Here, that is --skip ID. This command cannot leave out columns."
-        if "keep_rows=" in error or "on_error=" in error:
+        if any(option in error for option in ("keep_rows=", "missing_ok=", "on_error=")):
             return "This command has no such option, so change the view or the table."
         return ""
 
