@@ -43,6 +43,7 @@ NOT_OFFERED: Final = (
     "Delegation tokens, telemetry, and records in the formats before Kafka 0.11.",
     "DescribeTopicPartitions, and so kafka-python's `describe_topic_partitions`. Use"
     " `describe_topics`.",
+    "ListConfigResources. From the requests on offer, kafka-python infers the broker version 3.8.",
     "Tiered storage, and so `kafka-get-offsets --time earliest-local`.",
     "`kafka-metadata-quorum`, `kafka-transactions abort` (use `aegis txn`) and its"
     " `--transactional-id-pattern`.",
