@@ -18,8 +18,8 @@ LIMITS = replace(SMALL, reserve_bytes=32 * KIB, segment_bytes=8 * KIB)
 RECORDS = 60
 
 
-def filled(nodes):
-    cluster = Cluster(nodes, limits=LIMITS)
+def filled(nodes, limits=LIMITS):
+    cluster = Cluster(nodes, limits=limits)
     log_id = cluster.topic("old", replicas=nodes, settings=TopicSettings()).partitions[0].log_id
     client = Client(cluster, cluster.elect(log_id))
     for _ in range(RECORDS):
@@ -95,6 +95,18 @@ def test_room_is_made_on_a_full_follower_that_lags(way):
     starve(cluster, [full])
     Client(cluster, cluster.elect(log_id)).stored(log_id, batch(b"not on the full disk"))
     way(cluster, log_id)
+    assert is_freed(cluster, [full])
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("lags", [False, True])
+def test_room_is_made_on_a_full_follower_whose_only_segment_expires(lags):
+    cluster, log_id = filled(3, replace(LIMITS, segment_bytes=128 * KIB))
+    full = cluster.followers(log_id)[0]
+    starve(cluster, [full])
+    if lags:
+        Client(cluster, cluster.elect(log_id)).stored(log_id, batch(b"not on the full disk"))
+    shorten_time(cluster, log_id)
     assert is_freed(cluster, [full])
 
 

@@ -195,8 +195,11 @@ class Disks:
         with_room = [member for member in voters if member not in full and member not in lost]
         are_needed = 2 * len(with_room) <= len(voters) and any(voter in full for voter in voters)
         partition.admission.others_are_full = are_needed
+        # Once all records have expired, a follower needs the next frame to delete its last segment.
+        has_records = partition.log.begin.offset < partition.log.end.offset
         for member, progress in replica.progress.items():
-            held = member in full and not are_needed
+            makes_room = not has_records and progress.matched < partition.log.last_index
+            held = member in full and not (are_needed or makes_room)
             if progress.held != held:
                 replica.hold(member, held=held)
                 partition.due()
