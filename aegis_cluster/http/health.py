@@ -3,7 +3,8 @@
 `/health` is for whoever restarts processes: it fails only if a shard of this node does not answer.
 It asks no other node. `/ready` is for whoever sends clients here, or stops the next node: it fails
 while the node starts, hears too few of the others, is not reached or not in sync, or has no room
-for messages. Both name the reasons.
+for messages. Both name the reasons. Equal disks fill together, and their nodes still serve readers,
+so `/ready?exclude=disk` leaves that reason out.
 """
 
 from __future__ import annotations
@@ -44,16 +45,24 @@ class HealthRoutes:
         self._session = session
         self._node = node
         self._keeping_up = KeepingUp()
+        self._unhealthy = Cached(self._against_health, fresh_s=FRESH_S)
+        self._unready = {
+            needs_room: Cached(partial(self._against_use, needs_room=needs_room), fresh_s=FRESH_S)
+            for needs_room in (True, False)
+        }
 
     def routes(self) -> list[Declared]:
-        table = ("/health", "healthy", self._against_health), ("/ready", "ready", self._against_use)
-        handlers = {
-            path: partial(self._respond, word, Cached(ask, fresh_s=FRESH_S))
-            for path, word, ask in table
-        }
+        handlers = {"/health": self._health, "/ready": self._ready}
         return [Declared(path, {"GET": (Open.TO_ALL, each)}) for path, each in handlers.items()]
 
-    async def _respond(self, word: str, against: Cached[list[str]], _: Request) -> Response:
+    async def _health(self, _: Request) -> Response:
+        return await self._respond("healthy", self._unhealthy)
+
+    async def _ready(self, request: Request) -> Response:
+        needs_room = request.query_params.get("exclude") != "disk"
+        return await self._respond("ready", self._unready[needs_room])
+
+    async def _respond(self, word: str, against: Cached[list[str]]) -> Response:
         reasons = await against.get()
         answer = {word: not reasons, "node": self._node.id, "reasons": reasons}
         return json_answer(answer, 503 if reasons else 200)
@@ -64,7 +73,7 @@ class HealthRoutes:
         shards = await self._node.status(cluster, deadline, brief=True)
         return not_answering(shards, self._node.stuck_ms())
 
-    async def _against_use(self) -> list[str]:
+    async def _against_use(self, *, needs_room: bool) -> list[str]:
         cluster = self._session.cluster
         own = self._node.shards[0]
         deadline = cluster.deadline_in(ANSWER_S)
@@ -75,7 +84,7 @@ class HealthRoutes:
             nodes = (await cluster.ask(own, AskMetadata(0, [], stale_ok=True), deadline)).nodes
             if all(node_from_fields(fields).node != self._node.id for fields in nodes):
                 return [f"Node {self._node.id} has not joined the cluster yet."]
-            if reasons := not_ready(shards, len(nodes)):
+            if reasons := not_ready(shards, len(nodes), needs_room=needs_room):
                 return reasons
             await cluster.ask(own, AskMetadata(0, []), deadline)  # waits until it has caught up
             return await self._against_stopping_others(list(filter(None, shards)))
@@ -110,10 +119,11 @@ def not_answering(shards: Sequence[Status | None], stuck_ms: Sequence[int]) -> l
     ]
 
 
-def not_ready(shards: Sequence[Status | None], nodes: int) -> list[str]:
+def not_ready(shards: Sequence[Status | None], nodes: int, *, needs_room: bool = True) -> list[str]:
     """The reasons against readiness of a node whose shards all answer.
 
     nodes: the number of nodes in the cluster.
+    needs_room: whether a full disk is a reason.
     """
     reasons: dict[str, Any] = {}
     for shard in filter(None, shards):
@@ -123,6 +133,6 @@ def not_ready(shards: Sequence[Status | None], nodes: int) -> list[str]:
                 f"This node hears only {heard - 1} of {nodes - 1} others, which is no majority."
             ] = 1
         for trouble in shard.damaged:
-            if trouble.get("about") == "disk":
+            if needs_room and trouble.get("about") == "disk":
                 reasons[trouble["why"]] = 1
     return list(reasons)

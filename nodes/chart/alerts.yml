@@ -41,7 +41,10 @@ groups:
         annotations:
           summary: Replicas are out of sync. Run `aegis cluster status`.
       - alert: AegisFrequentElections
-        expr: sum by (job) (changes(aegis_shard_leader_changes_total{reason!="handover"}[15m])) > 10
+        # It counts minutes, since one failure changes the leaders of every shard.
+        expr: >-
+          count_over_time((sum by (job)
+          (increase(aegis_shard_leader_changes_total{reason!="handover"}[2m])) > 0)[15m:1m]) > 10
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -55,6 +58,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of the node at {{ $labels.address }} is nearly full.
+          description: Run `aegis cluster status`.
+      - alert: AegisDiskFull
+        expr: >-
+          max by (job, node, address) (label_replace(kafka_broker_info, "node", "$1", "id", "(.*)"))
+          and on (job, node) aegis_disk_full > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of the node at {{ $labels.address }} is full, so it takes no messages.
           description: Run `aegis cluster status`.
       - alert: AegisBackupOld
         expr: min by (job) (aegis_last_backup_age_seconds) > 26 * 3600

@@ -103,7 +103,7 @@ def test_a_node_accepts_its_settings_and_guards_its_listeners(values, tmp_path):
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
         asked = container[probe]["httpGet"]
         assert asked["scheme"] == ("HTTPS" if node.tls.certificate else "HTTP")
-        assert asked["path"] == ("/ready" if probe == "readinessProbe" else "/health")
+        assert asked["path"] == ("/ready?exclude=disk" if probe == "readinessProbe" else "/health")
 
 
 def test_each_pod_advertises_its_own_service(tmp_path):

@@ -27,6 +27,7 @@ CASES = {
         'aegis_disk_nearly_full{node="2"}': "1x60",
         'kafka_broker_info{id="2"}': "1x60",
     },
+    "AegisDiskFull": {'aegis_disk_full{node="2"}': "1x60", 'kafka_broker_info{id="2"}': "1x60"},
     "AegisBackupOld": {"aegis_last_backup_age_seconds": "100000x60"},
     "AegisDelayedMessagesOverdue": {"aegis_later_overdue_seconds": "90x60"},
     "AegisDelayedMessagesDropped": {"aegis_later_dropped_total": "_x20 4x40"},
@@ -50,6 +51,10 @@ CALM = {
     "kafka_brokers": "3x20 2 2 3x40",  # a restart
     "aegis_nodes": "3x60",
     'aegis_shard_leader_changes_total{reason="handover"}': "0+9x60",
+    **{  # three failures, of which the last restarts the node
+        f'aegis_shard_leader_changes_total{{reason="silence",shard="{shard}"}}': "0x14 5x2 9x2 0x40"
+        for shard in range(8)
+    },
     'aegis_consumer_state{consumer="idle",state="stopped"}': "1x60",
     'aegis_consumer_lag{consumer="idle"}': "0x60",
     'aegis_consumer_state{consumer="crashed once",state="failed"}': "0x28 1 0x30",

@@ -48,12 +48,15 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     info = Metric("kafka_broker_info", "Address of each node; the value is always 1.")
     free = Metric("aegis_disk_free_bytes", "Free space on the disk with a node's data.")
     low = Metric("aegis_disk_nearly_full", "1 if that is below the node's `disk_warning`.")
+    full = Metric("aegis_disk_full", "1 if the node takes no messages for lack of space.")
     for node, shards in nodes.items():
+        troubles = (trouble for shard in shards if shard for trouble in shard.damaged)
+        full.add(int(any(trouble.get("about") == "disk" for trouble in troubles)), node=node.node)
         info.add(1, id=node.node, address=f"{node.host}:{node.base_port}")
         if disk := disk_of(shards):
             free.add(disk["free_bytes"], node=node.node)
             low.add(int(disk["is_low"]), node=node.node)
-    yield from (brokers, members, info, free, low)
+    yield from (brokers, members, info, free, low, full)
     if backup := last_backup(cluster.survey):
         age = Metric("aegis_last_backup_age_seconds", "Time since the cut of the last backup.")
         age.add(backup["age_seconds"])

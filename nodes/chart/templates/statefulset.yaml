@@ -135,7 +135,8 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 9
           readinessProbe:
-            httpGet: {path: /ready, port: metrics, scheme: {{ $scheme }}}
+            # With all disks full, readers and the dashboard still need the Service.
+            httpGet: {path: "/ready?exclude=disk", port: metrics, scheme: {{ $scheme }}}
             periodSeconds: 3
             timeoutSeconds: 5
             failureThreshold: 3
