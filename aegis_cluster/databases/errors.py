@@ -117,6 +117,16 @@ def explained(error: BaseException, database: str) -> SourceError | SourceUnavai
     return SourceError(f"{database} cannot be used: {described(error)}.")
 
 
+def lacks_schema(search_path: str) -> str:
+    """Return the end of a sentence about a server that has no schema of this path."""
+    if search_path.strip('"'):
+        return f"has no schema {search_path}; create it."
+    return (
+        "has an empty search_path; set one. A dump that is restored through a pooler leaves it"
+        " empty, until the pooler reconnects."
+    )
+
+
 def also_as(cause: BaseException | None, error: Own) -> Own:
     """Return an error that also has the class and the codes of the driver's error behind it.
     Programs catch that class where earlier releases have let it through."""

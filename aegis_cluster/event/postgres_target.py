@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, Self
 
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.catalog import Catalog, Lost
-from aegis_cluster.databases.errors import described, sqlstate_of
+from aegis_cluster.databases.errors import described, lacks_schema, sqlstate_of
 from aegis_cluster.databases.postgres import Postgres, library
 from aegis_cluster.errors import ConfigError, Misuse, SourceError, SourceUnavailable
 from aegis_cluster.event.projections.postgres_rebuild import (
@@ -148,7 +148,7 @@ class PostgresTarget(OwnTarget):
             "SELECT quote_ident(current_schema()), current_setting('search_path')"
         ).fetchone()
         if schema is None:
-            raise ConfigError(f"PostgreSQL has no schema {self._search_path}; create it.")
+            raise ConfigError(f"PostgreSQL {lacks_schema(self._search_path)}")
         self._schema = self._schema or schema
         if not self._execute("SELECT to_regclass(%s)", self._table).fetchone()[0]:
             columns = "name text PRIMARY KEY, revision bigint, position text"

@@ -18,7 +18,7 @@ from aegis_cluster.cdc.postgres.types import FORMS
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.address import SEARCH_PATH, Address, Addressed, chosen
-from aegis_cluster.databases.errors import sqlstate_of
+from aegis_cluster.databases.errors import lacks_schema, sqlstate_of
 from aegis_cluster.databases.postgres import Postgres, library
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
@@ -159,7 +159,7 @@ class PostgresTarget(Addressed, Target):
                     "SELECT current_schema, current_setting('search_path')"
                 )
                 if schema is None:
-                    raise SourceError(f"PostgreSQL {self.name} has no schema {path}; create it.")
+                    raise SourceError(f"PostgreSQL {self.name} {lacks_schema(path)}")
                 self._schema = schema
             if not self._triggers:
                 self._without_triggers()

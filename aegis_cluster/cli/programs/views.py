@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -67,6 +67,8 @@ class ViewsProgram(Program):
         self._memory = memory
         self._skip = skip
         self._application_id = application_id
+        self._shared: list[str] = []
+        """The views that have the name of a table of the source."""
         self._feed = f"{application_id}-source"
         """Its own, since another feed would lose the tables that no view names."""
 
@@ -79,22 +81,18 @@ class ViewsProgram(Program):
             view.sink(TableSink(self._into, name))
         specs = (node.spec for node in self._processor.topology.nodes)
         tables = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
-        if _is_same_database(self._source, self._into):
-            self._require_own_names(queries, tables)
+        read = {table.lower().removeprefix("public.") for table in tables}
+        self._shared = [name for name in queries if name.lower() in read]
+        if self._shared and _is_same_database(self._source, self._into):
+            raise ConfigError(
+                f"{self._file}: view {self._shared[0]} would write into the source's own table"
+                f" {self._shared[0]}. Give the view another name."
+            )
         # Views need only the current rows, so no lost change matters once these are read again.
         source = source_at(
             self._source, name=self._feed, tables=tables, descendants=True, on_lost_slot="snapshot"
         )
         self._config = ConnectorConfig(source, TopicConfig(retention=RETENTION), {})
-
-    def _require_own_names(self, views: Iterable[str], tables: Iterable[str]) -> None:
-        read = {table.lower().removeprefix("public.") for table in tables}
-        for name in views:
-            if name.lower() in read:
-                raise ConfigError(
-                    f"{self._file}: view {name} would write into the source's own table {name}."
-                    " Give the view another name."
-                )
 
     def _queries(self) -> dict[str, str]:
         from aegis_cluster.stream.views.files import views_in
@@ -137,6 +135,11 @@ class ViewsProgram(Program):
             )
         if "skip = [" in error:
             return "Here, that is --skip ID. This command cannot leave out columns."
+        if shared := [name for name in self._shared if f"Table {name} has rows" in error]:
+            return (
+                f"The views read a table {shared[0]}. If the target is the source's database, do not"
+                " delete those rows: give the view another name."
+            )
         if any(option in error for option in ("keep_rows=", "missing_ok=", "on_error=")):
             return "This command has no such option, so change the view or the table."
         return ""
@@ -179,6 +182,6 @@ class ShownViews(ShownProcessor):
                         loading.show(sum(offsets.values()), ends[0].high_watermark)
                 if has_loaded and not offsets and self.running.stats.tasks:
                     loading.hide()
-                    note(f"{self._application_id} has loaded its views.")
+                    note(f"{self._application_id} has computed its views, and writes their tables.")
                 has_loaded = bool(offsets)
                 await asyncio.sleep(LOOK_S)

@@ -221,7 +221,9 @@ class Child:
                     extending.once(None, partial(self._settler.extend, due))
                 if not is_killed and (why := watchdog.reason_to_kill()):
                     is_killed = True
-                    log.warning("Process %d %s. It is killed.", self.process.pid, why)
+                    is_own = isinstance(self.process, OwnProcess)
+                    fate = "Its work is cancelled" if is_own else "It is killed"
+                    log.warning("Process %d %s. %s.", self.process.pid, why, fate)
                     # Otherwise the end of its connection would release them, without a reason.
                     extending.start(self._settler.extend(watchdog.timed_out()))
                     await extending.wait(TAKE_OVER_S)

@@ -38,3 +38,8 @@ def test_the_way_to_a_new_feed_includes_the_slot_of_postgresql(tmp_path):
     advice = program(tmp_path, SHOP, "sqlite:report.db")._advice_for(NEW_FEED)
     assert "pg_drop_replication_slot('aegis_daily_views_source')" in advice
     assert "slot" not in program(tmp_path, "sqlite:shop.db", SHOP)._advice_for(NEW_FEED)
+
+
+def test_through_a_pooler_it_warns_against_emptying_the_sources_table(tmp_path):
+    (views := program(tmp_path, SHOP, SHOP.replace(":1/", ":2/"))).load()
+    assert "do not delete" in views._advice_for("Table orders has rows that app has not written")
