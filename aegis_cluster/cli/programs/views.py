@@ -137,8 +137,8 @@ class ViewsProgram(Program):
             return "Here, that is --skip ID. This command cannot leave out columns."
         if shared := [name for name in self._shared if f"Table {name} has rows" in error]:
             return (
-                f"The views read a table {shared[0]}. If the target is the source's database, do not"
-                " delete those rows: give the view another name."
+                f"The views read a table {shared[0]}. If the target is the source's database, do"
+                " not delete those rows: give the view another name."
             )
         if any(option in error for option in ("keep_rows=", "missing_ok=", "on_error=")):
             return "This command has no such option, so change the view or the table."
