@@ -20,6 +20,9 @@ def main() -> None:
         if getattr(sys, name) is None:  # closed by the program that started us
             setattr(sys, name, open(os.devnull, "w", encoding="utf-8"))  # noqa: SIM115 - for good
 
+    if os.getpid() == 1:  # in a container, where the kernel drops a signal that has no handler
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
     # Shells let background commands of scripts ignore Ctrl-C, which is for the script.
     is_ignored = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
 

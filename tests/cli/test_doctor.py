@@ -94,6 +94,13 @@ def test_a_stopped_node_is_checked_and_left_as_it_is(tmp_path, capsys, monkeypat
     assert "disk of this machine" in capsys.readouterr().out
 
 
+def test_the_first_line_of_a_status_names_the_full_disks():
+    shards = [{"shard": 0, "damaged": [{"about": "disk", "why": "The disk is full."}]}]
+    nodes = [{"name": name, "alive": True, "shards": shards} for name in "ab"]
+    first, *_ = problems({"nodes": nodes, "controller": "a", "topics": []})
+    assert first == "a and b take no messages, for a full disk"
+
+
 def test_status_and_metrics_warn_and_give_the_reason():
     low = DISK | {"is_low": True}
     lag = {"node": "b", "reason": "no_link"}

@@ -195,6 +195,8 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
         yield f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
     if stuck:
         yield f"{listed(stuck)} {'has' if len(stuck) == 1 else 'have'} a stuck shard"
+    if full := [node["name"] for node in view["nodes"] if _is_full(node)]:
+        yield f"{listed(full)} {'takes' if len(full) == 1 else 'take'} no messages, for a full disk"
     yield from (_out_of_reach(node, view) for node in others if node.get("reached_by"))
     if absent:
         yield f"{listed(absent)} {'has' if len(absent) == 1 else 'have'} not joined the cluster yet"
@@ -235,10 +237,14 @@ def _details(nodes: list[dict[str, Any]]) -> list[str]:
     return list(dict.fromkeys(f"{name}: {why}" for name, why in details if why))
 
 
+def _is_full(node: dict[str, Any]) -> bool:
+    troubles = (trouble for shard in node["shards"] for trouble in shard.get("damaged", ()))
+    return any(trouble.get("about") == "disk" for trouble in troubles)
+
+
 def _nearly_full(node: dict[str, Any]) -> str | None:
     disk = node.get("disk")
-    troubles = (trouble for shard in node["shards"] for trouble in shard.get("damaged", ()))
-    if not disk or not disk["is_low"] or any(each.get("about") == "disk" for each in troubles):
+    if not disk or not disk["is_low"] or _is_full(node):
         return None
     return (
         f"The disk is nearly full: {size(disk['free_bytes'])} of {size(disk['bytes'])} are free."

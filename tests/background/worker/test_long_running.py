@@ -220,6 +220,21 @@ def has_containers():
     return False
 
 
+EARLY_SIGTERM = """
+import os, signal
+from aegis_cluster.cli import app, main
+
+app.run = lambda _: os.kill(os.getpid(), signal.SIGTERM)  # before a command has its own handler
+main()
+"""
+
+
+@needs("release", "PID namespaces", has_containers)
+def test_the_first_process_of_a_container_ends_at_a_sigterm_during_its_start():
+    ended = subprocess.run([*CONTAINER, sys.executable, "-c", EARLY_SIGTERM], env=ENVIRONMENT)
+    assert ended.returncode == 128 + signal.SIGTERM
+
+
 @needs("release", "PID namespaces", has_containers)
 @pytest.mark.parametrize("kind", ["worker"])
 def test_the_first_process_of_a_container_reaps_orphans(site):
