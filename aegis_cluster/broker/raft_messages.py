@@ -111,11 +111,12 @@ class RaftMessages:
     def _is_in_vain(self, sender: Member, message: RaftMessage, partition: Partition) -> bool:
         """Whether a leader's message cannot be answered, because our own link to it is lost. It
         would only keep a leader in office that can commit nothing."""
-        return (
-            sender in partition.replica.links_lost
-            and isinstance(message, (Heartbeat, AppendRequest))
-            and not self.env.links.is_up(self.env.shard_of(sender.node, partition.log_id))
-        )
+        if sender not in partition.replica.links_lost:
+            return False
+        links = self.env.links
+        key = self.env.shard_of(sender.node, partition.log_id)
+        is_lost = key in links and not links.is_up(key)  # a missing link is opened by the answer
+        return is_lost and isinstance(message, (Heartbeat, AppendRequest))
 
     def _knows(self, sender: Member, partition: Partition) -> bool:
         """Whether the sender may be a member of the partition.

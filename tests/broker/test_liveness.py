@@ -56,3 +56,20 @@ def test_a_busy_leader_that_only_sends_is_replaced_once_the_links_to_it_are_lost
 
     with simulated(1) as world:
         world.run(main())
+
+
+def test_a_follower_without_any_link_to_its_leader_opens_one(monkeypatch):
+    """Until a restarted shard has the metadata, it takes a loss of the link to a node's first
+    shard for that of all its replicas. One that never campaigns must still answer its leader."""
+    cluster = Cluster(shards=2)
+    log_id = next(it.log_id for it in cluster.topic(partitions=2).partitions if it.log_id % 2)
+    leader = cluster.elect(log_id)
+    follower = cluster.followers(log_id)[0]
+    replica = follower.partition(log_id).replica
+    cluster.tick(150)
+    monkeypatch.setattr(replica, "_may_campaign", lambda: False)
+    follower.alive.links.close(leader.key)
+    follower.alive.raft.metadata_changed()
+    assert cluster.member(leader.key.node) in replica.links_lost
+    Client(cluster, leader).stored(log_id, batch(b"x"))
+    cluster.until(lambda: follower.partition(log_id).high_watermark == 1, "it has the record")
