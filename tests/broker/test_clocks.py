@@ -157,3 +157,23 @@ def test_records_written_before_a_boot_clock_is_corrected_keep_their_retention(
     assert starts(cluster, log_id) == {0}
     pass_by(cluster, 2 * DAY_MS)
     assert starts(cluster, log_id) == {COUNT + 1}
+
+
+def test_a_restarted_leader_counts_from_the_newest_setting_of_the_clock(monkeypatch) -> None:
+    """The log's clock has run slowly since an earlier setting, so that one would age records."""
+    cluster = Cluster(1, start=False)
+    host = cluster.host(1)
+    host.wall_offset_ms = 8 * DAY_MS
+    host.start()
+    log_id, client = weekly(cluster, replicas=1)
+    cluster.tick(25)
+    # The commit index is stored lazily, so a restart can find any later frames undecided.
+    monkeypatch.setattr(host.partition(log_id), "_note_commit", lambda: False)
+    host.wall_offset_ms = 0
+    pass_by(cluster, 4 * DAY_MS)
+    written_ms = cluster.now_ms
+    client.stored(log_id, record(COUNT))
+    cluster.kill(host)
+    host.start()
+    time = cluster.elect(log_id).partition(log_id).time
+    assert 0 <= time.age(append_times(host, log_id)[-1]) <= cluster.now_ms - written_ms

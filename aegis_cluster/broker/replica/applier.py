@@ -22,7 +22,6 @@ from aegis_cluster.wire.frame import (
     DATA,
     Framed,
     FrameKind,
-    decode_header,
     frame_annotation,
     frame_payload,
     iter_frames,
@@ -46,6 +45,8 @@ class Applier:
         self._state = state
         self._time = time
         self._unapplied: deque[Framed] = deque()
+        self._marks_read = LogIndex(0)
+        """The clock settings up to this index were read from the log."""
         self.timeline = Timeline()
         self.applied = LogIndex(0)
         self.high_watermark = RecordOffset(0)
@@ -64,6 +65,7 @@ class Applier:
         self.loaded = body.folded
         self.time_ms = body.time_ms
         self._time.begin(body.time_ms, body.marks or ())
+        self._marks_read = LogIndex(0)
         self.timeline.load(body.timeline)
 
     def begin_after(self, index: LogIndex, offset: RecordOffset) -> None:
@@ -85,14 +87,19 @@ class Applier:
         while self._unapplied and self._unapplied[-1].header.index >= from_index:
             self._unapplied.pop()
         self._time.cut(LogIndex(max(from_index, self.loaded + 1)))
+        self._marks_read = min(self._marks_read, LogIndex(from_index - 1))
 
-    def read_last_time(self) -> None:
-        """Keep a new leader from dating frames before the last one, which may only be on disk.
-        Raises `Corruption`."""
+    def read_clock(self) -> None:
+        """Follow the log's clock through the frames that are only on disk. Raises `Corruption`.
+
+        A new leader must neither date frames before the last one, nor count from a clock setting
+        that a later one has replaced.
+        """
         last = self._log.last_index
-        unapplied = self._unapplied
-        if last > self.applied and not (unapplied and unapplied[-1].header.index == last):
-            self._time.recovered(decode_header(self._log.read(last, last, 1).data).time_ms)
+        if len(self._unapplied) == last - self.applied:
+            return
+        while (first := max(self.applied, self._marks_read) + 1) <= last:
+            self._read(LogIndex(first), last)
 
     def _read_marks(self, frames: list[Framed]) -> None:
         """Read the clock settings that other leaders have written to this log."""
@@ -114,7 +121,8 @@ class Applier:
         if unapplied:
             in_memory = first_index(unapplied[0].data, unapplied[0].header)
         if in_memory > self.applied + 1:
-            self._read(LogIndex(self.applied + 1), LogIndex(in_memory - 1))
+            stored = self._read(LogIndex(self.applied + 1), LogIndex(in_memory - 1))
+            unapplied.extendleft(reversed(stored))
         header = unapplied[0].header
         if header.index > commit_index:
             return None
@@ -122,12 +130,15 @@ class Applier:
         invariant(is_next, "apply left a frame out", at=header.index, have=self.applied)
         return unapplied.popleft()
 
-    def _read(self, first: LogIndex, last: LogIndex) -> None:
+    def _read(self, first: LogIndex, last: LogIndex) -> list[Framed]:
+        """Return the first frames of a range, and let the clock follow them."""
         data = self._log.read(first, last, READ_BYTES).data
         frames = [Framed(header, data[at : at + header.size]) for at, header in iter_frames(data)]
-        self._unapplied.extendleft(reversed(frames))
-        self._read_marks(frames)
-        self._time.recovered(frames[-1].header.time_ms)
+        self._read_marks([framed for framed in frames if framed.header.index > self._marks_read])
+        newest = frames[-1].header
+        self._marks_read = max(self._marks_read, newest.index)
+        self._time.recovered(newest.time_ms)
+        return frames
 
     def apply(self, framed: Framed) -> None:
         """Apply the frame that `take_next` has returned. After any error, the state is unusable."""

@@ -714,7 +714,7 @@ class Partition:
         if self._leadership is not None:
             self._manager.changes.began(self.name, self.replica)
             try:
-                self.applier.read_last_time()
+                self.applier.read_clock()
             except Corruption as error:
                 self.integrity.damage_met(error)
         self.copying.clear()
