@@ -671,6 +671,14 @@ def has_hung_up(source: Any) -> bool:
     return any(events & hung_up for _, events in poll.poll(0))
 
 
+def has_ended(transport: asyncio.BaseTransport, handle: socket.socket | None) -> bool:
+    """Whether either end has closed the connection of this socket. After a pause of the process,
+    the kernel knows that before the event loop does."""
+    if transport.is_closing():
+        return True
+    return handle is not None and (handle.fileno() < 0 or has_hung_up(handle))
+
+
 def watch(
     loop: asyncio.AbstractEventLoop, descriptor: int, readable: Callable[[], object]
 ) -> Watcher:

@@ -9,6 +9,8 @@
   under a name that a stranger could own.
 - `http_public_url` adds one name and one origin to these, and `http_allowed_origins` origins.
 - Bodies, the time of a request and the number of requests are limited. Probes are always answered.
+- A client that has left may have repeated its request at another node, and gone on. The copy that
+  has waited here would then undo later changes, so it is not begun.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ REQUESTS_MAX: Final = 512
 """The requests that are handled at a time, not counting `PROBES`."""
 PROBES: Final = ("/health", "/ready")
 _LIMIT: Final = "aegis.limit"
+HAS_LEFT: Final = "aegis.has_left"
+"""In a request's state: the function that tells whether its connection has ended."""
 READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 OTHER_SITES: Final = ("cross-site", "same-site")
 BEHIND_A_PROXY: Final = "Behind a proxy, set `http_public_url` to the URL that browsers open."
@@ -95,6 +99,10 @@ class Guards:
         if self._requests >= REQUESTS_MAX and scope["path"] not in PROBES:
             await _error(503, "Too many requests are under way; try again.")(scope, receive, send)
             return
+        if _is_abandoned(scope):
+            why = "The connection was closed before the request began, so nothing was changed."
+            await _error(400, why)(scope, receive, send)
+            return
         self._requests += 1
         try:
             async with asyncio.timeout(REQUEST_S) as scope[_LIMIT]:
@@ -105,6 +113,15 @@ class Guards:
             await _error(503, "The request took too long.")(scope, receive, send)
         finally:
             self._requests -= 1
+
+
+def _is_abandoned(scope: Scope) -> bool:
+    """Publishers need not wait for an answer, and have keys and versions against repeats."""
+    is_publishing = scope["method"] == "POST" and scope["path"].startswith("/topics/")
+    if is_publishing or scope["method"] in READING:
+        return False
+    has_left = scope.get("state", {}).get(HAS_LEFT)
+    return has_left is not None and bool(has_left())
 
 
 def lift_time_limit(scope: Scope) -> None:

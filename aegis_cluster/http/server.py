@@ -21,7 +21,7 @@ from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import system
 from aegis_cluster.http.access import Entrance, Gate, Open
 from aegis_cluster.http.app import application, routes
-from aegis_cluster.http.guards import REQUESTS_MAX
+from aegis_cluster.http.guards import HAS_LEFT, REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
 from aegis_cluster.network.shard_board import ShardBoard
@@ -54,6 +54,7 @@ class Connection(H11Protocol):
         super().connection_made(transport)
         if (handle := transport.get_extra_info("socket")) is not None:
             system.limit_unsent(handle, UNSENT_BYTES_MAX)
+        self.app_state = {HAS_LEFT: partial(system.has_ended, transport, handle)}
         self.idle_timer = self.loop.call_later(IDLE_S, self._close_if_idle)
         if len(self.connections) > CONNECTIONS_MAX:
             idle = (c for c in self.connections if isinstance(c, Connection) and c.is_idle)

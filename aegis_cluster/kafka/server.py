@@ -29,8 +29,6 @@ from aegis_cluster.kafka.security.throttling import End, PacedCalls, Pacing
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
-    from socket import socket
-
     from aegis_cluster.kafka.connection import Call
     from aegis_cluster.kafka.gateway import Gateway, Handlers
     from aegis_cluster.kafka.messages.base import Response
@@ -147,7 +145,8 @@ class Client(asyncio.Protocol):
         host: str = (transport.get_extra_info("peername") or ("",))[0]
         self._peer.host = host.removeprefix("::ffff:")  # how a socket for IPv6 shows IPv4
         self._peer.hang_up = self.drop
-        self._peer.has_left = partial(_has_ended, transport, transport.get_extra_info("socket"))
+        handle = transport.get_extra_info("socket")
+        self._peer.has_left = partial(system.has_ended, transport, handle)
         self._timer = self._loop.call_later(GREETING_S, self._check_silence)
         self._server.clients.add(self)
         self._server.pacing.follow(self._server.clients)
@@ -292,10 +291,3 @@ class Client(asyncio.Protocol):
             self.drop()
         else:
             self._timer = self._loop.call_later(GREETING_S, self._check_silence)
-
-
-def _has_ended(transport: asyncio.BaseTransport, handle: socket | None) -> bool:
-    """After a pause of this process, the kernel knows of the end before the event loop does."""
-    if transport.is_closing():
-        return True
-    return handle is not None and (handle.fileno() < 0 or system.has_hung_up(handle))

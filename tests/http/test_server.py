@@ -1,14 +1,19 @@
-"""A door does not keep connections that bring no request."""
+"""The gateway keeps no connection without a request, and begins no change without its client."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 
 import pytest
 
 from aegis_cluster.http import server
+from aegis_cluster.http.guards import Guards
+from aegis_cluster.http.proxy import NO_PROXY
+from aegis_cluster.http.responses import json_answer
 from tests.http.door import doors
+from tests.http.listening import listening
 
 
 @pytest.mark.slow
@@ -41,3 +46,38 @@ def test_idle_connections_make_room_for_a_probe(tmp_path, monkeypatch):
                 writer.close()
 
     asyncio.run(run())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "is_begun"),
+    [
+        ("DELETE /subjects/orders-value", False),
+        ("PUT /config", False),
+        ("DELETE /ui/api/topics/orders", False),
+        ("POST /ui/api/groups/billing/reset", False),
+        ("POST /topics/orders/messages", True),
+    ],
+)
+def test_a_change_whose_client_has_left_during_a_pause_is_not_begun(line, is_begun):
+    begun = []
+
+    async def route(scope, receive, send):
+        begun.append(scope["path"])
+        await json_answer({})(scope, receive, send)
+
+    async def run() -> None:
+        guards = Guards(route, host="127.0.0.1", has_users=False, proxy=NO_PROXY, prefix="")
+        handled = asyncio.Event()
+
+        async def app(scope, receive, send):
+            await guards(scope, receive, send)
+            handled.set()
+
+        async with listening(app) as address:
+            with socket.create_connection(address) as client:  # the gateway's loop stands still
+                client.sendall(f"{line} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+            await handled.wait()
+
+    asyncio.run(run())
+    assert bool(begun) == is_begun

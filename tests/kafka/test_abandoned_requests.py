@@ -8,7 +8,6 @@ import socket
 import pytest
 
 from aegis_cluster.host import system
-from aegis_cluster.kafka import server
 from aegis_cluster.kafka.messages import groups, topics
 from aegis_cluster.kafka.messages import transactions as messages
 from aegis_cluster.kafka.transactions import steps
@@ -87,7 +86,7 @@ def test_a_commit_does_not_replace_a_later_one(broker, wire, client, engine):
 
 def test_a_deletion_is_dropped_and_a_write_behind_it_is_stored(broker, client, engine, monkeypatch):
     # Only a real socket shows its end while the gateway does not read from it.
-    monkeypatch.setattr(server, "_has_ended", lambda *_: True)
+    monkeypatch.setattr(system, "has_ended", lambda *_: True)
     deletion = topics.DeleteTopicsRequest(topic_names=["t"], timeout_ms=5_000)
     abandon(broker, (deletion, 4), (produce("t", batch(b"1"), acks=0), None))
     assert len(engine.history("t", 9)) == 1
