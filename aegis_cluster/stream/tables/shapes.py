@@ -10,8 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.text.hints import listed
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.schemas.catalog import POSTGRES, SQLITE, Column
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
+from aegis_cluster.stream.sinks.table_sink import check_name
 from aegis_cluster.stream.tables import column_types, specs
 from aegis_cluster.stream.tables.column_types import Field
 from aegis_cluster.stream.tables.declared import MOMENT
@@ -105,7 +107,9 @@ class Shapes:
                 return [self._grouped(node, self.of_input(node))]
             case specs.View():
                 return [self._viewed(node)]
-            case specs.TableOutput() | specs.Route() | specs.Collect() | WriteTable():
+            case WriteTable():
+                return [self._written(node, self.of_input(node))]
+            case specs.TableOutput() | specs.Route() | specs.Collect():
                 return [self.of_input(node)]
             case Repartition():
                 return [self.of_input(node, side) for side in range(len(node.inputs))]
@@ -268,6 +272,15 @@ class Shapes:
         key = tuple(fields[name] for name in view.key)
         key = key or (Field(Column(specs.ROW, "text"), POSTGRES),)
         return Shape(fields, True, key, is_typed=True)
+
+    def _written(self, node: Node, rows: Shape) -> Shape:
+        """Refuse the columns of a view that a sink would fail at with its first row."""
+        for name in rows.fields if rows.is_typed else ():
+            try:
+                check_name("column", name)
+            except ConfigError as error:
+                self.refusals.append(Refusal(f"{node.name}: {error} Rename it with AS."))
+        return rows
 
     # ---- groups
 

@@ -23,6 +23,7 @@ from aegis_cluster.host import owners
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.query.trees import SETTINGS, nodes_in, sentence_of
 from aegis_cluster.stream.event_time import moment_of
+from aegis_cluster.stream.stores.state import split_key
 from aegis_cluster.stream.tables.specs import ROW
 from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.compiler import Compiler, point_to
@@ -204,9 +205,13 @@ class ViewDatabase:
     def load(self, side: int, rows: Mapping[bytes, Any]) -> None:
         """Add rows of an input by their encoded keys, before the first `refresh`."""
         if rows:
-            with _explained():
-                arrays = self._inputs[side].arrays([*rows.values()])
-                self._sources[side].load([*arrays, pa.array(rows, pa.binary())])
+            with self._naming_bad_row(side, rows):
+                self._load(side, rows)
+
+    def _load(self, side: int, rows: Mapping[bytes, Any]) -> None:
+        with _explained():
+            arrays = self._inputs[side].arrays([*rows.values()])
+            self._sources[side].load([*arrays, pa.array(rows, pa.binary())])
 
     def add(self, side: int, changes: Sequence[Replaced]) -> None:
         """Collect changes of an input."""
@@ -222,11 +227,34 @@ class ViewDatabase:
                 if new is not None:
                     added[name] = new
         if removed or added:
-            with _explained():
+            with self._naming_bad_row(side, added), _explained():
                 arrays = given.arrays([*removed.values(), *added.values()])
                 arrays.append(pa.array([*removed, *added], pa.binary()))
                 arrays.append(pa.array([-1] * len(removed) + [1] * len(added), pa.int32()))
                 self._sources[side].add(arrays)
+
+    @contextmanager
+    def _naming_bad_row(self, side: int, rows: Mapping[bytes, Any]) -> Iterator[None]:
+        """DuckDB converts whole columns, so its errors name no row of a captured table."""
+        try:
+            yield
+        except ViewError:
+            if rows and isinstance(self._inputs[side], TableInput):
+                self._fail_at_bad_row(side, [*rows.items()])
+            raise
+
+    def _fail_at_bad_row(self, side: int, rows: Sequence[tuple[bytes, Any]]) -> None:
+        """Bisect. What this loads does no harm, since the database is closed after an error."""
+        try:
+            self._load(side, dict(rows))
+        except ViewError as error:
+            if len(rows) == 1:
+                key, _ = split_key(rows[0][0])
+                table = ".".join(self._view.sources[side].path)
+                raise ViewError(f"{error}, in row {key!r:.80} of {table}") from error
+            middle = len(rows) // 2
+            self._fail_at_bad_row(side, rows[:middle])
+            self._fail_at_bad_row(side, rows[middle:])
 
     def set_time(self, now_ms: int) -> None:
         """Collect a change of the clock, for a view that uses it."""

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import closing
+from decimal import Decimal
 from random import Random
 
 import duckdb
 import pytest
 
+from aegis_cluster.stream.stores.state import key_bytes
 from aegis_cluster.stream.views import groups, joins, relations, scopes, sources, top
-from aegis_cluster.stream.views.database import ViewDatabase
+from aegis_cluster.stream.views.database import ViewDatabase, ViewError
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
 from aegis_cluster.stream.views.values import Incoming
@@ -150,6 +152,18 @@ def test_each_way_to_read_the_clock_gives_the_time_of_the_refresh():
         database.set_time(1_772_600_767_000)
         (((_, row, _),),) = database.refresh()[1]
     assert [*row.values()] == [*wanted.values()]
+
+
+@pytest.mark.parametrize("is_change", [False, True])
+@pytest.mark.parametrize("bad", [0, 41, 99])
+def test_a_value_that_does_not_fit_its_type_is_told_with_its_row(bad, is_change):
+    rows = {key_bytes((n, "x")): {"price": Decimal("NaN" if n == bad else n)} for n in range(100)}
+    table = TableInput((Incoming("price", "DECIMAL(5, 2)"),))
+    with closing(ViewDatabase(view_of("v", "FROM shop.a", {}), [table])) as database:
+        changes = [(name, None, row) for name, row in rows.items()]
+        take, given = (database.add, changes) if is_change else (database.load, rows)
+        with pytest.raises(ViewError, match=rf"NaN.*, in row \({bad}, 'x'\) of shop.a$"):
+            take(0, given)
 
 
 def test_tables_are_sorted_again_and_logs_applied(monkeypatch):

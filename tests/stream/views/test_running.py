@@ -209,6 +209,7 @@ def test_views_feed_views_and_other_steps(shop):
         ("SELECT 1 FROM shop.order", None, "no table 'order'; did you mean 'orders'"),
         ("SELECT id FROM shop.users", "di", "no column 'di' for its key; there are: id"),
         ("SELECT sum(country) FROM shop.users", None, r"sum\(VARCHAR\)"),
+        (f"SELECT id AS {'é' * 32} FROM shop.users", None, "1 to 63 bytes.*Rename it with AS"),
     ],
 )
 def test_a_mistake_is_refused_at_the_start(shop, query, key, words):
@@ -266,7 +267,7 @@ def test_the_partitions_of_a_feed_meet_in_one_task(shop):
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ("total = 'x'", "Column total is BIGINT, and has the value 'x'"),
+        ("total = 'x'", "Column total is BIGINT, and has the value 'x', in row 0 of shop.orders"),
         ("total = 1.5", "has the value 1.5"),
         ("total = 9223372036854775807", "Overflow in multiplication"),
         ("user_id = 1", r"Two rows have \(user_id\) = 1"),
