@@ -13,6 +13,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec import structs
+
 from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC, SCHEDULES_PREFIX
 from aegis_cluster.cdc.control_topic import STATUS, ControlTopics, newest_in
@@ -72,6 +74,8 @@ class Census:
         self._stillness = Stillness()
         self._controls = ControlTopics()
         self._last: dict[Subject, Facts] = {}
+        self._began = 0.0
+        self._since_last_ms = 0
         self._is_whole = True
 
     async def close(self) -> None:
@@ -88,7 +92,10 @@ class Census:
         """The same, for a caller that has just collected these with this census's collector."""
         cluster = self._session.cluster
         self._is_whole = groups.unknown is None
-        self._stillness.begin(cluster.now())
+        now = cluster.now()
+        self._since_last_ms = round(1000 * (now - self._began))
+        self._began = now
+        self._stillness.begin(now)
         rows, unlisted = await self._reports(survey)
         readers = Readers(
             survey, self._groups.ages, self._stillness, cluster.deadline_in(2 * STEP_S)
@@ -116,7 +123,8 @@ class Census:
 
     def _unanswered(self, subject: Subject) -> Facts:
         before = self._last.get(subject) or Facts(subject)
-        return replace(before, behind=(), tasks=None, unknown=NO_ANSWER)
+        reported = before.reported and _aged(before.reported, self._since_last_ms)
+        return replace(before, reported=reported, behind=(), tasks=None, unknown=NO_ANSWER)
 
     async def _reports(self, survey: Survey) -> tuple[Rows, list[Subject]]:
         """Return the reports, and the known consumers whose coordinator has not listed them."""
@@ -260,6 +268,12 @@ class Census:
             if it.kind == "connector" and it.topic not in found and _is_news(row)
         }
         return [writers.of_connector(row) for row in found.values() if row]
+
+
+def _aged(row: Reported, ms: int) -> Reported:
+    return structs.replace(
+        row, silent_ms=row.silent_ms + ms, still_ms=row.still_ms + ms, fault_ms=row.fault_ms + ms
+    )
 
 
 def _require_leaders(partitions: Iterable[PartitionStatus]) -> None:

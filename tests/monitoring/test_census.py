@@ -379,6 +379,27 @@ def test_in_an_outage_consumers_stay_and_are_unknown(cluster, tmp_path):
     assert len(after.facts) == 3
 
 
+@pytest.mark.parametrize("cluster", [{"nodes": 3}], indirect=True)
+def test_in_an_outage_the_last_error_grows_older(cluster, tmp_path):
+    async def watch(engine):
+        async with census_of(engine.session) as census:
+            found = [await census.take()]
+            for node in cluster.world.nodes[1:]:
+                node.kill()
+            for _ in range(2):
+                await asyncio.sleep(30)
+                survey = await take_survey(engine.cluster, engine.deadline(2))
+                found.append(await census.at(survey, await census._groups.groups_at(survey)))
+            return [judged(*it.facts).last_error.age_seconds for it in found]
+
+    append(cluster, data={})
+    with pytest.raises(KeyError):
+        cluster.run("app", projecting(tmp_path))
+    first, second, third = cluster.run("admin", watch)
+    assert 30 <= second - first < 40
+    assert 30 <= third - second < 40
+
+
 def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(cluster):
     async def read(engine, name):
         async with engine.subscribe("orders", group=name, start="earliest") as orders:

@@ -193,8 +193,9 @@ def _with_leader(facts: PartitionFacts) -> Iterator[Finding]:
 def _start(nodes: str) -> str:
     """`aegis cluster up` knows only the nodes that it has set up."""
     return (
-        f"Start {nodes}: by Kubernetes or systemd, or in a local cluster by `aegis cluster up`. A"
-        " node that runs may have a stuck shard, which `aegis cluster status` shows."
+        f"Look for {nodes} in `aegis cluster status`. Restart a node that has a stuck shard, and"
+        " start one that is down: by Kubernetes or systemd, or in a local cluster by `aegis cluster"
+        " up`."
     )
 
 
