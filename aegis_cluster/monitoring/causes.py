@@ -21,7 +21,9 @@ _ADVICE: Final = {
     "error": "Correct the cause of its last error, and start it again.",
     "retrying": "It tries again by itself, and continues once the cause is gone.",
     "silent": "Look at that process. If you restart it, it continues where it has stopped.",
-    "no_progress": "Its handler or its database is slow or hangs. Look at its process.",
+    "no_progress": (
+        "Its handler or its database is slow or hangs, or it lacks CPU. Look at its process."
+    ),
     "overtaken": "Look at its process, which may hold the only copy of some of these messages.",
     "paused": "Call resume().",
     "transaction": "`aegis txn list` shows whose it is. It ends by its timeout at the latest.",
