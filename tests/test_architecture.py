@@ -256,7 +256,7 @@ MAY_GROW = {
     "aegis_cluster/basics/concurrency/backoff.py": {"self.first_s"},
     "aegis_cluster/broker/replica/slow_commits.py": {"self._wait_ms"},  # a percentile of commits
     "aegis_cluster/cdc/postgres/source.py": {"SLOT_MS"},  # the timeout for making a slot
-    "aegis_cluster/stream/runtime/commits.py": {"self._transaction_s"},  # that of a transaction
+    "aegis_cluster/stream/runtime/commits.py": {"self._next_transaction_s"},  # a timeout
 }
 
 # How often, and in how many files, the package uses a private name of another object. These

@@ -955,6 +955,43 @@ def test_a_commit_that_exceeds_its_time_limit_gets_more_time(
     run(work)
 
 
+@pytest.mark.parametrize(("apart_s", "wanted_s"), [(0, 8), (20, 2)])
+def test_only_overruns_close_together_add_up_to_a_long_time_limit(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, apart_s: int, wanted_s: int
+) -> None:
+    """Readers wait for this time if the worker dies within a transaction."""
+    send_offsets = Transaction.send_offsets
+    outages = []
+
+    async def unanswered(transaction: Transaction, *given: Any, **more: Any) -> None:
+        if outages:
+            await asyncio.sleep(outages.pop())
+            raise RequestTimeout("The coordinator did not answer.")
+        await send_offsets(transaction, *given, **more)
+
+    monkeypatch.setattr(Transaction, "send_offsets", unanswered)
+    monkeypatch.setattr(commits, "TRANSACTION_S", 1)
+    monkeypatch.setattr(commits, "LONGER_FOR_S", 15)
+
+    async def work(engine: StreamingEngine) -> None:
+        for topic in ("in", "out"):
+            await engine.create_topic(topic, partitions=1)
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+        async with await processor.source("in").sink("out").start():
+            for number in range(1, 7):
+                if number % 2:
+                    await asyncio.sleep(apart_s)
+                else:
+                    outages.append(5)
+                await engine.publish("in", number)
+                await read(engine, "out", number)
+            found = await engine.list_transactions()
+            (own,) = (it.transactional_id for it in found if it.transactional_id.startswith("app-"))
+            assert (await engine.describe_transaction(own)).timeout_seconds == wanted_s
+
+    run(work)
+
+
 def test_slow_commits_include_several_records_each(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

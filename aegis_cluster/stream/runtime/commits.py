@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
@@ -11,7 +13,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.names import made
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.transaction import Transaction, TransactionOutcome
-from aegis_cluster.errors import MemberFenced, OutcomeUnknown, TransactionAborted
+from aegis_cluster.errors import AegisError, MemberFenced, OutcomeUnknown, TransactionAborted
 from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MAX,
     TRANSACTIONAL_ID_CHARS_MAX,
@@ -38,6 +40,9 @@ commit took. Otherwise slow commits would keep it from catching up with many sma
 TRANSACTION_S: Final = 20
 """The transaction timeout, after which the open transaction of a dead worker is aborted. If it is
 too short to send everything, the next transaction has twice as long."""
+LONGER_FOR_S: Final = 3_600
+"""A worker that commits for this time without a restart forgets its overruns. Otherwise unrelated
+outages would add up to a timeout for which its death blocks all readers."""
 CHECKPOINT_S: Final = 10.0
 
 
@@ -52,6 +57,9 @@ class Committer:
         self._engine = tasks.engine
         self._interval_s = arguments.seconds(tasks.settings.commit_interval)
         self._transaction_s = TRANSACTION_S
+        self._next_transaction_s = TRANSACTION_S
+        """The timeout of the next producer."""
+        self._connected_at = 0.0
         self._commit_at = self._checkpoint_at = 0.0
         self._took_s = 0.0
         self.count = 0
@@ -65,6 +73,8 @@ class Committer:
         """Commit for this member from now on. Returns the producer, for the caller to open."""
         name = self._tasks.application_id, f"-{self._tasks.files.folder.identity}"
         self._subscriber = subscriber
+        self._transaction_s = self._next_transaction_s
+        self._connected_at = asyncio.get_running_loop().time()
         self._producer = self._engine.producer(
             transactional_id=made(*name, bytes_max=TRANSACTIONAL_ID_CHARS_MAX),
             transaction_timeout=f"{self._transaction_s}s",
@@ -99,11 +109,8 @@ class Committer:
         try:
             await self.commit()
         except (TransactionAborted, MemberFenced) as error:
-            # The next attempt would take too long, too.
             if loop.time() - begun >= self._transaction_s:
-                longest = TRANSACTION_TIMEOUT_MS_MAX // 1000
-                self._transaction_s = min(2 * self._transaction_s, longest)
-                raise
+                raise  # only a new producer has more time
             LOG.info("%s goes back to its last commit: %s", self._tasks.application_id, error)
             self._tasks.go_back()
 
@@ -117,7 +124,8 @@ class Committer:
             return
         for partition in sorted(cycle.changed & tasks.stores.keys()):
             cycle.save(tasks[partition], tasks.layout.topology.changelog_topic(partition.topic))
-        written, is_settled_late = await self._transact()
+        with self._adapting_timeout():
+            written, is_settled_late = await self._transact()
         # The files come after the transaction: one that is behind catches up from its changelog,
         # but one that is ahead would count records twice.
         for partition, store in tasks.stores.items():
@@ -138,6 +146,21 @@ class Committer:
             self._checkpoint_at = now + CHECKPOINT_S
         if is_settled_late:
             raise OutcomeUnknown("The last transaction was committed, but confirmed late.")
+
+    @contextmanager
+    def _adapting_timeout(self) -> Iterator[None]:
+        """An overrun ends in any of several errors, by what the transaction does after it."""
+        loop = asyncio.get_running_loop()
+        begun = loop.time()
+        try:
+            yield
+        except AegisError:
+            if loop.time() - begun >= self._transaction_s:
+                longest_s = TRANSACTION_TIMEOUT_MS_MAX // 1000
+                self._next_transaction_s = min(2 * self._next_transaction_s, longest_s)
+            raise
+        if begun - self._connected_at >= LONGER_FOR_S:
+            self._next_transaction_s = TRANSACTION_S
 
     async def _allow_zones(self) -> None:
         """Start to store time zones once the cluster's release allows it, since the previous
