@@ -241,6 +241,19 @@ def test_time_between_processes_counts_where_it_is_known(reboots: bool, has_ntp:
     assert age_of_first(replica) == (world.now_ms if known else 8 * 60 * SECOND_MS)
 
 
+def test_no_time_counts_from_a_mark_whose_successor_is_unreadable() -> None:
+    world, machine, replica = alone(wrong_ms=8 * DAY_MS)
+    machine.wrong_ms = 0
+    for _ in range(4):
+        world.wait(DAY_MS)
+        replica.write()
+    replica.frames[1:] = [frame._replace(payload=None) for frame in replica.frames[1:]]
+    replica.start()
+    replica.time.forget_clocks()
+    replica.lead()
+    replica.check()
+
+
 def test_clock_frames_of_other_versions_are_ignored() -> None:
     world, _, replica = alone()
     replica.frames.append(Frame(3, START_MS, world.now_ms, b""))

@@ -13,7 +13,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.replica.timeline import Timeline
-from aegis_cluster.errors import CorruptLog, invariant
+from aegis_cluster.errors import Corruption, CorruptLog, invariant
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.limits import MIB
 from aegis_cluster.storage.files.checked_file import unpack_body
@@ -22,6 +22,7 @@ from aegis_cluster.wire.frame import (
     DATA,
     Framed,
     FrameKind,
+    decode_header,
     frame_annotation,
     frame_payload,
     iter_frames,
@@ -98,8 +99,13 @@ class Applier:
         last = self._log.last_index
         if len(self._unapplied) == last - self.applied:
             return
-        while (first := max(self.applied, self._marks_read) + 1) <= last:
-            self._read(LogIndex(first), last)
+        try:
+            while (first := max(self.applied, self._marks_read) + 1) <= last:
+                self._read(LogIndex(first), last)
+        except Corruption:
+            self._time.forget_clocks()
+            self._time.recovered(decode_header(self._log.read(last, last, 1).data).time_ms)
+            raise
 
     def _read_marks(self, frames: list[Framed]) -> None:
         """Read the clock settings that other leaders have written to this log."""

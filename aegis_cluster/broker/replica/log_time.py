@@ -153,6 +153,10 @@ class LogTime:
         except (CorruptLog, TypeError, ValueError):
             self._note(Mark(at, time_ms))
 
+    def forget_clocks(self) -> None:
+        """Count no time from the newest mark, because a later one may be unreadable."""
+        self._marks = [mark._replace(clocks={}) for mark in self._marks]
+
     def cut(self, from_index: LogIndex) -> None:
         """Remove the marks of truncated frames."""
         self._marks = [mark for mark in self._marks if mark.at < from_index]
