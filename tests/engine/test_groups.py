@@ -200,6 +200,40 @@ def test_a_member_that_was_silent_for_too_long_is_fenced_and_joins_again(
     engine_run(work)
 
 
+@in_simulated_time
+@pytest.mark.parametrize("case", ["uncommitted", "committed before", "read again"])
+def test_a_commit_tells_of_an_exclusion_also_after_the_member_has_joined_again(
+    engine_run: Run, topic: str, group: str, case: str
+) -> None:
+    async def work(engine: StreamingEngine) -> None:
+        await fill(engine, topic, 3)
+        is_back = asyncio.Event()
+
+        async def assigned(_: object) -> None:
+            await one.commit()  # an error in a callback would end the membership
+            is_back.set()
+
+        async with engine.subscribe(topic, member(group, session_timeout="1s")) as one:
+            message = await anext(one)
+            if case == "committed before":
+                await message.ack()
+                await one.commit()
+            one.on_assigned = assigned
+            engine.session.background.call(lambda: time.sleep(5))  # stops its heartbeats
+            await is_back.wait()
+            if case == "read again":
+                message = await anext(one)
+            await message.ack()
+            if case == "uncommitted":
+                with pytest.raises(MemberFenced, match="delivered again"):
+                    await one.commit()
+            await one.commit()
+            position = 0 if case == "uncommitted" else 1
+            assert await engine.group(group).positions() == {TopicPartition(topic, 0): position}
+
+    engine_run(work)
+
+
 async def _until_it_is(engine: StreamingEngine, group: str, state: str) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while (await engine.group(group).describe()).state != state:  # noqa: ASYNC110 - as above

@@ -339,13 +339,16 @@ class TopicConsumer:
             raise Misuse("Only a subscriber of a group has positions to commit.")
         if self.transactional.is_on:
             raise Misuse("With EXACTLY_ONCE, positions are committed by tx.send_offsets only.")
-        if self._callback is None or _CALLBACK.get(None) is not self._callback:
+        is_in_callback = self._callback is not None and _CALLBACK.get(None) is self._callback
+        if not is_in_callback:
             self._all_done(self.membership)  # a callback may run while a handler works
         self._warn_of_missing_acks()
         if self.config.ack_mode is AckMode.NONE and not self.buffer.claims:
             self._warn("commit() does nothing with AckMode.NONE, which stores no positions.")
             return
         await self.membership.commits.commit(self.session.deadline(timeout, self.timeout))
+        if not is_in_callback:  # there, an error would end the membership
+            self.membership.check_nothing_lost()
 
     async def _asked(self, membership: Membership) -> bool:
         """Update the state of the group before the next message is delivered. Raises the error that
@@ -354,6 +357,7 @@ class TopicConsumer:
         if membership.has_failed:
             self.failure.dismiss()
             membership.check()
+        membership.has_lost_messages = False
         try:
             if self.transactional.is_on:
                 self.buffer.asked_by = caller()

@@ -86,6 +86,11 @@ class MemberPositions:
         return not all(handled.is_idle for handled in self.in_use().values())
 
     @property
+    def has_uncommitted(self) -> bool:
+        """Whether messages were delivered beyond the committed positions."""
+        return any(it.end > self.committed.get(p, it.start) for p, it in self.current.items())
+
+    @property
     def unacknowledged(self) -> int:
         """The number of delivered messages if none was ever acknowledged; else 0."""
         return self._messages if self.commits_itself and not self.acknowledges else 0

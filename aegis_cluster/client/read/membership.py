@@ -116,6 +116,9 @@ class Membership:
         self._heard = asyncio.Event()
         self._joined = asyncio.Event()
         self._fenced = False
+        self.has_lost_messages = False
+        """Whether an exclusion has taken uncommitted messages since the program last asked for
+        any. Its next commit finds nothing to send, and must not pass for theirs."""
         self._failure: AegisError | None = None
         self._trouble: AegisError | None = None
         """Why the last assignment could not be followed."""
@@ -169,6 +172,15 @@ class Membership:
         """Raise the error that has ended the membership."""
         if self._failure is not None:
             raise self._failure
+
+    def check_nothing_lost(self) -> None:
+        """Raise `MemberFenced` once for the messages that an exclusion has taken."""
+        if self.has_lost_messages:
+            self.has_lost_messages = False
+            raise MemberFenced(
+                f"Group {self.group} has excluded this member. Uncommitted messages are delivered"
+                " again."
+            )
 
     async def close(self, *, has_begun: bool = True) -> None:
         """Give up all partitions, commit, and leave the group. Errors of `on_revoked` are raised at
@@ -239,6 +251,8 @@ class Membership:
     async def _join_again(self) -> None:
         lost = sorted(self.positions.current)
         self.commits.warn_of_repeats("The group has excluded this member.")
+        if self.positions.has_uncommitted and not self._reading.is_waiting:
+            self.has_lost_messages = True
         self._reading.stop(lost)
         if self._in_transactions:
             self.transactions.note_lost(lost)
