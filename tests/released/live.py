@@ -56,7 +56,8 @@ async def run(engine):
     async with CDCEngine(engine, SQLiteSource("shop.db"), topic=TopicConfig(PARTITIONS)) as cdc:
         await cdc.verify()
         await (await report(engine).start()).finish()
-    in_topic = {message.key: message.payload for message in await engine.history("sums", 10_000)}
+    messages = sorted(await engine.history("sums", 10_000), key=lambda message: message.offset)
+    in_topic = {message.key: message.payload for message in messages}
     shown = in_topic, select("report.db", "SELECT * FROM sums")
     assert shown == (select("shop.db", QUERY),) * 2, shown
 
