@@ -31,6 +31,7 @@ def test_a_seed_finds_only_known_faults_in_its_share_of_the_features(seed):
 
 
 @pytest.mark.release
+@pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("seed", sorted({*SEEDS, *range(7)}))
 def test_a_seed_finds_only_known_faults(seed):
     assert problems_of(seed) == []
