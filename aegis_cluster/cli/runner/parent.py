@@ -101,7 +101,7 @@ class Parent:
         """The reasons against health. Any thread may call this."""
         if self._signals.stops:
             return ["The worker is stopping."]
-        children = [c for c in list(self._children) if c.may_start and not c.status.is_leaving]
+        children = [child for child in list(self._children) if child.takes_work]
         reasons = [f"Process {c.process.pid}: {why}" for c in children if (why := c.trouble)]
         if len(children) < self._count:
             reasons.append(f"Only {len(children)} of {self._count} processes run.")

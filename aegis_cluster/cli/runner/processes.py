@@ -176,6 +176,11 @@ class Child:
         return self.ended.done()
 
     @property
+    def takes_work(self) -> bool:
+        """Its own status tells of a dismissal only some heartbeats later."""
+        return self.may_start and not (self._is_dismissed or self.status.is_leaving)
+
+    @property
     def jobs(self) -> list[RunningJob]:
         return self.process.board.jobs() if self.process.code is None else []
 

@@ -47,6 +47,16 @@ jobs = Worker("in", "workers", lambda job: note(job.payload), max_deliveries=1)
 processor = StreamProcessor(None, "app", state_dir="state").source("in").map(note).sink("out")
 orphans = Worker("in", "workers", orphan)
 """
+BLOCKS_WHEN_DISMISSED = """
+import threading
+from aegis_cluster.cli.runner.reporter import Reporter
+
+def block(reporter):
+    print("It is dismissed.", flush=True)
+    threading.Event().wait()
+
+Reporter.stop = block
+"""
 WORDS = {
     "worker": "worker app:jobs",
     "stream": "stream run app:processor",
@@ -152,6 +162,17 @@ def test_sighup_restarts_with_the_new_code_unless_that_cannot_be_loaded(site):
     assert "Traceback" not in running.said
     if site.kind != "cdc":
         assert [note for note in site.notes() if note != "1:dropped"] == ["1:1", "1:2", "2:3"]
+
+
+@pytest.mark.parametrize("kind", ["stream"])
+def test_a_dismissed_process_is_not_healthy_before_its_parent_reads_its_status(site):
+    with (site.path / "app.py").open("a") as app:
+        app.write(BLOCKS_WHEN_DISMISSED)
+    with site.running() as running:
+        wait_until(lambda: site.probe() == 200, "for health")
+        running.process.send_signal(signal.SIGHUP)
+        running.until_it_says("is dismissed")
+        assert site.probe() == 503
 
 
 @pytest.mark.sampled
