@@ -16,6 +16,7 @@ from aegis_cluster import (
     ConfigError,
     MessageTooLarge,
     Misuse,
+    RequestTimeout,
     ResultTimeout,
     Schedule,
     TaskCancelled,
@@ -25,9 +26,12 @@ from aegis_cluster import (
     TopicNotFound,
     Worker,
 )
+from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.broker.subscriptions import dispatcher
+from aegis_cluster.client.tasks import listing
 from aegis_cluster.client.tasks.ledger import LedgerCalls
 from aegis_cluster.client.tasks.values import Values
+from tests.engine.shipments import hold_shipments
 from tests.places import everywhere, in_simulated_time
 
 
@@ -622,6 +626,58 @@ def test_tasks_are_listed_by_state_and_in_pages(run, topic):
             assert [it.state for it in page] == states[2:4]
 
     run(main, partitions=3)
+
+
+@in_simulated_time
+@pytest.mark.parametrize("options", [{"id": "a"}, {"unique": "a"}, {"delay": "1h"}], ids=str)
+@pytest.mark.parametrize("starts_worker", [False, True])
+def test_a_task_is_listed_once_it_is_acknowledged(run, topic, monkeypatch, options, starts_worker):
+    async def main(engine):
+        hold_shipments(monkeypatch, 5)
+        tasks = [await engine.enqueue(topic, 1), await engine.enqueue(topic, 2, **options)]
+        async with meanwhile(*[Worker(topic, "w", echo).run(engine) for _ in range(starts_worker)]):
+            await asyncio.sleep(2)  # the worker asks for the ledger
+            assert {it.id for it in await engine.list_tasks(topic)} == {it.id for it in tasks}
+
+    run(main)
+
+
+@in_simulated_time
+def test_a_listing_fails_rather_than_leave_out_a_task(run, topic, monkeypatch):
+    async def main(engine):
+        hold_shipments(monkeypatch, 60)
+        await engine.enqueue(topic, 1, id="a")
+        with pytest.raises(RequestTimeout):
+            await engine.list_tasks(topic, timeout=5)
+
+    run(main)
+
+
+@in_simulated_time
+def test_all_overdue_tasks_are_listed_as_waiting(run, topic, monkeypatch):
+    monkeypatch.setattr(listing, "PAGE", 2)
+
+    async def main(engine):
+        hold_shipments(monkeypatch, 60, from_outbox=False)
+        ids = [(await engine.enqueue(topic, 1, id=name)).id for name in "abcde"]
+        await engine.enqueue(topic, 1, delay="1h")
+        await asyncio.sleep(1)
+        assert [it.id for it in await engine.list_tasks(topic, "waiting")] == ids
+
+    run(main)
+
+
+@in_simulated_time
+def test_a_task_that_is_cancelled_at_once_leaves_no_delayed_message(run, topic, monkeypatch):
+    async def main(engine):
+        await engine.enqueue(topic, "creates the ledger")
+        hold_shipments(monkeypatch, 1)
+        task = await engine.enqueue(topic, 1, delay="1h")
+        assert await task.cancel()
+        await asyncio.sleep(5)
+        assert await engine.list_waiting(topic) == []
+
+    run(main)
 
 
 @in_simulated_time

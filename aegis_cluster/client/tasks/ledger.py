@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from aegis_cluster import versions
+from aegis_cluster.basics.concurrency.backoff import Pauses
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection import coordinators
+from aegis_cluster.client.connection.retries import RETRY
 from aegis_cluster.client.tasks.batcher import Batcher
 from aegis_cluster.client.tasks.watcher import Watcher
 from aegis_cluster.errors import (
@@ -130,6 +132,20 @@ class LedgerCalls:
     async def enqueue(self, task: NamedTask, schedule: bytes, deadline: float) -> tuple[str, bool]:
         size = ROW_BYTES + 4 * len(task.name + task.unique) + len(schedule)
         return await self._named.call((task, schedule), size, deadline)
+
+    async def until_sent(self, deadline: float) -> None:
+        """Wait until all tasks that were enqueued before are delayed messages, or in the topic.
+        Those with a name pass through their coordinator's outbox. Raises `RequestTimeout`."""
+        pauses = Pauses(RETRY, deadline)
+        unsent = set((await self.ask(AskTasks, (), deadline=deadline)).unsent)
+        while unsent:
+            await pauses.wait()
+            if self.cluster.now() >= deadline:
+                raise RequestTimeout(
+                    f"The newest tasks of {self.topic} are stored, but have not reached it in time."
+                    " Try again, or see `aegis cluster status`."
+                )
+            unsent &= set((await self.ask(AskTasks, (), deadline=deadline)).unsent)
 
     async def change(self, change: ValueChange, data: bytes, deadline: float) -> int:
         size = 2 * ROW_BYTES + 4 * len(change.key) + len(data)

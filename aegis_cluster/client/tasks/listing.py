@@ -87,14 +87,16 @@ async def _status(
 
 async def _pages(calls: LedgerCalls, state: str | None, deadline: float) -> AsyncGenerator[Page]:
     if state in (None, DELAYED, WAITING):
+        await calls.until_sent(deadline)
         after = None
         while True:
             request = ListLater(calls.topic, PAGE, after)
-            rows = (await ask_coordinator(calls.cluster, request, deadline)).messages
+            later = await ask_coordinator(calls.cluster, request, deadline)
+            rows = later.messages
             headers = [header_in(SCHEDULE.decode(row.schedule).headers) for row in rows]
             yield [(id_named(calls.topic, it.terms.name), None) for it in headers if it]
             # Those that are due come first, and only they can count as waiting.
-            if not rows or state == WAITING:
+            if not rows or (state == WAITING and rows[-1].due_ms > later.now_ms):
                 break
             after = (rows[-1].due_ms, rows[-1].offset)
     if state != DELAYED:

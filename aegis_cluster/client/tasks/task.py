@@ -239,6 +239,7 @@ async def _withdraw(calls: LedgerCalls, name: str, due_ms: int) -> None:
     cluster = calls.cluster
     topic = calls.topic
     deadline = cluster.now() + SEARCH_S
+    await calls.until_sent(deadline)
     page = await ask_coordinator(cluster, ListLater(topic, 1), deadline)
     near_ms = due_ms - page.wall_ms + page.now_ms
     after = (max(0, near_ms - NEAR_MS), 0)

@@ -232,12 +232,18 @@ class Reach(Message):
 
 
 class TaskViews(Message):
+    """The reply to `AskTasks`.
+
+    unsent: the log indexes of the topic's batches of tasks that may not have reached `__later+`.
+    """
+
     views: tuple[TaskView, ...]
     reach: tuple[Reach, ...] = ()
+    unsent: tuple[Number, ...] = ()
 
 
 class AskTasks(LedgerRequest[TaskViews]):
-    """Describe tasks. Without any, the reply has the queue's reach."""
+    """Describe tasks. Without any, the reply has the queue's reach, and what is unsent."""
 
     api = Api.TASK_DESCRIBE
     is_read = True

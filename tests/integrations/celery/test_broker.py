@@ -14,6 +14,7 @@ from aegis_cluster.integrations.celery import queues
 from aegis_cluster.integrations.celery.broker import Broker
 from aegis_cluster.integrations.celery.envelope import Envelope
 from aegis_cluster.testing.simulator.scheduler import SECOND
+from tests.engine.shipments import hold_shipments
 
 pytestmark = pytest.mark.slow
 
@@ -167,6 +168,16 @@ def test_a_purge_takes_delayed_tasks_and_spares_running_ones(run):
         consumer.settle("a", requeue=True)
         await asyncio.sleep(3)
         assert consumer.seen == ["a", "a"]
+
+    run(work)
+
+
+def test_a_purge_takes_a_delayed_task_that_was_just_acknowledged(run, monkeypatch):
+    async def work(broker):
+        await broker.declare("q", {"x-max-priority": 9}, exclusive=False, auto_delete=False)
+        hold_shipments(monkeypatch, 5)
+        await broker.publish("", "q", task("a", 9, eta="2999-01-01T00:00:00+00:00"))
+        assert await broker.purge("q") == 1
 
     run(work)
 

@@ -223,6 +223,12 @@ class Desk:
             self.append([record, Post(batch, (topic, self.ledger.stand.log))])
         return answers
 
+    def unsent(self) -> list[int]:
+        """Return the indexes of the topic's parcels in the outbox."""
+        target = (self.key.topic, self.ledger.stand.log)
+        outbox = self.coordinator.fold.table.outbox
+        return [parcel.index for parcel in outbox if parcel.target == target]
+
     def _known_ms(self, usual_ms: int) -> int:
         """Return for how long a name is kept, so that it outlasts its task's result.
 

@@ -51,6 +51,8 @@ def send(env: Environment, filing: Filing, desk: Desk) -> None:
     coordinator = desk.coordinator
     if stand.state != LEAVING or desk.is_sending or desk.index > coordinator.partition.applied:
         return
+    if desk.unsent():  # the outbox stays here, where no listing would look for these tasks
+        return
     request = PassLedger(desk.key.topic, stand.holder, stand.log, stand.generation + 1, False)
     placed = env.table.topics[SUBSCRIPTIONS_TOPIC].partitions
     log = placed[request.partition_of(len(placed))].log_id

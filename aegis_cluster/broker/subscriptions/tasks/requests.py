@@ -196,7 +196,7 @@ class TaskRequests:
                 )
                 for log, it in progress.items()
             ]
-            desk.answer(exchange, [views, reach])
+            desk.answer(exchange, [views, reach, () if request.keys else desk.unsent()])
 
         self._with_facts(exchange, desk, request.keys, describe, REPLY_BYTES)
 

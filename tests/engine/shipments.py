@@ -1,0 +1,21 @@
+"""Delays the batches that simulated nodes ship from one log to another."""
+
+import asyncio
+
+from aegis_cluster.broker.delayed.arrivals import Shipper
+from aegis_cluster.errors import Unavailable
+
+
+def hold_shipments(monkeypatch, seconds, *, from_outbox=True):
+    """Let the shipments of tasks to `__later+` fail for a while, or else those from there."""
+    now = asyncio.get_running_loop().time
+    until = now() + seconds
+    send = Shipper.send
+
+    def send_unless_held(self, ship, batch, done):
+        if bool(ship.target) == from_outbox and now() < until:
+            done(Unavailable("The test holds this shipment."))
+        else:
+            send(self, ship, batch, done)
+
+    monkeypatch.setattr(Shipper, "send", send_unless_held)
