@@ -30,8 +30,6 @@ BY_FILE = {
 """These tiers start quickly, because they collect no other files."""
 OTHERWISE = "unit"
 TIERS = (*BY_FILE, *BY_MARK, OTHERWISE)
-STARTED_FIRST = ("tests/testing/test_workloads.py", "tests/test_packaging.py")
-"""In the tier `release`, these long files would otherwise run last, beside idle workers."""
 _DOES_NOT_APPLY = "does not apply: "
 _SAMPLES = pytest.StashKey[set[str]]()
 
@@ -92,8 +90,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if chosen := config.getoption("--tier"):
         config.hook.pytest_deselected(items=[one for one in items if tier_of(one) not in chosen])
         items[:] = [one for one in items if tier_of(one) in chosen]
-        if "release" in chosen:
-            items.sort(key=lambda one: not one.nodeid.startswith(STARTED_FIRST))
 
 
 @pytest.hookimpl(tryfirst=True)
