@@ -168,9 +168,16 @@ class Relation(ABC):
         return f"FROM ({query}) ORDER BY {self.sorted_by}" if self.sorted_by else query
 
     def _sort(self) -> None:
-        rows = self._sorted(f"FROM {self.name}")
-        self._size = self.tables.run(f"CREATE OR REPLACE TABLE {self.name} AS {rows}")
+        rows = f"FROM {self.name}"
+        if self.sorted_by and self._unsorted:
+            # DuckDB cannot spill its marks of deleted rows, yet a sort counts on their memory.
+            # A plain copy needs little, and frees them.
+            self._rewrite(rows)
+        self._rewrite(self._sorted(rows))
         self._unsorted = 0
+
+    def _rewrite(self, query: str) -> None:
+        self._size = self.tables.run(f"CREATE OR REPLACE TABLE {self.name} AS {query}")
         self.tables.run("CHECKPOINT")
 
 
