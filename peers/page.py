@@ -166,7 +166,9 @@ def _runs(rows: Rows, names: Iterable[str]) -> str:
     for run, its in runs.items():
         texts = (text for name in its for text in rows[name].get("versions", ()))
         versions = ", ".join(dict.fromkeys(one for text in texts for one in text.split(", ")))
-        items.append(f"- {run}: `{'`, `'.join(its)}`." + (f" {versions}." if versions else ""))
+        items.append(f"- {run}: `{'`, `'.join(its)}`.")
+        if versions:
+            items.append(f"    - {versions}.")
     return "\n".join(items)
 
 
