@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -184,8 +184,11 @@ def test_received_bytes_are_counted_exactly(tmp_path: Path, *, keys: bool) -> No
         count = 0
 
         def arrived() -> bool:
+            # No `turn`: its check starts the count again, which would hide a wrong one.
             nonlocal count
-            count += len(turn(shard)[0])
+            shard.poll(5)
+            while shard.receive(Listener.DATA) is not None:
+                count += 1
             return count == len(messages)
 
         for message in messages:
@@ -197,6 +200,26 @@ def test_received_bytes_are_counted_exactly(tmp_path: Path, *, keys: bool) -> No
     finally:
         context.destroy(linger=0)
         shard.close()
+
+
+def test_a_backlog_that_was_taken_for_heartbeats_leaves_no_lasting_error() -> None:
+    """Its bytes count twice, but only until the next check."""
+    shard = ZeroMQSockets({Listener.DATA: "tcp://127.0.0.1:*"})
+    guard = shard._watched[Listener.DATA].read_ahead
+
+    def takes_one() -> bool:
+        shard.poll(5)
+        return shard.receive(Listener.DATA) is not None
+
+    with closing(shard), stranger(shard) as raw:
+        raw.sendall(b"\x00\x01x" * 2)
+        wait_until(takes_one, "the first message")
+        (connection,) = guard._connections.values()
+        guard.look(time.monotonic() + 1)
+        wait_until(takes_one, "the second message")
+        assert connection.taken == connection.handle.traffic().received + 3
+        guard.look(time.monotonic() + 2)
+        assert connection.taken == connection.handle.traffic().received
 
 
 BREAKS = """
