@@ -116,5 +116,6 @@ def test_a_node_and_the_workers_of_a_processor(tmp_path):
 @pytest.mark.release
 def test_the_nodes_of_a_benchmark(tmp_path):
     with program(tmp_path, AEGIS, "bench", "--only=publish_many") as running:
-        wait_until(lambda: len(list(tmp_path.glob("**/node.log"))) == 3, "three nodes")
+        logs = "*/*/data/*/node.log"  # `**` would enter directories that the nodes rename
+        wait_until(lambda: len(list(tmp_path.glob(logs))) == 3, "three nodes")
         kill_and_check(running, 3)
