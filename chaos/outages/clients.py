@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.errors import LockLost, MemberFenced, TransactionAborted
+from aegis_cluster.errors import LockLost, MemberFenced, OutcomeUnknown, TransactionAborted
 from aegis_cluster.event import Event, EventStore, ExpectedVersion
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, TRANSACTIONS_TOPIC
 from aegis_cluster.wire.partitioner import partition_for
@@ -179,12 +179,21 @@ class Clients:
     ) -> None:
         values = [message.payload for message in messages]
         self._ledger.delivered(reader, values)
-        if messages:
-            with suppress(LockLost, MemberFenced):  # they come again
-                await settle()
-                self._ledger.settled(reader, values)
-                for one in messages:
-                    self._progress.note(client, f"{reader}/{one.partition}", _sent_at(one.payload))
+        if not messages:
+            return
+        try:
+            await settle()
+        except (LockLost, MemberFenced):
+            return  # they come again
+        except OutcomeUnknown as error:
+            if not isinstance(error.__cause__, MemberFenced):
+                raise
+            # A reply was lost, and the member was excluded before it could ask again.
+            self._ledger.in_doubt(reader, values)
+            return
+        self._ledger.settled(reader, values)
+        for one in messages:
+            self._progress.note(client, f"{reader}/{one.partition}", _sent_at(one.payload))
 
     async def _read_in_group(self, engine: StreamingEngine, name: str) -> None:
         self._begin_reading("group", name)

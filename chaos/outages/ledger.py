@@ -18,18 +18,25 @@ class Ledger:
         self.written: defaultdict[str, list[str]] = defaultdict(list)
         """The values that were acknowledged or committed, by place."""
         self._settled: defaultdict[str, set[str]] = defaultdict(set)
+        self._in_doubt: defaultdict[str, set[str]] = defaultdict(set)
         self._again: defaultdict[str, list[str]] = defaultdict(list)
 
-    def delivered(self, reader: str, values: Iterable[str]) -> None:
+    def delivered(self, reader: str, values: Sequence[str]) -> None:
+        self._in_doubt[reader].difference_update(values)
         self._again[reader] += [value for value in values if value in self._settled[reader]]
 
     def settled(self, reader: str, values: Iterable[str]) -> None:
         """Note that a reader is sure never to get these again."""
         self._settled[reader].update(values)
 
+    def in_doubt(self, reader: str, values: Iterable[str]) -> None:
+        """Note that a reader has got these, and cannot know whether they come again."""
+        self._in_doubt[reader].update(values)
+
     def unread(self, reader: str, places: Iterable[str]) -> list[str]:
         wanted = (value for place in places for value in self.written[place])
-        return [value for value in wanted if value not in self._settled[reader]]
+        got = self._settled[reader] | self._in_doubt[reader]
+        return [value for value in wanted if value not in got]
 
     def problems(self, found: Mapping[str, Sequence[str]]) -> Iterator[str]:
         """found: the values that a reader finds at each place."""

@@ -38,6 +38,16 @@ def test_a_reader_has_to_get_everything_and_nothing_that_it_has_settled():
     ]
 
 
+def test_a_commit_without_an_outcome_excuses_only_what_does_not_come_again():
+    ledger = Ledger()
+    ledger.written["t/0"] += "abc"
+    ledger.in_doubt("group", "ab")
+    assert ledger.unread("group", ["t/0"]) == ["c"]
+    ledger.delivered("group", "b")
+    assert ledger.unread("group", ["t/0"]) == ["b", "c"]
+    assert list(ledger.problems({"t/0": list("abc")})) == []
+
+
 def test_a_lane_that_stands_still_is_not_hidden_by_the_others():
     progress = Progress()
     progress.expect("group", "never")

@@ -16,7 +16,10 @@ pytestmark = [needs_root, needs_nftables, pytest.mark.slow, pytest.mark.timeout(
 def run(directory, *options):
     """Return the faults that have a row in the table."""
     command = [sys.executable, "-m", "chaos.outages", "--keep", str(directory / "run"), *options]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    # Linux may share the cores out by session. In pytest's, the clients would starve.
+    done = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, check=False, start_new_session=True
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return [fault for fault in FAULTS if f"\n| {fault} |" in done.stdout]
 
