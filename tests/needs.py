@@ -59,7 +59,7 @@ needs_conda_python = needs("system", "conda's Python", CONDA_PYTHON.exists)
 needs_compose = needs("system", "Docker Compose", COMPOSE.exists)
 needs_helm = needs("system", "Helm and promtool", lambda: HELM.exists() and PROMTOOL.exists())
 needs_prometheus = needs("clients", "Prometheus", PROMTOOL.exists)
-needs_kubernetes = needs("release", "Kubernetes", NODE_IMAGE.exists)
+needs_kubernetes = needs("kubernetes", "Kubernetes", NODE_IMAGE.exists)
 needs_control_groups = needs("release", "root and cgroups of version 1", control_groups.can_be_made)
 needs_browser = needs(
     "clients",

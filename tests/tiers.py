@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 BY_MARK = (
-    "versions", "release", "system", "clients", "databases", "mistakes", "processes", "simulation",
+    "kubernetes", "versions", "release", "system", "clients", "databases", "mistakes", "processes",
+    "simulation",
 )  # fmt: skip
 """A test with several of these marks is in the first tier."""
 BY_FILE = {

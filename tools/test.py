@@ -43,6 +43,7 @@ IN_CI: Final = {
 BEFORE_A_RELEASE: Final = {
     "release": "what CI leaves out: more seeds, all planted mistakes, long runs on real nodes",
     "versions": "oldest and newest libraries, further servers, peers, the optimized build",
+    "kubernetes": "the chart on a real Kubernetes, with no other test beside it",
 }
 TIERS: Final = IN_CI | BEFORE_A_RELEASE
 WITHIN_ONE_PROCESS: Final = {"base", "unit", "simulation", "mistakes"}
@@ -118,7 +119,7 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
         prose = Step("prose", python("tools.prose"))
         site = Step("site", python("tools.site"), is_beside=True)
         yield Stage("static", [mypy, site, pytest(["static"], workers=0), prose], is_gate=True)
-    shared = [tier for tier in chosen if tier not in ("static", "compiled")]
+    shared = [tier for tier in chosen if tier not in ("static", "compiled", "kubernetes")]
     if "base" in shared and not is_narrowed:
         shared.remove("base")
         beside = [install(chosen)._replace(is_beside=True)] if installs else []
@@ -133,6 +134,8 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
             ahead = ["nice", *python("tools.compiled", "--quick")]
             steps.insert(0, Step("compiling ahead", ahead, is_beside=True))
         yield Stage(", ".join(shared), steps, has_servers=has_servers)
+    if "kubernetes" in chosen:  # its pods come first on every core, so other tests would starve
+        yield Stage("kubernetes", [pytest(["kubernetes"], workers=0)], has_servers=True)
     if "versions" in chosen:
         for name, *options in (["oldest"], ["newest", "--newest"]):
             step = Step(name, [str(ROOT / "tools/oldest"), *options, "-q"], is_pytest=True)
@@ -236,8 +239,8 @@ def parse(arguments: Sequence[str]) -> tuple[list[str], bool, list[str]]:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--all", action="store_true", help="the tiers of CI: all but the last two")
-    parser.add_argument("--release", action="store_true", help="the last two; implies --install")
+    parser.add_argument("--all", action="store_true", help="CI's tiers: all but the last three")
+    parser.add_argument("--release", action="store_true", help="the last three; implies --install")
     parser.add_argument(
         "--install", action="store_true", help="first install what they need, also on the machine"
     )
