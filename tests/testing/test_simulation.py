@@ -36,6 +36,13 @@ def test_a_replica_has_time_for_a_long_backlog_in_small_appends() -> None:
     assert report.verdict is Verdict.OK, describe(report)
 
 
+@pytest.mark.release
+@pytest.mark.xfail(reason="a gap extends an append, so the follower takes the next for an old one")
+def test_a_replica_catches_up_in_time_over_many_gaps() -> None:
+    report = run_seed(950_035)
+    assert report.verdict is Verdict.OK, describe(report)
+
+
 @pytest.mark.slow
 def test_a_seed_always_gives_the_same_run() -> None:
     first, second = run_seed(5), run_seed(5)
