@@ -10,6 +10,7 @@ import pytest
 from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.broker.reconcile.repair import Repairs
 from aegis_cluster.broker.replica.integrity import JOINING
+from aegis_cluster.raft.messages import AppendRequest
 from aegis_cluster.storage.files.snapshot import snapshot_path
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.frame import FrameKind, iter_frames
@@ -110,6 +111,31 @@ def test_a_replica_that_was_away_keeps_its_vote_and_knows_the_producers(feed):
     cluster.until(has_caught_up, "it has the state on its disk")
     lead_with(cluster, away, log_id)
     assert Client(cluster, away).stored(log_id, once) == offset, "a repeat is known"
+
+
+def test_two_appends_that_share_a_gap_are_both_stored(feed):
+    cluster, log_id = feed.cluster, feed.log_id
+    cluster.until(settled(cluster, log_id), "all have the leader's no-op")
+    leader, away = cluster.elect(log_id), cluster.followers(log_id)[0]
+    source, target = leader.partition(log_id), away.partition(log_id)
+    begin = target.log.last_index
+    source.replica.hold(target.replica.me, held=True)
+    feed.fill(30)
+    cluster.until(lambda: is_small(leader, log_id), "the leader compacts", 1_000)
+    raft, end = source.replica, source.log.last_index
+
+    def append(prev_index, last_index):
+        read = source.log.read_range(prev_index + 1, last_index, 10**7)
+        request = AppendRequest(raft.term, prev_index, raft.term, end, begin, read.last, ())
+        target.receive(raft.me, request, read.data)
+        return target.log.last_index
+
+    border = begin + 2
+    cluster.until(lambda: append(begin, border) > border, "it has the state and the whole gap")
+    assert border < target.replica.commit_index < end
+    assert append(border, end) == end
+    cluster.settle()
+    assert values(away, log_id) == feed.wanted
 
 
 def test_terms_are_forgotten_and_a_new_member_copies_what_is_left(feed):

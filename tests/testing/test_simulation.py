@@ -37,7 +37,6 @@ def test_a_replica_has_time_for_a_long_backlog_in_small_appends() -> None:
 
 
 @pytest.mark.release
-@pytest.mark.xfail(reason="a gap extends an append, so the follower takes the next for an old one")
 def test_a_replica_catches_up_in_time_over_many_gaps() -> None:
     report = run_seed(950_035)
     assert report.verdict is Verdict.OK, describe(report)

@@ -23,6 +23,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
+from msgspec.structs import replace
+
 from aegis_cluster.broker.replica.admission import Admission
 from aegis_cluster.broker.replica.applier import Applier
 from aegis_cluster.broker.replica.frames import Annotated, Frames, Stamp
@@ -334,9 +336,23 @@ class Partition:
             if self.applier.loaded > self.replica.commit_index and self.replica.predates_recovery:
                 # Its state may come from frames that a recovery has given up.
                 self.integrity.start_over()
-            self.replica.receive(leader, request)
+            self.replica.receive(leader, self._after_known_gap(request))
             self.step()
         self._frames.received.clear()
+
+    def _after_known_gap(self, request: AppendRequest) -> AppendRequest:
+        """Let a request begin after its first frame, if that is a gap which this log has.
+
+        A gap is sent whole, so two appends in a row overlap if it lies on their border. The core
+        would take the second for a late copy, and the pipeline would break at every such gap.
+        """
+        if not request.entries:
+            return request
+        first = request.entries[0]
+        if first.kind != _GAP or not self.replica.log.matches(first.index, first.term):
+            return request
+        rest = request.entries[1:]
+        return replace(request, prev_index=first.index, prev_term=first.term, entries=rest)
 
     def _leave_fork(self, leader: Member, request: AppendRequest, index: LogIndex) -> None:
         """Handle frames that differ from committed ones in more than their terms show, because a
