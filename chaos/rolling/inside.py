@@ -33,7 +33,7 @@ MOVED: Final = {("0.1.0", "broker.network.transport"): "broker.transport"}
 RENAMED: Final = {
     b"GroupId": b"LogId",
     b"METADATA_GROUP": b"METADATA_LOG",
-    b"_hard_state_durable": b"is_hard_state_durable",
+    b"._hard_state_durable": b".is_hard_state_durable",
     b"thrift_": b"lazy_",
     b".stands": b".is_usable",
     b"def stands(self": b"def is_usable(self",

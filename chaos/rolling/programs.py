@@ -32,6 +32,7 @@ COMMITS: Final = {
     "0.2.0": "834222e5b74c50f02f085851434152fabd4a3a7a",
     "0.3.0": "08584678671676403ab7c01dd7598be50cb973e6",
     "0.4.0": "5c2609f42985f86e1c400b8ad98d67a839c6c3d3",
+    "0.5.0": "08ccb338fd5a720655bba75c7d82e07fdf22524c",
 }
 """The commit of each release."""
 PREVIOUS: Final = max(one for one in COMMITS if versions.release_of(one) == versions.PREVIOUS)

@@ -17,7 +17,6 @@ import importlib
 import random
 from dataclasses import fields, replace
 from functools import cache, partial
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
@@ -217,23 +216,12 @@ def _assign_replicas(table: Any, **wanted: Any) -> Any:
 
 
 def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
-    """Replace the same constants in the older program, and let the checks read its replicas."""
-    _give_todays_names()
+    """Replace the same constants in the older program."""
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "assign_replicas", _assign_replicas)]
     for place, name, value in knobs(plan):
         old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)
-
-
-def _give_todays_names() -> None:
-    """Let the simulator find in the older program what it reads under other names today."""
-    module(OLD, "broker.replica.partition").Partition.integrity = property(lambda self: self)
-    producers = module(OLD, "broker.replica.producers").ProducerTable
-    producers.applied_states = property(attrgetter("_table"))
-    producers.aborted_ranges = property(attrgetter("_aborted"))
-    module(OLD, "storage.store").ShardStore.handles = property(attrgetter("_handles"))
-    module(OLD, "storage.log.segment").HandleCache.lock = property(attrgetter("_lock"))
 
 
 def _old_config(plan: Plan) -> Any:

@@ -159,7 +159,8 @@ def test_pods_start_together_find_each_other_and_spread():
 def test_scaling_restarts_no_pod_and_no_version_is_where_nothing_may_change():
     three, five = (of_kind(rendered(it), "StatefulSet")[0]["spec"] for it in ("", "replicas=5"))
     assert three | {"replicas": 5} == five
-    assert "0.5" not in json.dumps([three["selector"], three["volumeClaimTemplates"]])
+    release = versions.name_of(versions.NEWEST)
+    assert release not in json.dumps([three["selector"], three["volumeClaimTemplates"]])
     assert set(three["persistentVolumeClaimRetentionPolicy"].values()) == {"Retain"}
 
 

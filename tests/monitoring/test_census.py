@@ -144,7 +144,7 @@ def test_a_position_in_a_deleted_or_new_topic_is_no_lag(cluster, tmp_path):
     assert "created again" in found.unknown
 
 
-@pytest.mark.parametrize("cluster", [{"finalized": versions.PREVIOUS}], indirect=True)
+@pytest.mark.parametrize("cluster", [{"finalized": versions.REPORTS.since - 1}], indirect=True)
 def test_before_finalize_reports_are_shown_and_not_stored(cluster, tmp_path):
     append(cluster)
     task = cluster.start("app", projecting(tmp_path))
@@ -152,7 +152,7 @@ def test_before_finalize_reports_are_shown_and_not_stored(cluster, tmp_path):
     assert look(cluster)[BALANCES].state == "running"
     end(cluster, task)
     assert look(cluster)[BALANCES].state == "stopped"
-    assert [shard.table.release for shard in cluster.shards] == [versions.PREVIOUS]
+    assert [shard.table.release for shard in cluster.shards] == [versions.REPORTS.since - 1]
     cluster.world.nodes[0].kill()
     cluster.world.nodes[0].start()
     assert look(cluster) == {}
