@@ -22,6 +22,7 @@ from aegis_cluster.cli.app import app
 MODULES = {
     # Each module has its public names here if it has no `__all__`.
     "aegis_cluster": None,
+    "aegis_cluster.background": None,
     "aegis_cluster.cdc": None,
     "aegis_cluster.cdc.debezium": None,
     "aegis_cluster.cdc.mirror": None,
@@ -36,6 +37,7 @@ MODULES = {
     "aegis_cluster.engine": None,
     "aegis_cluster.errors": None,
     "aegis_cluster.event": None,
+    "aegis_cluster.integrations.celery": None,
     "aegis_cluster.integrations.eventsourcing": None,
     "aegis_cluster.integrations.opentelemetry": None,
     "aegis_cluster.node.log_files": None,

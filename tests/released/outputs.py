@@ -11,7 +11,6 @@ import sqlite3
 import sys
 import tempfile
 from contextlib import chdir, closing, contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -21,14 +20,18 @@ from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.node_files import bootstrap_of, load_nodes
 from click.testing import CliRunner
 
-from aegis_cluster import Schedule, sync
+import aegis_cluster
+from aegis_cluster import Schedule, sync, versions
 from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ProducerFenced, TransactionAborted
+from chaos.rolling.programs import Program
 from tests.released.describe import by_lines
+from tests.released.secret_cluster import SecretCluster
 from tests.waiting import PATIENCE_S, wait_until
 
 PASSWORD = "a password"
+OUTBOX_COLUMNS = "id INTEGER PRIMARY KEY, aggregatetype, aggregateid, type, payload"
 FILES = {
     "orders.jsonl": '{"id": "a", "n": 1}\n{"id": "b", "n": 2}\n',
     "shop.toml": '[cdc]\nsource = "sqlite:shop.db"\n',
@@ -65,6 +68,7 @@ txn list --json
 txn describe nobody --json
 subscription list --json
 keys new worker --json
+keys secret --json
 user add ann --json
 user list --json
 user remove ann --json
@@ -109,6 +113,29 @@ cdc status --json
 GET /ui/api/feeds
 cdc verify shop.toml --json
 cdc snapshot users --json
+view wait signups --json
+view status --json
+consumer list --json
+GET /ui/api/consumers
+explain consumer counters --watch 10ms --json
+explain connector shop --watch 10ms --json
+explain view views --watch 10ms --json
+explain queue jobs/workers --watch 10ms --json
+explain schedule nightly --watch 10ms --json
+explain projection balances --watch 10ms --json
+explain mirror copy.db --watch 10ms --json
+explain outbox shop/outbox --watch 10ms --json
+explain debezium shop --watch 10ms --json
+consumer forget balances --json
+task enqueue builds {"n":2} --id second --priority high --unique one --json
+task list builds --json
+task show builds:first --json
+task result builds:first --json
+GET /ui/api/tasks/builds
+GET /ui/api/tasks/builds?id=builds:first
+task cancel builds:second --json
+task result builds:second --json
+POST /ui/api/tasks/builds/cancel {"id":"builds:second"}
 publish jobs --file orders.jsonl --delay 1h --json
 later list --json
 later list jobs --json
@@ -168,6 +195,7 @@ AFTER_THE_PROGRAM = """
 stream plan totals:app --json
 stream run totals:app --until-end
 stream plan totals:app --json --timeout 30s
+explain processor totals --watch 10ms --json
 stream reset totals --dry-run --json
 stream reset totals --yes --json
 stream delete totals --yes --json
@@ -218,6 +246,11 @@ cluster kill node-2 --json
 cluster recover --dry-run --json
 kafka down --json
 """
+FROM_A_SECRET = """
+cluster init --bootstrap NODES --secret-file secret --timeout 3m --json
+keys issue billing --bootstrap NODES --secret-file secret --json
+keys issue billing --out billing.credential --bootstrap NODES --secret-file secret --json
+"""
 OF_THE_MACHINE = "doctor --all --json"
 """Its exit code tells whether this machine is fit."""
 
@@ -236,6 +269,8 @@ REPEATED_UNTIL = {
     "GET /topics/bank": lambda answer: "error_code" in answer,
 }
 """Lines that show what the cluster learns a moment later."""
+KINDS = "consumer connector view queue schedule projection mirror outbox debezium processor"
+OF_CONSUMERS = tuple(f"explain {kind} " for kind in KINDS.split())
 
 
 def shape(value: Any) -> Any:
@@ -294,8 +329,9 @@ def program():
     """Give the commands something to show. Yields the id of a delayed message."""
     with closing(sqlite3.connect("shop.db")) as database:
         database.executescript("CREATE TABLE users (id PRIMARY KEY); INSERT INTO users VALUES (1)")
+        database.execute(f"CREATE TABLE outbox ({OUTBOX_COLUMNS})")
     with sync.StreamingEngine.connect(bootstrap_of(load_nodes(Path.cwd()))) as engine:
-        for topic in ("jobs", "dead", "drafts", "reports"):
+        for topic in ("jobs", "dead", "drafts", "reports", "builds"):
             engine.create_topic(topic)
         with engine.persistent_subscription("jobs", "workers", dead_letter="dead") as jobs:
             for _ in range(2):
@@ -303,10 +339,19 @@ def program():
             jobs.poll(1, timeout=PATIENCE_S)[0].park("for a person")
             jobs.poll(1, timeout=PATIENCE_S)[0].nack(retry=False, reason=ValueError("wrong"))
             wait_until(jobs.dead_letters, "the dead letter is written")
+        with engine.persistent_subscription("builds", "builders") as builds:
+            engine.enqueue("builds", {"n": 1}, key="k", id="first")
+            builds.poll(1, timeout=PATIENCE_S)[0].ack(result={"n": 1})
+        views = sync.StreamProcessor(engine, "views", state_dir="state")
+        views.sql("SELECT count(*) AS users FROM shop.users", name="signups")
         with sync.Scheduler(engine, Schedule("reports", "nightly", "full", cron="* * * * * *")):
             wait_until(lambda: engine.history("reports", 1), "a tick is published")
         with (
-            sync.CDCEngine(engine, SQLiteSource("shop.db")),
+            sync.CDCEngine(engine, SQLiteSource("shop.db")) as capture,
+            capture.apply_to(Path("copy.db")),
+            capture.outbox(),
+            capture.debezium(),
+            views.start(),
             suppress(ProducerFenced, TransactionAborted),  # by `txn abort`
             engine.producer(transactional_id="open", transaction_timeout="15m") as producer,
             producer.transaction() as transaction,
@@ -324,6 +369,8 @@ def answer_to(line: str, values: dict[str, str]) -> tuple[int, Any]:
 def play(lines: str, values: dict[str, str]):
     """Yield each line with its code and the shape of its output. values: of words in capitals."""
     for line in lines.strip().splitlines():
+        if line.startswith(OF_CONSUMERS):  # their reports arrive in the background
+            wait_until(lambda line=line: answer_to(line, values)[0] == 0, line)
         if line in REPEATED_UNTIL:
             wait_until(lambda line=line: REPEATED_UNTIL[line](answer_to(line, values)[1]), line)
         code, output = answer_to(line, values)
@@ -344,9 +391,18 @@ def one_node(values: dict[str, str]):
     yield from play(AFTER_THE_PROGRAM, values)
 
 
+def three_nodes(values: dict[str, str]):
+    yield from play(THREE_NODES, values)
+    aegis(["cluster", "down", "--json"])
+    aegis(["keys", "secret", "--out", "secret", "--json"])
+    this_program = Program(versions.PROGRAM, Path(aegis_cluster.__file__).parents[1])
+    with SecretCluster(this_program, Path.cwd()).running() as cluster:
+        yield from play(FROM_A_SECRET, values | {"NODES": cluster.bootstrap})
+
+
 def run_session(name: str, parent: str | None = None) -> dict[str, Any]:
     """Play a session in a new directory."""
-    session = {"one-node": one_node, "three-nodes": partial(play, THREE_NODES)}[name]
+    session = {"one-node": one_node, "three-nodes": three_nodes}[name]
     port = free_base_port()
     values = {"PORT": str(port), "HTTP": str(port + 10), "KAFKA": str(port + 20)}
     with tempfile.TemporaryDirectory(dir=parent) as folder, chdir(folder):

@@ -1,6 +1,6 @@
 """Lets a release from the project's history write the files that its folder lacks.
 
-python -m tests.released.record 0.4.0
+python -m tests.released.record 0.5.0
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from chaos.rolling.programs import Program, released
 from tests.integration.golden import pack
 from tests.needs import DJANGO6_PYTHON
-from tests.released import FOLDER, doors, stopped
+from tests.released import FOLDER, doors, secret_cluster, stopped
 
 
 def run(program: Program, module: str, *arguments: object, python=sys.executable, **options) -> str:
@@ -73,6 +73,10 @@ ARCHIVES = {
     "reports.tar.gz": module_of("reports", "sqlite"),
     "postgres.tar.gz": module_of("reports", "postgres"),
     "django.tar.gz": lambda program, folder: with_django(program, "store", folder),
+    "jobs.tar.gz": module_of("jobs"),
+    "celery.tar.gz": module_of("celery_tasks", "store"),
+    "views.tar.gz": module_of("views"),
+    "secret-cluster.tar.gz": secret_cluster.store,
 }
 SINCE = {
     "routes.json": 2,
@@ -83,6 +87,10 @@ SINCE = {
     "reports.tar.gz": 4,
     "postgres.tar.gz": 4,
     "django.tar.gz": 4,
+    "jobs.tar.gz": 5,
+    "celery.tar.gz": 5,
+    "views.tar.gz": 5,
+    "secret-cluster.tar.gz": 5,
 }
 """The first release that has a file, unless all have it."""
 

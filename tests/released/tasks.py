@@ -1,10 +1,10 @@
-"""Django's tasks and results, as release 0.4.0 stores them. It runs in Django 6's environment.
+"""Django's tasks and results, as the releases store them. It runs in Django 6's environment.
 
 python -m tests.released.tasks store FOLDER     # at the date `STORED`
 python -m tests.released.tasks continue FOLDER  # prints the results before and after workers ran
 python -m tests.released.tasks grow FOLDER      # a running worker sees the directory finalized
 python -m tests.released.tasks work FOLDER      # runs the tasks until its input ends
-python -m tests.released.tasks ask FOLDER       # prints what a worker of release 0.4 makes of tasks
+python -m tests.released.tasks ask FOLDER       # prints the results of a release's worker
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import django
 from django.conf import settings
 from django.tasks import default_task_backend, task
 
-from aegis_cluster import sync
+from aegis_cluster import sync, versions
 from aegis_cluster.client.portal import result_of
 from aegis_cluster.integrations.django import TaskBackend, workers
 from aegis_cluster.sync.engine import parts
@@ -96,6 +96,10 @@ def store() -> None:
         "in an hour": echo.using(run_after=STORED + timedelta(hours=1)).enqueue("soon"),
         "in 40 days": echo.using(run_after=STORED + timedelta(days=40)).enqueue("late"),
     }
+    if versions.NEWEST >= 5:
+        enqueued["urgent"] = echo.using(queue_name="idle", priority=10).enqueue("urgent")
+        enqueued["cancelled"] = echo.using(queue_name="idle").enqueue("cancelled")
+        assert default_task_backend.cancel(enqueued["cancelled"].id)
     ids = {name: result.id for name, result in enqueued.items()}
     work(["default"], ids, {"done": "SUCCESSFUL", "failed": "FAILED"})
     wait_until(queue().dead_letters, "the dead letter is written")
@@ -107,7 +111,8 @@ def go_on() -> None:
     ids = {name: result["id"] for name, result in stored.items()}
     before = results(ids)
     queue().replay_dead_letters()
-    work([], ids, dict.fromkeys(["failed", "waiting", "in an hour"], "SUCCESSFUL"))
+    due = ids.keys() & {"failed", "waiting", "in an hour", "urgent"}
+    work([], ids, dict.fromkeys(due, "SUCCESSFUL"))
     json.dump([before, results(ids)], sys.stdout)
 
 

@@ -9,9 +9,11 @@ import pytest
 
 from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
-from chaos.rolling.programs import TODAY, NotThere, released
+from chaos.rolling.programs import TODAY, CommandFailed, NotThere, released
+from tests.integration.golden import unpack
 from tests.released import doors, every, program, stopped
 from tests.released.record import run
+from tests.released.secret_cluster import SecretCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 
@@ -48,3 +50,31 @@ def test_its_old_clients_continue_with_everything_and_it_is_finalized_in_one_ste
         assert found[70:] == ["committed", "again", "finalized"]
     finally:
         TODAY.aegis(folder, "cluster", "down")
+
+
+@every("secret-cluster.tar.gz", older=pytest.mark.release)
+def test_a_cluster_formed_from_a_secret_keeps_its_credentials(file, tmp_path, monkeypatch):
+    folder = tmp_path / "cluster"
+    unpack(file, folder)
+    for private in (folder / "secret", *folder.glob("*.credential")):
+        private.chmod(0o600)
+
+    def consume(user: str, topic: str) -> list[int]:
+        words = "consume", topic, "--from", "earliest", "--to-end", "--bootstrap", cluster.bootstrap
+        with monkeypatch.context() as patch:
+            patch.setenv("AEGIS_CREDENTIAL_FILE", f"{user}.credential")
+            lines = TODAY.aegis(folder, *words, "--json").splitlines()
+        return [json.loads(line)["payload"] for line in lines]
+
+    with SecretCluster(TODAY, folder).running() as cluster:
+        status = json.loads(cluster.administer("cluster status --ready --wait 3m --json"))
+        assert status["release"]["way_back"] == file.parent.name.rpartition(".")[0]
+        assert consume("billing", "invoices") == [1, 2]
+        with pytest.raises(CommandFailed, match="may not"):
+            consume("billing", "salaries")
+        with pytest.raises(CommandFailed, match="not accept"):
+            consume("former", "invoices")
+        cluster.administer("cluster finalize")
+        cluster.administer("keys issue billing --out second.credential")
+        cluster.administer("publish invoices --file invoices.jsonl")
+        assert consume("second", "invoices") == [1, 2, 1, 2]
