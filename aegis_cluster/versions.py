@@ -517,6 +517,12 @@ TASKS: Final = Addition(
     "tasks with their states and results; the limits of queues, and their recent starts",
     5,
 )
+FINGERPRINTS: Final = Addition(
+    "snapshots of aggregates; notes of projections; a processor's topology",
+    "fingerprints of functions, version 2; the settings of the stream `$fingerprints`",
+    6,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -1,73 +1,102 @@
-"""A fingerprint of functions, which changes when their behaviour may have changed.
+"""Decides whether a snapshot was made from the aggregate's present attributes and upcasters.
 
-The idea: it covers their code, their defaults and closures, and the functions and values that they
-use, recursively. Classes, and functions of Python's own modules and of this package, count by their
-names only. Comments and line numbers make no difference, and every process gets the same result;
-another release of Python may give a different one.
+A snapshot of a release up to 0.5 has only a legacy digest, which overlooks some edits. The first
+load that meets such a digest records today's fingerprint for it in the event store. So an upgrade
+keeps all snapshots, and any later edit invalidates them.
 """
 
 from __future__ import annotations
 
-import hashlib
-import sys
-from collections.abc import Iterator
-from functools import partial
-from types import CodeType, FunctionType, MethodType
-from typing import Any, Final
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
 
-_PLAIN: Final = (bool, int, float, complex, str, bytes, type(None))
-_DEEP: Final = 20
-_FIXED: Final = sys.stdlib_module_names | {"aegis_cluster"}
+from aegis_cluster.basics.fingerprints import legacy
+from aegis_cluster.basics.fingerprints.walker import Reach, fingerprint
+from aegis_cluster.errors import AegisError
+from aegis_cluster.event.model import Event
 
+if TYPE_CHECKING:
+    from aegis_cluster.event.log import Upcaster
 
-def fingerprint(value: Any) -> str:
-    """The fingerprint of a function, or of several functions in a list or dict."""
-    digest = hashlib.blake2b(digest_size=16)
-    for part in _parts(value, [], 0):
-        digest.update(part.encode("utf-8", "surrogatepass") + b"\0")
-    return digest.hexdigest()
+ADOPTIONS_STREAM: Final = "$fingerprints"
+"""Its settings have an event for each legacy digest. No application may use this name."""
+_ADOPTION_TYPE: Final = "Adopted"
 
-
-def _parts(value: Any, seen: list[Any], depth: int) -> Iterator[str]:
-    """The texts that identify a value."""
-    yield type(value).__qualname__
-    if isinstance(value, _PLAIN):
-        yield repr(value)
-    elif depth < _DEEP and not any(value is outer for outer in seen):
-        seen.append(value)
-        for part in _inside(value):
-            yield from _parts(part, seen, depth + 1)
+log = logging.getLogger(__name__)
 
 
-def _inside(value: Any) -> list[Any]:
-    """The parts of a value; its name if it has no known parts."""
-    match value:
-        case list() | tuple():
-            return [*value]
-        case set() | frozenset():
-            return sorted(map(fingerprint, value))  # a set has no fixed order
-        case dict():
-            return [[name, value[name]] for name in sorted(value, key=repr)]
-        case CodeType():
-            return [value.co_code, value.co_names, value.co_consts]
-        case FunctionType() if str(value.__module__).partition(".")[0] not in _FIXED:
-            given = [cell.cell_contents for cell in value.__closure__ or ()]
-            return [value.__code__, value.__defaults__, value.__kwdefaults__, given, _used(value)]
-        case MethodType():
-            return [value.__func__, value.__self__]
-        case partial():
-            return [value.func, value.args, value.keywords]
-    if hasattr(value, "__qualname__"):  # a class, or a function behind a cache
-        return [value.__module__, value.__qualname__, getattr(value, "__wrapped__", None)]
-    made = [type(value).__call__, getattr(value, "__dict__", None)] if callable(value) else []
-    return [type(value), *made]
+class SnapshotInputs:
+    """What an aggregate's state depends on, beside its events and its revision."""
+
+    def __init__(self, attributes: list[str], upcasters: Mapping[str, Upcaster]) -> None:
+        self._inputs = [attributes, upcasters]
+        self.has_upcasters = bool(upcasters)
+
+    @cached_property
+    def legacy_digest(self) -> str:
+        try:
+            return legacy.snapshot_digest(self._inputs)
+        except Exception:  # noqa: BLE001 - from a proxy, with which release 0.5 stores no snapshot
+            return ""
+
+    @cached_property
+    def fingerprint(self) -> str:
+        return fingerprint(self._inputs, Reach.LIBRARIES)
+
+    def fields(self) -> dict[str, str]:
+        """Return the fields for a new snapshot. Without upcasters it has no fingerprint, and so
+        stays valid with another version of Python."""
+        fields = {"made_from": self.legacy_digest}
+        if self.has_upcasters:
+            fields["fingerprint"] = self.fingerprint
+        return fields
 
 
-def _used(function: FunctionType) -> dict[str, Any]:
-    """The globals of its module that a function uses, by name."""
-    waiting = [function.__code__]
-    names = set[str]()
-    for code in waiting:
-        names.update(code.co_names)
-        waiting += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-    return {name: function.__globals__[name] for name in names & function.__globals__.keys()}
+class SnapshotValidator:
+    """Compares the snapshots of one store with their present inputs.
+
+    read: yields the events of `ADOPTIONS_STREAM`, newest first, within a deadline.
+    append: adds one.
+    """
+
+    def __init__(
+        self,
+        read: Callable[[float], AsyncGenerator[Event]],
+        append: Callable[[Event], Awaitable[None]],
+    ) -> None:
+        self._read = read
+        self._append = append
+        self._adopted: dict[str, str] = {}
+        """The fingerprint of each legacy digest."""
+
+    async def is_current(
+        self, snapshot: Mapping[str, Any], inputs: SnapshotInputs, deadline: float
+    ) -> bool:
+        if "fingerprint" in snapshot:
+            return bool(snapshot["fingerprint"] == inputs.fingerprint)
+        if snapshot.get("made_from") != inputs.legacy_digest:
+            return False
+        if not inputs.has_upcasters:
+            return True
+        if inputs.legacy_digest not in self._adopted:
+            self._adopted[inputs.legacy_digest] = await self._adopt(inputs, deadline)
+        return self._adopted[inputs.legacy_digest] == inputs.fingerprint
+
+    async def _adopt(self, inputs: SnapshotInputs, deadline: float) -> str:
+        """Return the first fingerprint that was recorded for a legacy digest, or record one."""
+        async with aclosing(self._read(deadline)) as events:
+            recorded = [
+                str(event.data["fingerprint"])
+                async for event in events
+                if event.data["made_from"] == inputs.legacy_digest
+            ]
+        if recorded:
+            return recorded[-1]
+        try:
+            await self._append(Event(_ADOPTION_TYPE, inputs.fields()))
+        except AegisError as error:  # a reader needs no permission to write, and no free disk
+            log.info("The fingerprint of the upcasters of older snapshots is not stored: %s", error)
+        return inputs.fingerprint

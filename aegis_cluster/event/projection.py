@@ -773,10 +773,11 @@ class ProjectionRunner(Part, Work):
         coming = types_in(events, own)
         stored = own if text is None else Decoding.read(text)
         lack = stored.lack(own, coming)
-        if difference := lack or stored.difference(own, coming):
+        certain = lack or stored.difference(own, coming)
+        if difference := certain or stored.possible_difference(own):
             built = f"The tables of projection {name!r} were built {difference}."
             advice = f"increase `revision`, or {_REBUILD}."
-            if lack or self._is_strict:
+            if lack or (certain and self._is_strict):
                 raise Misuse(f"{built} Use the application's store. If that has changed, {advice}")
             self._warning.warn("decoding", f"{built} If that changes their rows, {advice}")
         if (joined := stored.joined(own, coming)) != stored or text is None:

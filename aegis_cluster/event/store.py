@@ -30,7 +30,7 @@ from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.append_group import Write
 from aegis_cluster.event.codec import checked_size, from_record, ids_of, to_rows
 from aegis_cluster.event.consumer import EventConsumer
-from aegis_cluster.event.fingerprint import fingerprint
+from aegis_cluster.event.fingerprint import ADOPTIONS_STREAM, SnapshotInputs, SnapshotValidator
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, whole
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion
 from aegis_cluster.event.names import Filter, check_stream
@@ -71,6 +71,8 @@ CONDITION_TYPE: Final = "Expected"
 DECISIONS_LOOKED_AT: Final = 10
 """The number of settings events to search for a snapshot, newest first. If none of them is one,
 loading all events is not slower."""
+ADOPTION_TIMEOUT_S: Final = 2.0
+"""How long a load may wait for a write that it does not need."""
 
 
 log = logging.getLogger(__name__)
@@ -128,6 +130,9 @@ class EventStore(EventLog):
             engine, topic, partitions=partitions, upcasters=upcasters, subject_keys=subject_keys
         )
         self._snapshot_every = snapshot_every
+        self._validator = SnapshotValidator(
+            partial(self._decisions, ADOPTIONS_STREAM, None), self._append_adoption
+        )
 
     def __repr__(self) -> str:
         return f"<EventStore in the topic {self._topic}>"
@@ -497,7 +502,7 @@ class EventStore(EventLog):
             "kind": kind.__name__,
             "revision": kind.snapshot_revision,
             "version": version,
-            "made_from": self._made_from(kind),
+            **self._inputs_of(kind).fields(),
         }
         state = aggregate.snapshot()
         kept = packed(state, f"The state of {kind.__name__}")
@@ -526,17 +531,24 @@ class EventStore(EventLog):
             )
         await self._append_own(stream, ExpectedVersion.EXISTS, event, {}, records, deadline)
 
-    def _made_from(self, kind: type[AggregateRoot]) -> str:
-        """A fingerprint of the aggregate's attributes and the upcasters. If it has changed, the
-        events may give another state than a stored snapshot. Raises `Misuse`."""
-        attributes = sorted(AggregateRoot.snapshot(_empty(kind)))
-        return fingerprint([attributes, self.upcasters])
+    def _inputs_of(self, kind: type[AggregateRoot]) -> SnapshotInputs:
+        """Raises `Misuse` if no empty aggregate can be made."""
+        return SnapshotInputs(sorted(AggregateRoot.snapshot(_empty(kind))), self.upcasters)
+
+    async def _append_adoption(self, event: Event) -> None:
+        deadline = self._engine.deadline(ADOPTION_TIMEOUT_S)
+        info = await self._queue.enter(partial(self._info, writes=True), deadline)
+        partition = partition_for(ADOPTIONS_STREAM.encode(), len(info.partitions))
+        subject = Write(partition, StreamAppend(ADOPTIONS_STREAM, ANY, b""), [], 0)
+        records = to_rows(SETTINGS_PREFIX + ADOPTIONS_STREAM, [event], None)
+        write = _of_settings(subject, event, {}, records, info)
+        await self._queue.append([write], (), len(info.partitions), deadline)
 
     async def _decisions(
         self, stream: str, limit: int | None, deadline: float
     ) -> AsyncGenerator[Event]:
         """The settings and snapshots of a stream, newest first."""
-        partition = await self._partition(stream, deadline)
+        partition = partition_for(stream.encode(), len((await self._info(deadline)).partitions))
         name = SETTINGS_PREFIX + stream
         start = None
         while True:
@@ -557,7 +569,7 @@ class EventStore(EventLog):
         """The newest current snapshot of at least this version, or else the newest one. None if
         there is none, or if the stream was deleted after it."""
         newest: _Snapshot | None = None
-        made_from = self._made_from(kind)
+        inputs = self._inputs_of(kind)
         async with aclosing(self._decisions(stream, limit, deadline)) as decisions:
             async for event in decisions:
                 data = event.data
@@ -576,7 +588,8 @@ class EventStore(EventLog):
                 if data["version"] < least:
                     break
                 state = unpacked(b64decode(data["state"])) if is_packed else data["state"]
-                snapshot = _Snapshot(data["version"], state, data.get("made_from") == made_from)
+                is_current = await self._validator.is_current(data, inputs, deadline)
+                snapshot = _Snapshot(data["version"], state, is_current)
                 if snapshot.is_current:
                     return snapshot
                 newest = newest or snapshot

@@ -1,72 +1,100 @@
-"""The fingerprint of functions changes exactly when their behaviour may have changed."""
+"""Snapshots with the digest of release 0.5 are used until their upcasters are edited."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from typing import Any
+from decimal import Decimal
 
 import pytest
 
-from aegis_cluster.event.fingerprint import fingerprint
-
-BASE = """
-import functools, json, re
-RATE = 100
-TABLE = {"a": {1, 2, "x"}}
-def helped(n): return n * RATE
-def change(event, by=1):
-    '''In cents.'''
-    return [helped(n) + by for n in event if json.dumps(n) and n in TABLE["a"]]
-class Times:
-    def __init__(self, n): self.n = n
-    def __call__(self, event): return event * self.n
-    def bound(self, event): return event + self.n
-def closed(n): return lambda event: event * n
-made = [change, functools.partial(change, by=3), Times(2), Times(2).bound, closed(2)]
-"""
+from aegis_cluster.basics.fingerprints import legacy
+from aegis_cluster.errors import Forbidden
+from aegis_cluster.event import AggregateRoot, Event, EventStore
+from aegis_cluster.event.fingerprint import SnapshotInputs
 
 
-def of(code: str) -> str:
-    scope: dict[str, Any] = {"__name__": "shop"}
-    exec(code, scope)
-    return fingerprint({"Paid": scope["made"]})
+class Account(AggregateRoot):
+    def __init__(self):
+        super().__init__()
+        self.cents = 0
+
+    def apply(self, event):
+        self.cents += event.data["n"]
 
 
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        ("RATE = 100", "RATE = 101"),
-        ("return n * RATE", "return n + RATE"),
-        ("by=1", "by=2"),
-        ('"x"', '"y"'),
-        ("+ by for", "- by for"),
-        ("by=3", "by=4"),
-        ("[change, functools.partial(change, by=3), Times(2),", "[change, change, Times(3),"),
-        ("return event * self.n", "return event - self.n"),
-        ("return event + self.n", "return event - self.n"),
-        ("event * n", "event / n"),
-        ("closed(2)", "closed(3)"),
-        ("json.dumps", "json.loads"),
-    ],
-)
-def test_every_change_of_behaviour_changes_the_fingerprint(old: str, new: str) -> None:
-    assert old in BASE
-    assert of(BASE.replace(old, new)) != of(BASE)
+def with_rate(store, rate: int) -> EventStore:
+    factor = Decimal(rate)
+    upcasters = {"Paid": lambda event: Event("Cents", {"n": int(event.data["n"] * factor)})}
+    return EventStore(store.engine, store.topic, upcasters=upcasters)
 
 
-def test_the_fingerprint_ignores_comments_and_is_equal_in_every_process() -> None:
-    shifted = "# a comment\n\n" + BASE
-    assert of(shifted) == of(BASE)
-    code = (
-        "import sys; sys.path.insert(0, '.');"
-        "from tests.event.test_fingerprint import of, BASE; print(of(BASE))"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == of(BASE)
+async def store_snapshot(store, stream: str) -> None:
+    """It has one cent more than a replay gives."""
+    await store.append(stream, Event("Paid", {"n": 5}))
+    account = await store.load_aggregate(stream, Account)
+    account.cents += 1
+    await store.snapshot(stream, account)
 
 
-def test_a_value_that_contains_itself_has_a_fingerprint() -> None:
-    itself: list[Any] = [1]
-    itself.append(itself)
-    assert fingerprint(itself) == fingerprint(itself)
+async def cents(store, stream: str) -> int:
+    return (await store.load_aggregate(stream, Account)).cents
+
+
+@pytest.fixture
+def store_old_snapshots(monkeypatch):
+    async def store_them(store):
+        with monkeypatch.context() as patch:
+            patch.setattr(SnapshotInputs, "fields", lambda self: {"made_from": self.legacy_digest})
+            for stream in ("a", "b"):
+                await store_snapshot(with_rate(store, 10), stream)
+
+    return store_them
+
+
+def test_an_edited_constant_invalidates_a_snapshot(store_run):
+    async def work(store):
+        await store_snapshot(with_rate(store, 10), "a")
+        return [await cents(with_rate(store, rate), "a") for rate in (10, 100, 10)]
+
+    assert store_run(work) == [51, 500, 51]
+
+
+def test_a_new_snapshot_has_the_digest_that_release_0_5_compares(store_run):
+    async def work(plain):
+        store = with_rate(plain, 10)
+        await store_snapshot(store, "a")
+        (event,) = [each async for each in store._decisions("a", None, store.engine.deadline(None))]
+        assert event.data["made_from"] == legacy.snapshot_digest([["cents"], store.upcasters])
+
+    store_run(work)
+
+
+def test_one_load_protects_all_old_snapshots_from_later_edits(store_run, store_old_snapshots):
+    async def work(store):
+        await store_old_snapshots(store)
+        assert await cents(with_rate(store, 10), "a") == 51
+        assert await cents(with_rate(store, 100), "b") == 500
+        assert await cents(with_rate(store, 10), "b") == 51
+        assert [info.stream for info in await store.streams()] == ["a", "b"]
+        async with store.subscribe(live=False) as events:
+            assert [event.event_type async for event in events] == ["Paid", "Paid"]
+
+    store_run(work)
+
+
+def test_a_reader_that_may_not_write_uses_old_snapshots(
+    store_run, store_old_snapshots, monkeypatch
+):
+    attempts = []
+
+    async def refuse(_store, event):
+        attempts.append(event)
+        raise Forbidden("The user may not write.")
+
+    async def work(store):
+        await store_old_snapshots(store)
+        monkeypatch.setattr(EventStore, "_append_adoption", refuse)
+        reader = with_rate(store, 10)
+        return [await cents(reader, stream) for stream in ("a", "b")]
+
+    assert store_run(work) == [51, 51]
+    assert len(attempts) == 1

@@ -303,3 +303,17 @@ def test_the_command_uses_the_applications_store_or_refuses(tmp_path):
         db.executescript("DROP TABLE paid; CREATE VIEW paid AS SELECT 1")
     done = project("--store", "views:make_store")
     assert (done.returncode, "DROP VIEW" in done.stderr) == (1, True), done.stderr
+
+
+def test_an_edited_constant_is_reported_and_stops_no_runner(store_run, tmp_path, caplog):
+    def scaled(plain, factor):
+        upcasters = {"Paid": lambda event: Event("Cents", {"n": event.data["n"] * factor})}
+        return like(plain, upcasters=upcasters)
+
+    async def work(plain):
+        for factor, is_reported in (10, False), (10, False), (100, True):
+            await plain.append("a", Event("Paid", {"n": 1}))
+            await total(scaled(plain, factor), tmp_path / "views.db", strict_upcasters=True)
+            assert ("with other constants or helpers of the upcaster" in caplog.text) == is_reported
+
+    store_run(work)

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
-from functools import partial
-from types import CodeType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.event.fingerprint import fingerprint
+from aegis_cluster.basics.fingerprints import legacy
+from aegis_cluster.basics.fingerprints.walker import Reach, fingerprint, is_comparable
 
 if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
@@ -26,13 +25,21 @@ _KEYS: Final = ""
 _PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
+class Fingerprints(NamedTuple):
+    """An upcaster's own code, and that code with all that it uses of the application."""
+
+    own_code: str
+    application: str
+
+
 class Decoding(msgspec.Struct, frozen=True):
     """How a store decodes its events.
 
-    upcasters: the fingerprint of each, by type.
+    upcasters: by type, the digest that release 0.5 compares.
     needed: those that the tables began with.
-    python: the release that has computed the fingerprints.
+    python: the version that has computed those digests.
     met: the types of all applied events, before and after each upcaster.
+    fingerprints: by type. Release 0.5 drops them when it writes the record.
     """
 
     topic: str
@@ -40,13 +47,20 @@ class Decoding(msgspec.Struct, frozen=True):
     needed: frozenset[str] = frozenset()
     python: str = _PYTHON
     met: frozenset[str] = frozenset()
+    fingerprints: dict[str, Fingerprints] = msgspec.field(default_factory=dict)
 
     @classmethod
     def of(cls, store: EventLog) -> Decoding:
-        upcasters = {kind: fingerprint(_own_code(it)) for kind, it in store.upcasters.items()}
+        upcasters = {}
+        fingerprints = {}
+        for kind, upcaster in store.upcasters.items():
+            upcasters[kind] = legacy.projection_digest(upcaster)
+            fingerprints[kind] = Fingerprints(
+                fingerprint(upcaster, Reach.OWN_CODE), fingerprint(upcaster, Reach.APPLICATION)
+            )
         if store.subject_keys is not None:
             upcasters |= {_KEYS: ""}
-        return cls(store.topic, upcasters, frozenset(upcasters))
+        return cls(store.topic, upcasters, frozenset(upcasters), fingerprints=fingerprints)
 
     @classmethod
     def read(cls, text: str) -> Decoding:
@@ -75,15 +89,34 @@ class Decoding(msgspec.Struct, frozen=True):
         for kind in sorted(self.met & own.upcasters.keys()):
             if kind not in self.upcasters:
                 return f"without {_option(kind)}, which this store has"
-            if self.upcasters[kind] != own.upcasters[kind] and self.python == own.python:
+            if self._has_other_code(own, kind):
                 return f"with another version of {_option(kind)}"
         return ""
+
+    def possible_difference(self, own: Decoding) -> str:
+        """How a store may read earlier events in another way; empty if it does not. That is no
+        reason to stop, since an application's values may differ between its processes."""
+        for kind in sorted(self.met & own.fingerprints.keys()):
+            stored = self._comparable(kind)
+            if stored is not None and stored.application != own.fingerprints[kind].application:
+                return f"with other constants or helpers of {_option(kind)}"
+        return ""
+
+    def _has_other_code(self, own: Decoding, kind: str) -> bool:
+        if (stored := self._comparable(kind)) is not None:
+            return stored.own_code != own.fingerprints[kind].own_code
+        return self.upcasters[kind] != own.upcasters[kind] and self.python == own.python
+
+    def _comparable(self, kind: str) -> Fingerprints | None:
+        stored = self.fingerprints.get(kind)
+        return stored if stored is not None and is_comparable(stored.own_code) else None
 
     def joined(self, own: Decoding, coming: frozenset[str]) -> Decoding:
         """Return the record after a store without a `lack` has added events."""
         upcasters = self.upcasters | own.upcasters
         needed = self.needed | (own.needed & {_KEYS})
-        return Decoding(own.topic, upcasters, needed, own.python, self.met | coming)
+        fingerprints = self.fingerprints | own.fingerprints
+        return Decoding(own.topic, upcasters, needed, own.python, self.met | coming, fingerprints)
 
 
 def types_in(events: Iterable[Event], own: Decoding) -> frozenset[str]:
@@ -97,22 +130,3 @@ def types_in(events: Iterable[Event], own: Decoding) -> frozenset[str]:
 
 def _option(kind: str) -> str:
     return "subject_keys" if kind == _KEYS else f"the upcaster of {kind!r}"
-
-
-def _own_code(upcaster: Any) -> Any:
-    """Return an upcaster's code and constants. What else it uses may differ between processes."""
-    if isinstance(upcaster, partial):
-        return [_own_code(upcaster.func), _constants(*upcaster.args, *upcaster.keywords.values())]
-    code = getattr(upcaster, "__code__", None)
-    if not isinstance(code, CodeType):
-        return None
-    return [_instructions(code), _constants(*upcaster.__defaults__ or ())]
-
-
-def _instructions(code: CodeType) -> Any:
-    constants = [_instructions(it) if isinstance(it, CodeType) else it for it in code.co_consts]
-    return [code.co_code, code.co_names, constants]
-
-
-def _constants(*values: Any) -> list[Any]:
-    return [value for value in values if isinstance(value, int | float | str)]

@@ -56,8 +56,12 @@ class Diff:
         """The steps of live tables that keep a state which other functions have computed."""
         if self.is_rebuilt:
             return []
-        live = (name for name in self.kept if self.new[name].is_live)
-        return [n for n in live if functions.differ(self.old[n].digest, self.new[n].digest)]
+        return [
+            name
+            for name in self.kept
+            if is_derived(spec := self.nodes[name].spec)
+            and functions.is_edited(spec, self.old[name].digest)
+        ]
 
 
 def diff(

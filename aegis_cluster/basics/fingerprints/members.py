@@ -1,0 +1,101 @@
+"""Looks into objects, classes and modules without running their code, which a proxy or a property
+would do."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from enum import Enum, auto
+from functools import cached_property
+from types import FunctionType, MemberDescriptorType, ModuleType
+from typing import Any, Final
+
+_PLAIN_BASES: Final = ("builtins", "abc", "typing")
+"""The modules of the base classes that call no methods of a subclass by themselves."""
+
+
+class Origin(Enum):
+    FIXED = auto()
+    """Python or this package. Their releases change no result of an application."""
+    INSTALLED = auto()
+    LOCAL = auto()
+
+
+def is_a(value: object, kinds: Any) -> bool:
+    """Like `isinstance`, which would ask a proxy for its `__class__`."""
+    return issubclass(type(value), kinds)
+
+
+def namespace_of(value: Any) -> Mapping[str, Any]:
+    """Return the `__dict__` of a value, which is empty if it has none."""
+    if is_a(value, type):
+        return vars(value)  # type: ignore[no-any-return]
+    try:
+        namespace = object.__getattribute__(value, "__dict__")
+    except Exception:  # noqa: BLE001 - a proxy may define it as a property
+        return {}
+    return namespace if type(namespace) is dict else {}
+
+
+def module_of(value: Any) -> str:
+    """Return the name of the module that defines a function, a class, or an object's class."""
+    if is_a(value, FunctionType):
+        return str(value.__globals__.get("__name__"))  # `functools.wraps` replaces `__module__`
+    if is_a(value, ModuleType):
+        return str(namespace_of(value).get("__name__"))
+    return str(class_of(value).__module__)
+
+
+def package_of(value: Any) -> str:
+    return module_of(value).partition(".")[0]
+
+
+def origin_of(value: Any) -> Origin:
+    package = package_of(value)
+    if package == "aegis_cluster" or package in sys.stdlib_module_names:
+        return Origin.FIXED
+    file = namespace_of(sys.modules.get(module_of(value))).get("__file__")
+    return Origin.INSTALLED if "-packages" in str(file) else Origin.LOCAL
+
+
+def class_of(value: Any) -> type:
+    """Return a class itself, or the class of an object."""
+    return value if is_a(value, type) else type(value)
+
+
+def is_plain_base(base: type) -> bool:
+    return base.__module__ in _PLAIN_BASES
+
+
+def fields_of(instance: object) -> dict[str, Any]:
+    """Return an object's attributes and slots, without the results of cached properties."""
+    fields = dict(namespace_of(instance))
+    for base in type(instance).__mro__[:-1]:
+        for name, member in vars(base).items():
+            if is_a(member, cached_property):
+                fields.pop(name, None)
+            elif is_a(member, MemberDescriptorType) and not name.startswith("__"):
+                with suppress(AttributeError):  # the slot is empty
+                    fields[name] = member.__get__(instance)
+    return fields
+
+
+def cells_of(function: FunctionType) -> dict[str, Any]:
+    """Return the values of a closure by name, without those that are not assigned yet."""
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):
+            values[name] = cell.cell_contents
+    return values
+
+
+def model_defaults(kind: type) -> list[Any]:
+    """Return the fields of a msgspec struct or a Pydantic model, which are no class attributes."""
+    if hasattr(type(kind), "__struct_defaults__"):
+        return [getattr(kind, f"__struct_{part}__") for part in ("encode_fields", "defaults")]
+    fields = vars(kind).get("__pydantic_fields__") or vars(kind).get("model_fields")
+    return [
+        (name, field.annotation, field.default, field.default_factory, field.alias)
+        for name, field in (fields.items() if type(fields) is dict else ())
+    ]
