@@ -123,7 +123,7 @@ def go_on(kind: str, folder, date) -> None:
         asyncio.run(work())
 
 
-@every("reports.tar.gz")
+@every("reports.tar.gz", older=pytest.mark.release)
 @pytest.mark.parametrize(
     ("date", "is_finalized"),
     [
@@ -142,7 +142,7 @@ def test_everything_continues(file, folder, date, is_finalized):
     assert release_of(folder) == (versions.NEWEST if is_finalized else theirs)
 
 
-@every("reports.tar.gz")
+@every("reports.tar.gz", older=pytest.mark.release)
 def test_everything_continues_from_the_backup_without_state_files(folder):
     for name in ("engine", "revenue", "carts", "calls"):
         shutil.rmtree(folder / name)
@@ -153,7 +153,7 @@ def test_everything_continues_from_the_backup_without_state_files(folder):
 
 
 @needs_postgres()
-@every("postgres.tar.gz")
+@every("postgres.tar.gz", older=pytest.mark.release)
 def test_projections_and_sinks_continue_in_postgresql(folder):
     go_on("postgres", folder, SOON)
 

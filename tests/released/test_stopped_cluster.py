@@ -70,9 +70,9 @@ def test_a_cluster_formed_from_a_secret_keeps_its_credentials(file, tmp_path, mo
         status = json.loads(cluster.administer("cluster status --ready --wait 3m --json"))
         assert status["release"]["way_back"] == file.parent.name.rpartition(".")[0]
         assert consume("billing", "invoices") == [1, 2]
-        with pytest.raises(CommandFailed, match="may not"):
+        with pytest.raises(CommandFailed, match="lacks the permission"):
             consume("billing", "salaries")
-        with pytest.raises(CommandFailed, match="not accept"):
+        with pytest.raises(CommandFailed, match="is revoked"):
             consume("former", "invoices")
         cluster.administer("cluster finalize")
         cluster.administer("keys issue billing --out second.credential")
