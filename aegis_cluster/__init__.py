@@ -23,6 +23,7 @@ from aegis_cluster.versions import PROGRAM as __version__
 
 if TYPE_CHECKING:
     from aegis_cluster.background import Background as Background
+    from aegis_cluster.background import Setup as Setup
     from aegis_cluster.background.scheduling.schedule import Schedule as Schedule
     from aegis_cluster.background.scheduling.schedule import Scheduler as Scheduler
     from aegis_cluster.background.worker import Worker as Worker
@@ -117,7 +118,7 @@ if TYPE_CHECKING:
 _names, _find = lazy_imports(
     __name__,
     {
-        "background": "Background",
+        "background": "Background Setup",
         "backup.summary": "BackupInfo",
         "client.health": "Health",
         "client.message": "BatchReceipt KafkaHeaders Message Offset PartitionOffsets Receipt"

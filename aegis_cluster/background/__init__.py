@@ -5,5 +5,6 @@
 """
 
 from aegis_cluster.background.block import Background
+from aegis_cluster.background.parts import Setup
 
-__all__ = ["Background"]
+__all__ = ["Background", "Setup"]

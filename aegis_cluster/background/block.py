@@ -27,7 +27,7 @@ class Background:
     parts: `Worker`, `Schedule`, `StreamProcessor`, `ProjectionRunner`, `CDCEngine` with its
         `outbox()`, `apply_to()` and `debezium()`, async functions that take the engine or nothing,
         and lists of these. They start in this order, and stop in reverse. A function may return
-        more.
+        more. Entering waits for a function only if it is given as `Setup(function)`.
     restart: start a failed part again, with exponential backoff.
     grace: how long running jobs may take at the end of the block. Functions are cancelled.
 

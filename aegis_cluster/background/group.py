@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
-from aegis_cluster.background.parts import Function, OnePart
+from aegis_cluster.background.parts import Function, OnePart, Setup, parts_after
 from aegis_cluster.background.supervisor import Supervisor
 from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.basics.concurrency.tasks import Tasks, together
@@ -58,6 +58,12 @@ class ServiceGroup:
         restarts: start it again after a failure. Otherwise its failure ends `wait`.
         must_start: raise the error of its first start.
         """
+        if isinstance(given, Setup) and must_start:
+            for part in await parts_after(given, self._engine):
+                await self.add(part, restarts=restarts, must_start=True)
+            return
+        if isinstance(given, Setup):  # nobody waits for its error, so it is supervised
+            given = given.function
         if isinstance(given, Part):
             service = given.as_service()
         else:

@@ -1,4 +1,4 @@
-"""What a `Background` accepts, and the service that runs an application's own function."""
+"""What a `Background` accepts, and how it runs an application's own functions."""
 
 from __future__ import annotations
 
@@ -17,8 +17,35 @@ from aegis_cluster.errors import Misuse
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
 
+
+class Setup:
+    """Runs an async function to its end, and then starts the parts that it returns, if any:
+    `async with Background(engine, Setup(parts)):`. Later parts and the block begin after that.
+    Entering the block raises the function's error.
+
+    function: takes the engine or nothing. It is not called again when a part restarts.
+
+    Raises `Misuse` for anything else.
+    """
+
+    def __init__(
+        self,
+        function: Callable[[StreamingEngine], Awaitable[object]] | Callable[[], Awaitable[object]],
+    ) -> None:
+        if not (is_async(function) and (takes(function) or takes(function, "engine"))):
+            raise Misuse(
+                f"Setup got {function!r:.60}; give an async function that takes the engine or"
+                " nothing, without calling it."
+            )
+        self.function: Any = function
+
+    def __repr__(self) -> str:
+        return f"<Setup {getattr(self.function, '__name__', self.function)}>"
+
+
 OnePart: TypeAlias = (
     Part
+    | Setup
     | Callable[[StreamingEngine], Awaitable[object]]
     | Callable[[], Awaitable[object]]
     | Coroutine[Any, Any, object]
@@ -33,7 +60,7 @@ def flattened(parts: Iterable[object]) -> Iterator[Any]:
 
 def is_part(given: object) -> bool:
     is_function = is_async(given) and (takes(given) or takes(given, "engine"))
-    return isinstance(given, Part) or is_function or inspect.iscoroutine(given)
+    return isinstance(given, Part | Setup) or is_function or inspect.iscoroutine(given)
 
 
 def checked_parts(parts: Iterable[object]) -> list[OnePart]:
@@ -50,6 +77,13 @@ def checked_parts(parts: Iterable[object]) -> list[OnePart]:
     for kind in dict.fromkeys(type(given) for given in listed if isinstance(given, Part)):
         kind.check_together([given for given in listed if isinstance(given, kind)])
     return listed
+
+
+async def parts_after(setup: Setup, engine: StreamingEngine) -> list[OnePart]:
+    """Run the function, and return its parts. Raises `Misuse` for other results."""
+    function = setup.function
+    result = await (function() if takes(function) else function(engine))
+    return [] if result is None else checked_parts([result])
 
 
 def takes(function: Any, *arguments: object) -> bool:
@@ -83,7 +117,7 @@ class Function(Service):
         if not inspect.iscoroutine(work):
             work = work() if takes(work) else work(self._engine)
         result = await work
-        if any(isinstance(given, Part) for given in flattened([result])):
+        if any(isinstance(given, Part | Setup) for given in flattened([result])):
             await self._adopt(checked_parts([result]))
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:

@@ -22,6 +22,7 @@ from aegis_cluster.basics.lazy_imports import lazy_imports
 
 if TYPE_CHECKING:
     from aegis_cluster.sync.background import Background as Background
+    from aegis_cluster.sync.background import Setup as Setup
     from aegis_cluster.sync.background import Worker as Worker
     from aegis_cluster.sync.changes import CDCEngine as CDCEngine
     from aegis_cluster.sync.changes import ChangeSubscription as ChangeSubscription
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 __all__, _find = lazy_imports(
     __name__,
     {
-        "background": "Background Worker",
+        "background": "Background Setup Worker",
         "changes": "CDCEngine ChangeSubscription DebeziumPublisher Mirror OutboxRouter",
         "engine": "Channel StreamingEngine",
         "events": "EventConsumer EventStore EventSubscription LeasedEvent ProjectionRunner",

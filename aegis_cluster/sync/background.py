@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import background
 from aegis_cluster.background import worker
+from aegis_cluster.background.parts import Setup as Setup
 from aegis_cluster.background.parts import flattened
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.portal import (
