@@ -51,7 +51,7 @@ NODES = (
 CLIENTS = (
     "client.tracing", "client.outputs",
     "client.connection", "client.admin", "client.home_loop", "client.reporter",
-    "client.session", "client.message",
+    "client.session", "client.running_code", "client.message",
     "client.topics", "client.health", "client.read", "client.publish",
     "client.subscriptions.record_reader", "client.tasks", "client.subscriptions",
     "client", "kafka", "schemas", "query", "backup", "node.founding",

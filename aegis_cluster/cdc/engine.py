@@ -8,6 +8,7 @@ import logging
 import weakref
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from aegis_cluster.basics import arguments
@@ -22,6 +23,7 @@ from aegis_cluster.cdc.connector import Connector
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig, DebeziumPublisher
 from aegis_cluster.cdc.mirror.mirror import Mirror, target_of
 from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
+from aegis_cluster.cdc.reader_names import name_warnings
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.source import table_names
 from aegis_cluster.cdc.subscription import ChangeSubscription
@@ -33,8 +35,9 @@ from aegis_cluster.cdc.verify.schedule import verify_regularly
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import BlockTask
-from aegis_cluster.client.topics import UNLIMITED, TopicConfig
-from aegis_cluster.errors import ConfigError, Misuse, SourceUnavailable, TopicExists
+from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
+from aegis_cluster.errors import AegisError, ConfigError, Misuse, SourceUnavailable, TopicExists
+from aegis_cluster.schemas.feed_catalog import CatalogReader
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -283,10 +286,11 @@ class CDCEngine(BlockTask):
 
         tables: names or patterns (`"*"`), with or without the schema (`"public.users"`).
         """
+        names = table_names(tables)
         return ChangeSubscription(
-            self._engine, self.feed, table_names(tables), given(CDCConfig, config, {}),
+            self._engine, self.feed, names, given(CDCConfig, config, {}),
             lambda: self._failure.error, timeout, tables_now=self._tables_now,
-            on_raised=self._failure.dismiss,
+            check_tables=partial(self._check_tables, names), on_raised=self._failure.dismiss,
         )  # fmt: skip
 
     async def _tables_now(self) -> Mapping[ChangeSource, Sequence[str]]:
@@ -296,6 +300,22 @@ class CDCEngine(BlockTask):
         if here or self._engine.is_exclusive:
             return here
         return await tables_of(self._engine, self.feed)
+
+    async def _check_tables(self, names: Sequence[str]) -> bool:
+        """Warn of names that fit no captured table. Returns False if no connector has reported."""
+        if [*names] == ["*"]:
+            return True
+        tables: Mapping[ChangeSource, Sequence[str]] = {}
+        catalog = None if self._connector is None else self._connector.checkpoints.catalog
+        with contextlib.suppress(AegisError):  # a reader may have no right to see them
+            tables = await self._tables_now()
+            if tables and catalog is None:
+                reader = CatalogReader(self._engine.cluster, self.feed)
+                found = await reader.read(self._engine.deadline(None), 0)
+                catalog = None if found is None else found.catalog
+        for warning in name_warnings(names, tables, catalog) if tables else ():
+            log.warning("%s", warning)
+        return bool(tables)
 
     def apply_to(
         self,
@@ -315,7 +335,9 @@ class CDCEngine(BlockTask):
         skip: the ids of changes to continue without if the target rejects them, as in `CDCEngine`.
         """
         target = target_of(target)
-        mirror = Mirror(self._engine, self.feed, target, table_names(tables), skip_ids(skip))
+        names = table_names(tables)
+        check = partial(self._check_tables, names)
+        mirror = Mirror(self._engine, self.feed, target, names, skip_ids(skip), check_tables=check)
         self._mirrors.add(mirror)
         return self._watched(mirror, f"mirror {getattr(target, 'name', '')} {tables}")
 
@@ -383,7 +405,9 @@ class CDCEngine(BlockTask):
             max_message_size=self._topic.max_message_size or FEED_MESSAGE_SIZE,
             kind=FEED_KIND,
         )
-        await self._engine.create_topic(self.feed, config, exist_ok=True)
+        session = self._engine.session
+        deadline = session.deadline(None)
+        await create_named_topic(session, self.feed, config, deadline, chosen=self._topic)
         described = await self._engine.describe_topic(self.feed)
         if described.settings.kind != FEED_KIND:
             raise TopicExists(

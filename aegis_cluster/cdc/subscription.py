@@ -68,6 +68,7 @@ class ChangeSubscription:
     tables: names or patterns, with or without the schema.
     failure: returns the error that stopped the connector, or None.
     tables_now: returns the database's tables with their columns, to check names.
+    check_tables: warns of tables that are not captured, and returns whether it could look.
     on_raised: called before that error is raised.
     """
 
@@ -81,6 +82,7 @@ class ChangeSubscription:
         timeout: Timeout,
         *,
         tables_now: Callable[[], Awaitable[Mapping[ChangeSource, Sequence[str]]]] | None = None,
+        check_tables: Callable[[], Awaitable[bool]] | None = None,
         on_raised: Callable[[], None] = lambda: None,
     ) -> None:
         self._engine = engine
@@ -90,6 +92,7 @@ class ChangeSubscription:
         self._failure = failure
         self._on_raised = on_raised
         self._tables_now = tables_now
+        self._check_tables = check_tables
         if tuple(tables) == ("*",) and not config.masks and not config.columns:
             self._tables_now = None
         usual = AckMode.MANUAL if engine.settings.consumer.auto_commit is False else AckMode.AUTO
@@ -111,6 +114,7 @@ class ChangeSubscription:
         self._subscriber: Subscriber = engine.subscribe(feed, reading, timeout=timeout)
 
     async def __aenter__(self) -> Self:
+        await self._check_names()
         await self._subscriber.__aenter__()
         return self
 
@@ -135,9 +139,14 @@ class ChangeSubscription:
                 return change
         raise StopAsyncIteration
 
+    async def _check_names(self) -> None:
+        if self._check_tables is not None and await self._check_tables():
+            self._check_tables = None
+
     async def _fetch(self) -> bool:
         """Wait until `_fetched` has a message. Returns False if the subscription is closed."""
         if self._tables_now is not None:
+            await self._check_names()
             there: Mapping[ChangeSource, Sequence[str]] = {}
             # Names are checked only if a connector has reported the tables.
             with contextlib.suppress(AegisError):

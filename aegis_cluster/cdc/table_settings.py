@@ -11,7 +11,6 @@ again.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -23,8 +22,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.selection import CDCConfig
-
-log = logging.getLogger(__name__)
 
 
 class TableSettings:
@@ -208,15 +205,11 @@ class TableSettings:
 def check_reader(
     names: Sequence[str], config: CDCConfig, there: Mapping[ChangeSource, Sequence[str]]
 ) -> None:
-    """Compare a subscription's names with the current tables.
+    """Compare a subscription's columns with those of the current tables.
 
-    A feed also has changes of dropped tables and columns, and others may be created later, so an
-    unknown name can be right. Raises `ConfigError` for one that looks mistyped.
+    A feed also has changes of dropped columns, and others may be created later, so an unknown name
+    can be right. Raises `ConfigError` for one that looks mistyped.
     """
-    for name in names:
-        if there and not any(is_table(source, [name]) for source in there):
-            tip = table_hint(name, (source[1:3] for source in there))
-            log.warning("No table is called %r now, so there is nothing new of it; %s", name, tip)
     mine = [(source, _all(source, there[source])) for source in there if is_table(source, names)]
     wanted = (*config.masks, *(config.columns or ()))
     others = {

@@ -6,12 +6,14 @@ store its messages without anybody reading them.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.client.connection.cluster import addresses_of
 from aegis_cluster.errors import ConfigError
 
@@ -22,6 +24,20 @@ BOOTSTRAP_VARIABLE: Final = "AEGIS_BOOTSTRAP"
 _PATH: Final = re.compile(r"(\.\.?|~|[A-Za-z]:)[/\\]|/(?!/)")
 _PART_OF_ADDRESS: Final = re.compile(r"tcp:|:\d+\W*(,|$)", re.IGNORECASE)
 _DIRECTORIES: Final = "The name of a directory begins with './', '../', '~/' or '/'."
+_NO_DIRECTORIES: Final = (
+    (
+        re.compile(r"(\w+:/*)?:memory:|memory:/|file:.*mode=memory", re.IGNORECASE),
+        "An engine always has files; for a test, use a temporary directory or testing.Sandbox.",
+    ),
+    (
+        re.compile(r"(tcp|kafka|plaintext):/|[\w.\[\]:-]+:\d+(,|$)", re.IGNORECASE),
+        "To use a cluster, call StreamingEngine.connect().",
+    ),
+    (re.compile(r"[a-z][\w+.-]+:/", re.IGNORECASE), "open() takes a local path, and no URL."),
+    (re.compile(r"\$[{\w]|%\w+%"), "Variables in a path are not expanded."),
+)
+
+log = logging.getLogger(__name__)
 
 
 def locate(given: Location | None, default: Location | None) -> Path | list[str]:
@@ -43,6 +59,28 @@ def locate(given: Location | None, default: Location | None) -> Path | list[str]
             key=BOOTSTRAP_VARIABLE,
         )
     return _parsed(default)
+
+
+def set_default_location(bootstrap: str | None) -> None:
+    """Set or remove the variable that `locate` reads, for a test."""
+    if bootstrap is None:
+        os.environ.pop(BOOTSTRAP_VARIABLE, None)
+    else:
+        os.environ[BOOTSTRAP_VARIABLE] = bootstrap
+
+
+def warn_if_no_directory(path: str | os.PathLike[str]) -> None:
+    """Log a warning for a path that is probably meant as something else than a directory."""
+    text = os.fspath(path)
+    for pattern, advice in _NO_DIRECTORIES:
+        if pattern.match(text):
+            log.warning(
+                "%r is taken as the name of a directory. %s If you mean the directory, begin with"
+                " './'.",
+                without_passwords(text),
+                advice,
+            )
+            return
 
 
 def _parsed(location: Location) -> Path | list[str]:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import WHOLE_MAX
 from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.options import (
@@ -18,17 +21,21 @@ from aegis_cluster.basics.options import (
     plain_value,
 )
 from aegis_cluster.basics.options import UNLIMITED as UNLIMITED  # other packages import it here
+from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.topic_roles import USER, Role
-from aegis_cluster.errors import ConfigError, OutcomeUnknown, TopicExists
+from aegis_cluster.errors import AegisError, ConfigError, InvalidTopic, OutcomeUnknown, TopicExists
+from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import TOMBSTONE_RETENTION_MS_DEFAULT
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Size
     from aegis_cluster.client.session import Session
     from aegis_cluster.config import StreamingConfig
-    from aegis_cluster.wire.descriptions import TopicSettings
+    from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 
 TOPIC_KIND: Final = "topic"
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,8 +117,9 @@ async def create_topic(
     *,
     exist_ok: bool = False,
     role: Role = USER,
-) -> None:
-    """Create a topic. Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`.
+) -> bool:
+    """Create a topic, and return whether it is new. Raises `TopicExists`, `InvalidTopic`,
+    `NotEnoughReplicas`, `ConfigError`.
 
     exist_ok: accept an existing topic, also after an attempt whose outcome is unknown.
     """
@@ -130,6 +138,68 @@ async def create_topic(
         refusal = error.__cause__ if isinstance(error, OutcomeUnknown) else error
         if not (exist_ok and isinstance(refusal, TopicExists)):
             raise
+        return False
+    return True
+
+
+async def create_named_topic(
+    session: Session,
+    name: str,
+    config: TopicConfig,
+    deadline: float,
+    *,
+    exist_ok: bool = True,
+    chosen: TopicConfig | None = None,
+) -> None:
+    """Create a topic that the application has named. Raises the errors of `create_topic`.
+
+    chosen: the options that the application has given. An existing topic with others causes a
+        warning.
+    """
+    cluster = session.cluster
+    if arguments.name(name).startswith("__"):
+        await cluster.refresh(None, deadline)
+        if name not in cluster.metadata.topics or is_internal_topic(name):
+            raise InvalidTopic(
+                f"{name[:300]!r} is not a valid topic name: those that begin with '__' are reserved"
+                " for the cluster itself and for Kafka clients."
+            )
+    is_new = await create_topic(session, name, config, deadline, exist_ok=exist_ok)
+    if not is_new and chosen is not None and chosen != TopicConfig():
+        with suppress(AegisError):  # it may have no right to describe the topic
+            await cluster.find([name], deadline)
+            _warn_of_differences(cluster.metadata.topic(name), chosen)
+
+
+def _warn_of_differences(topic: TopicInfo, chosen: TopicConfig) -> None:
+    """Log the options that were asked for, and that an existing topic does not have."""
+    wanted = chosen.settings()
+    present = topic.settings
+    pairs: dict[str, tuple[object, object]] = {
+        "partitions": (len(topic.partitions), chosen.partitions),
+        "replication_factor": (topic.replication_factor, chosen.replication_factor),
+        **{name: (getattr(present, key), getattr(wanted, key)) for name, key in _SETTINGS.items()},
+    }
+    if chosen.kind != TOPIC_KIND:
+        pairs["kind"] = present.kind, chosen.kind
+    differences = [
+        f"{name} is {_shown(name, has)}, not {_shown(name, asked)}"
+        for name, (has, asked) in pairs.items()
+        if getattr(chosen, name) is not None and has != asked
+    ]
+    if differences:
+        log.warning(
+            "Topic %s exists, and keeps its settings: %s. Change them with alter_topic() or"
+            " `aegis topic alter`, or leave them out.",
+            topic.name,
+            "; ".join(differences),
+        )
+
+
+def _shown(name: str, value: Any) -> str:
+    if value is None:
+        return UNLIMITED
+    return duration_text(value) if _SETTINGS.get(name, "").endswith("_ms") else str(value)
 
 
 class TopicChanges(TypedDict, total=False):

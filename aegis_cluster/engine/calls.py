@@ -16,8 +16,8 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import given
 from aegis_cluster.basics.payload_types import NO_TYPE
 from aegis_cluster.client import tracing
-from aegis_cluster.client.topics import TopicConfig, create_topic
-from aegis_cluster.errors import InvalidTopic, Misuse
+from aegis_cluster.client.topics import TopicConfig, create_named_topic
+from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
 
 if TYPE_CHECKING:
@@ -122,19 +122,17 @@ class EngineCalls:
 
         Options are those of `TopicConfig`, as keywords or as an object.
 
-        exist_ok: accept an existing topic, without changing it.
+        exist_ok: accept an existing topic, without changing it. The log has a warning if it
+            differs from the options that are given here.
 
         Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`, `RequestTimeout`,
         `OutcomeUnknown`.
         """
         config = given(TopicConfig, config, options)
-        name = arguments.name(name)
-        if name.startswith("__") and name not in await self.list_topics(timeout=timeout):
-            raise InvalidTopic(
-                f"{name[:300]!r} is not a valid topic name: those that begin with '__' are reserved"
-                " for the cluster itself and for Kafka clients."
-            )
-        await create_topic(self.session, name, config, self.deadline(timeout), exist_ok=exist_ok)
+        deadline = self.deadline(timeout)
+        await create_named_topic(
+            self.session, name, config, deadline, exist_ok=exist_ok, chosen=config
+        )
 
     async def alter_topic(
         self,

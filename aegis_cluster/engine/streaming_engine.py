@@ -170,6 +170,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         shared: let other processes of this user and machine open it in the same way. One of them
             serves the others, and another takes over when it ends.
         """
+        from aegis_cluster.client.location import warn_if_no_directory
         from aegis_cluster.config import SERVED_HERE
 
         if shared and (kafka is not None or durability == "memory"):
@@ -185,6 +186,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             )
         if not isinstance(path, str | os.PathLike) or not str(path):
             raise Misuse(f"path is {path!r}; give the directory for the files of the engine.")
+        warn_if_no_directory(path)
         try:
             served_at = None if kafka is None else SERVED_HERE.parse(kafka)
         except (TypeError, ValueError) as error:

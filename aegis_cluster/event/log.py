@@ -5,6 +5,7 @@ The murmur2 hash of a stream's name chooses its partition. The topic is created 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from inspect import iscoroutinefunction
@@ -14,7 +15,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.client.topics import TopicConfig
+from aegis_cluster.client.topics import TopicConfig, create_named_topic
 from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse
 from aegis_cluster.event.append_queue import AppendQueue
 from aegis_cluster.event.codec import events_of, from_record
@@ -46,6 +47,8 @@ SCAN_EVENT_BYTES: Final = 1_024
 SCAN_BYTES_MIN: Final = 64 * KIB
 SCAN_BYTES_MAX: Final = 1 * MIB
 
+log = logging.getLogger(__name__)
+
 
 class EventLog:
     """Reads the events of one topic; belongs to the engine's event loop."""
@@ -67,6 +70,7 @@ class EventLog:
         self._engine = arguments.engine(engine, "EventStore")
         self._topic = topic
         self._partitions = partitions
+        self._is_compared = partitions == PARTITIONS
 
     @property
     def topic(self) -> str:
@@ -310,8 +314,7 @@ class EventLog:
         config = TopicConfig(partitions=self._partitions, kind=EVENT_STORE)
         async with advising(cluster, "producer" if writes else "consumer", topic=[topic]):
             try:
-                timeout = deadline - cluster.now()
-                await self._engine.create_topic(topic, config, exist_ok=True, timeout=timeout)
+                await create_named_topic(self._engine.session, topic, config, deadline)
             except Forbidden:
                 if not writes:  # the store may only be hidden
                     await cluster.check_acls([Need(Operation.READ, Kind.TOPIC, topic)], deadline)
@@ -327,6 +330,13 @@ class EventLog:
                 f"Topic {self._topic!r} is of kind {info.settings.kind!r}, not {EVENT_STORE!r}, so"
                 " it cannot hold streams of events. Use another topic."
             )
+        if not self._is_compared and len(info.partitions) != self._partitions:
+            log.warning(
+                "The event store %s exists, and keeps its %d partitions instead of %d. Leave"
+                " partitions= out, or use another topic.",
+                *(self._topic, len(info.partitions), self._partitions),
+            )
+        self._is_compared = True
         return info
 
 

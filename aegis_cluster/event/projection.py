@@ -40,6 +40,7 @@ from aegis_cluster.client.connection.retries import RESTART, outlast
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check, has_lost_records
+from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.service import Part, Service
 from aegis_cluster.client.session import Work
 from aegis_cluster.databases import positions
@@ -430,7 +431,9 @@ class ProjectionRunner(Part, Work):
 
     async def run(self) -> None:
         """Apply stored and new events, until the engine is closed or the call is cancelled."""
-        with self._store.engine.session.work.having(self), self._failure.reporting():
+        session = self._store.engine.session
+        noted = running_code(session, f"Projection {self._subject.name}", [self._projection])
+        with session.work.having(self), self._failure.reporting(), noted:
             await self._follow(None, {}, live=True)
 
     def as_service(self) -> Service:

@@ -20,7 +20,7 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Truncate
 from aegis_cluster.cdc.publisher import UNFIT, FeedPublisher
 from aegis_cluster.client.connection.acl_advice import advising
-from aegis_cluster.client.topics import UNLIMITED, TopicConfig
+from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -132,7 +132,11 @@ class DebeziumPublisher(FeedPublisher):
                 partitions=partitions, retention=UNLIMITED, max_message_size=MESSAGE_SIZE
             )
             async with advising(self._engine.cluster, "connector", self._feed, output=[topic]):
-                await self._engine.create_topic(topic, wanted, exist_ok=True)
+                session = self._engine.session
+                deadline = session.deadline(None)
+                await create_named_topic(
+                    session, topic, wanted, deadline, chosen=self._config.topic
+                )
             self._partitions[topic] = len(await self._engine.offsets(topic))
             self._topics[topic] = source
         elif other != source:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
@@ -99,6 +99,7 @@ class Mirror(FeedFollower):
     applied: the number of changes applied since the block was entered.
     tables: names or patterns. The target stores the progress for each of them.
     skip: ids and patterns of rejected changes to continue without.
+    check_tables: warns of tables that are not captured, and returns whether it could look.
     """
 
     def __init__(
@@ -108,8 +109,11 @@ class Mirror(FeedFollower):
         target: Target,
         tables: Sequence[str],
         skip: Sequence[str] = (),
+        *,
+        check_tables: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         super().__init__(engine, feed)
+        self._check_tables = check_tables
         self.applied = 0
         self._skips = Skips(engine, feed, skip, "mirror")
         self._target = target
@@ -201,6 +205,8 @@ class Mirror(FeedFollower):
         cluster = self._engine.cluster
         await cluster.refresh([self._feed], self._engine.deadline(None))
         info = cluster.metadata.topic(self._feed)
+        if self._check_tables is not None and await self._check_tables():
+            self._check_tables = None
         have = await self._do(self._opened)
         starts = {name: await self._checked(info, have, name) for name in self._tables}
         await self._do(partial(self._note_start, starts, offsets.identities(cluster, info)))

@@ -24,6 +24,7 @@ from aegis_cluster.client.health import Health, health_of
 from aegis_cluster.client.message import Offset, ReceivedMessage, from_record, offset_in
 from aegis_cluster.client.read.consumer_group import resolved
 from aegis_cluster.client.read.time_lookup import offsets_at
+from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.dead_letters import write_dead_letters
 from aegis_cluster.client.subscriptions.delays import check_delay
@@ -475,7 +476,8 @@ class PersistentSubscription(Generic[ModelT]):
         try:
             if self._is_stopped_early:
                 runner.stop()
-            with closing(self._session.reporter.outputs(self._subject)):
+            noted = running_code(self._session, f"Worker {self.name} of {self.topic}", [handler])
+            with closing(self._session.reporter.outputs(self._subject)), noted:
                 await runner.run(await self._start(self._session.deadline(None)), self)
             self._ended = "The worker has stopped."
             if self._consumer is not None and not self._closed:

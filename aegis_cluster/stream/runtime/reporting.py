@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import fields
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import arguments
@@ -18,6 +20,13 @@ if TYPE_CHECKING:
 
 def subject_of(topology: Topology) -> Subject:
     return Subject("processor", "", topology.application_id)
+
+
+def definition_of(topology: Topology) -> Iterator[object]:
+    """Yield the steps with their functions and settings, for `running_code`."""
+    for node in topology.nodes:
+        yield node.label, node.inputs
+        yield from (getattr(node.spec, field.name) for field in fields(node.spec))
 
 
 def report_of(topology: Topology, settings: ProcessorSettings) -> Report:

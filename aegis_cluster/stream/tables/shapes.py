@@ -17,7 +17,7 @@ from aegis_cluster.stream.sinks.table_sink import check_name
 from aegis_cluster.stream.tables import column_types, specs
 from aegis_cluster.stream.tables.column_types import Field
 from aegis_cluster.stream.tables.declared import MOMENT
-from aegis_cluster.stream.topology import Port, Repartition, WriteTable
+from aegis_cluster.stream.topology import Port, Repartition, Source, WriteTable
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
@@ -99,6 +99,8 @@ class Shapes:
 
     def _outputs(self, node: Node) -> list[Shape]:
         match node.spec:
+            case Source():
+                self._check_source(node.spec)
             case specs.CapturedTable():
                 return [self._captured(node)]
             case specs.LiveJoin():
@@ -116,6 +118,20 @@ class Shapes:
         return []
 
     # ---- tables
+
+    def _check_source(self, source: Source) -> None:
+        """Warn of a stream of changes that stays empty. Its table may be created later."""
+        reader = source.reader
+        if reader is None or reader.is_table or not (catalog := self._catalogs.get(reader.topic)):
+            return
+        for name in (name for name in reader.parts if not {*name} & {*"*?["}):
+            if not (found := catalog.named(name)):
+                there = (table.full_name if "." in name else table.name for table in catalog.tables)
+                self.warnings.append(
+                    f"Feed {reader.topic} has no table {name!r}; {listed(name, there)}"
+                )
+            elif obstacle := found[0].obstacle:
+                self.warnings.append(f"Table {name} of feed {reader.topic} {obstacle}.")
 
     def _captured(self, node: Node) -> Shape:
         feed = node.spec.feed

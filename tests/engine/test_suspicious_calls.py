@@ -1,0 +1,111 @@
+"""Calls that are allowed, but probably mistakes, cause a warning."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from aegis_cluster import Background, StreamingEngine, TopicConfig, Worker
+from aegis_cluster.cdc import CDCEngine, SQLiteSource
+from aegis_cluster.event import EventStore, Projection, ProjectionRunner
+from aegis_cluster.stream import StreamProcessor, changes
+
+
+def warnings_of(tmp_path, caplog, work):
+    async def main():
+        async with StreamingEngine.open(tmp_path / "data", durability="memory") as engine:
+            await work(engine)
+
+    asyncio.run(main())
+    return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+
+
+def test_an_existing_topic_is_compared_with_the_given_options(tmp_path, caplog):
+    async def work(engine):
+        await engine.create_topic("t", cleanup="compact,delete", max_message_size="2MB")
+        await engine.create_topic("t", exist_ok=True)
+        await engine.create_topic("t", retention="168h", cleanup="delete,compact", exist_ok=True)
+        await engine.create_topic("t", retention="unlimited", partitions=6, exist_ok=True)
+        for partitions in (2, 2, 3):
+            await EventStore(engine, partitions=partitions).info()
+        await EventStore(engine).info()
+
+    topic, store = warnings_of(tmp_path, caplog, work)
+    assert "partitions is 1, not 6; retention is 7d, not unlimited." in topic
+    assert "keeps its 2 partitions instead of 3" in store
+
+
+def test_a_connector_warns_of_other_options_and_unknown_tables(tmp_path, caplog):
+    with closing(sqlite3.connect(path := tmp_path / "shop.db")) as database:
+        database.executescript("CREATE TABLE users (id PRIMARY KEY); CREATE TABLE logs (id)")
+
+    async def work(engine):
+        async with CDCEngine(engine, SQLiteSource(path, tables=["users"])):
+            pass
+        source = SQLiteSource(path, tables=["users"])
+        async with CDCEngine(engine, source, topic=TopicConfig(partitions=2)) as cdc:
+            for table in ("users", "user", "logs"):
+                async with cdc.subscribe(table):
+                    pass
+            async with cdc.apply_to(tmp_path / "copy.db", "usrs"):
+                pass
+            app = StreamProcessor(engine, "a").source(changes(cdc.feed, "uses")).sink(str)
+            await (await app.start()).stop()
+
+    feed, *tables = warnings_of(tmp_path, caplog, work)
+    assert "partitions is 1, not 2." in feed
+    for text, name in zip(tables, ["'user'", "Table logs", "'usrs'", "'uses'"], strict=True):
+        assert name in text
+
+
+@pytest.mark.parametrize(
+    ("path", "advice"),
+    [
+        ("tcp://127.0.0.1:7101", "connect()"),
+        ("localhost:9092,other:9092", "connect()"),
+        (":memory:", "temporary directory"),
+        ("postgresql://ann:secret@db/shop", "no URL"),
+        ("$HOME/data", "not expanded"),
+        *((path, None) for path in ("./:memory:", "data", "C:/data", "~/data", "/runs/12:30")),
+    ],
+)
+def test_a_path_that_means_something_else_causes_a_warning(caplog, path, advice):
+    StreamingEngine.open(path)
+    assert [advice in message for message in caplog.messages] == [True] * bool(advice)
+    assert "secret" not in caplog.text
+
+
+CELLS = {
+    "processor": "part = StreamProcessor(engine, 'app').source('t').sink(lambda _: {})",
+    "topology": "part = StreamProcessor(engine, 'app').source('t').key_by('f{}').sink(print)",
+    "worker": "part = Worker('t', 'workers', lambda _: {})",
+    "projection": """
+class Totals(Projection):
+    name = 'totals'
+    def apply(self, *_):
+        self.total = {}
+part = ProjectionRunner(EventStore(engine), Totals(), path)
+""",
+}
+
+
+@pytest.mark.parametrize("kind", CELLS)
+def test_an_edited_cell_warns_while_the_earlier_one_runs(tmp_path, caplog, kind):
+    def cell(engine, number):
+        kinds = StreamProcessor, Worker, Projection, ProjectionRunner, EventStore
+        names = {kind.__name__: kind for kind in kinds}
+        names |= {"engine": engine, "path": tmp_path / "totals.db"}
+        exec(CELLS[kind].format(number), names)
+        return names["part"]
+
+    async def work(engine):
+        await engine.create_topic("t")
+        for numbers in ([1, 1], [2], [2, 3]):
+            assert "other code" not in caplog.text
+            async with Background(engine, [cell(engine, number) for number in numbers]):
+                await engine.publish("t", {"f1": 1, "f2": 1, "f3": 1})
+
+    assert sum("other code" in text for text in warnings_of(tmp_path, caplog, work)) == 1
