@@ -39,6 +39,11 @@ def abandon(task: asyncio.Task[Any]) -> None:
     task._log_destroy_pending = False  # type: ignore[attr-defined]
 
 
+def unseen_error(task: asyncio.Task[Any]) -> BaseException | None:
+    """Return the error of a task if nobody has asked for it. The task no longer logs it."""
+    return task.exception() if task._log_traceback else None
+
+
 def is_closing_generators(loop: asyncio.AbstractEventLoop) -> bool:
     """Whether a loop has begun `shutdown_asyncgens`. Other kinds of loops do not tell."""
     return getattr(loop, "_asyncgens_shutdown_called", False)

@@ -121,10 +121,15 @@ class InProcessNode:
             gives_files = is_guest(str(self._directory))
             config, identity = self._take_directory(gives_files=gives_files)
             prepare_node_dir(RealDisk(), str(config.data), config.shards)
-            self._thread = threading.Thread(
+            thread = threading.Thread(
                 target=self._run, args=(config, identity), name="aegis-shard", daemon=True
             )
-            self._thread.start()
+            self._thread = thread
+            try:
+                thread.start()
+            except Exception:  # `close` could not join it, and would hide this error
+                self._thread = None
+                raise
             self._started.wait()
             if self._failure is not None and self._loop is None:
                 raise self._failure

@@ -14,13 +14,16 @@ The rule it protects: the same seed always gives the same run.
 
 from __future__ import annotations
 
+import os
 import random
+import shutil
 from collections.abc import Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
+from aegis_cluster.client.location import BOOTSTRAP_VARIABLE, set_default_location
 from aegis_cluster.errors import Misuse
 from aegis_cluster.testing.load.clients import Topic
 from aegis_cluster.testing.plan import (
@@ -40,6 +43,8 @@ from aegis_cluster.testing.simulator.programs import Programs
 from aegis_cluster.testing.simulator.scheduler import SECOND, Scheduler
 
 if TYPE_CHECKING:
+    import asyncio
+
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.testing.simulator.program import Program
 
@@ -75,6 +80,7 @@ class World:
     ) -> None:
         self.seed = seed
         self.scheduler = Scheduler()
+        self._started: dict[asyncio.Task[Any], Program] = {}
         self._rng = random.Random(f"world {seed}")
         self.network = Network(self.scheduler, self._generator())
         self._programs = Programs(self.scheduler, self.network, self._generator())
@@ -141,8 +147,11 @@ class World:
         return self._programs.new(name)
 
     def start(self, work: Coroutine[Any, Any, Any], name: str = "") -> Program:
-        """Run a coroutine in a new process, in parallel with all others."""
-        return self._programs.start(work, name)
+        """Run a coroutine in a new process, in parallel with all others. The end of the
+        `simulated` block raises its error."""
+        program = self.program(name)
+        self._started[program.start(work)] = program
+        return program
 
     def run(self, work: Coroutine[Any, Any, T], *, timeout: Seconds = 600) -> T:
         """Run a coroutine in a new process, and everything else, until it is done; return its
@@ -161,6 +170,26 @@ class World:
         """End all programs, and close their unfinished coroutines."""
         self._programs.close()
 
+    def failures(self) -> list[tuple[Program, BaseException]]:
+        """Return the errors of started coroutines, and the failed assertions that no caller has
+        seen, each with its program."""
+        failures: list[tuple[Program, BaseException]] = [
+            (program, error)
+            for task, program in self._started.items()
+            if task.done() and not task.cancelled() and (error := task.exception())
+        ]
+        for program in self._programs.all:
+            failures += [(program, error) for error in program.unseen_assertions()]
+        return failures
+
+    def remove_state(self) -> None:
+        """Remove what processors have stored in a `state_dir` of their own. The next run of this
+        seed would find it there."""
+        for folder in self._programs.state_folders:
+            shutil.rmtree(folder, ignore_errors=True)
+            with suppress(OSError):  # that of the cluster, once it is empty
+                folder.parent.rmdir()
+
 
 @contextmanager
 def simulated(
@@ -172,9 +201,42 @@ def simulated(
     finalized: int = versions.NEWEST,
 ) -> Iterator[World]:
     """Simulate a cluster and its network until the end of the block. The arguments are those of
-    `World`."""
+    `World`. Meanwhile, `connect()` without an address finds this cluster.
+
+    The end of the block raises the first error of `World.start`, or a failed assertion in another
+    task, unless the block has an error itself. All others are added to that error as notes.
+    """
     world = World(seed, nodes=nodes, shards=shards, faults=faults, finalized=finalized)
     try:
-        yield world
+        with _as_default(world.bootstrap):
+            yield world
+    except Exception as error:
+        _add_notes(error, world.failures())
+        raise
+    else:
+        if failures := world.failures():
+            _, first = failures[0]
+            _add_notes(first, failures)
+            raise first
     finally:
         world.close()
+        world.remove_state()
+
+
+@contextmanager
+def _as_default(bootstrap: str) -> Iterator[None]:
+    """Let `connect` find these addresses, if there are any."""
+    before = os.environ.get(BOOTSTRAP_VARIABLE)
+    set_default_location(bootstrap or before)
+    try:
+        yield
+    finally:
+        set_default_location(before)
+
+
+def _add_notes(raised: BaseException, failures: list[tuple[Program, BaseException]]) -> None:
+    for program, error in failures:
+        if error is raised:
+            raised.add_note(f"It was raised in the simulated program {program.name}.")
+        else:
+            raised.add_note(f"The simulated program {program.name} has failed with {error!r}.")

@@ -251,3 +251,13 @@ def test_the_program_for_which_a_thread_waits_is_found():
 def test_the_basic_format_is_told_from_others():
     assert internals.has_basic_format(logging.Formatter(logging.BASIC_FORMAT))
     assert not internals.has_basic_format(logging.Formatter("%(message)s"))
+
+
+def test_an_error_is_unseen_until_somebody_asks_for_it():
+    async def main():
+        task = asyncio.create_task(asyncio.sleep("a while"))
+        await asyncio.wait([task])
+        assert isinstance(internals.unseen_error(task), TypeError)
+        assert internals.unseen_error(task) is None
+
+    asyncio.run(main())

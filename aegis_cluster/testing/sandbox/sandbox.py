@@ -15,7 +15,7 @@ from aegis_cluster import sync
 from aegis_cluster.background import Background
 from aegis_cluster.background.parts import flattened
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.location import BOOTSTRAP_VARIABLE
+from aegis_cluster.client.location import BOOTSTRAP_VARIABLE, set_default_location
 from aegis_cluster.client.portal import Blocking, portal_of
 from aegis_cluster.client.publish.delayed import When
 from aegis_cluster.client.session import BY_ENVIRONMENT, OBSERVERS, Observer
@@ -176,8 +176,5 @@ class Sandbox:
 
 
 def _point_to(bootstrap: str | None) -> None:
-    if bootstrap is None:
-        os.environ.pop(BOOTSTRAP_VARIABLE, None)
-    else:
-        os.environ[BOOTSTRAP_VARIABLE] = bootstrap
+    set_default_location(bootstrap)
     disconnect_all()

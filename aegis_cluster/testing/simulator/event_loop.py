@@ -369,6 +369,9 @@ class SimulatedLoop(Loop):
         log.error("\n".join([context["message"], *details]), exc_info=error)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
+        error = context.get("exception")
+        if self._handler is None and isinstance(error, AssertionError):
+            self.program.failed_assertions.append(error)
         if not self.program.is_alive:
             return  # the process has ended, so nobody would see the error
         if self._handler is None:

@@ -92,6 +92,9 @@ class Program:
         self.files: WeakSet[sqlite3.Connection | StateFolder] = WeakSet()
         """The open databases and locked directories, which are closed when the program is
         killed."""
+        self.failed_assertions: list[AssertionError] = []
+        """Those of callbacks, and of tasks that were dropped without a look at their results."""
+        self._started: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._rng = rng
         self.loops: list[Loop] = []
         self._tasks = 0
@@ -120,7 +123,14 @@ class Program:
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine on the event loop of its main thread."""
-        return self.loop.create_task(work)
+        task = self.loop.create_task(work)
+        self._started.add(task)
+        return task
+
+    def unseen_assertions(self) -> list[AssertionError]:
+        """Return the failed assertions that have reached no caller."""
+        errors = map(python_internals.unseen_error, sorted(self._started, key=hash))
+        return [*self.failed_assertions, *(e for e in errors if isinstance(e, AssertionError))]
 
     # ---- from outside
 

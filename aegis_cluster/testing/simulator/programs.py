@@ -5,9 +5,12 @@ from __future__ import annotations
 import contextlib
 import random
 import re
+import shutil
 import sqlite3
+import tempfile
 import warnings
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.text.passwords import without_passwords
@@ -30,8 +33,6 @@ from aegis_cluster.testing.simulator.tcp import Ports
 from aegis_cluster.testing.simulator.view_leases import ViewLeases
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from aegis_cluster.testing.simulator.network import Network
     from aegis_cluster.testing.simulator.scheduler import Scheduler
 
@@ -68,6 +69,9 @@ class Programs:
         self._network = network
         self._rng = rng
         self.ports = Ports()
+        self.state_folders: set[Path] = set()
+        """The directories in which processors have stored state."""
+        self._temporary: Path | None = None
         parts: tuple[tuple[Any, str, Any], ...] = (
             (link, "PlainSocket", SimulatedSocket),
             (cluster, "new_context", NoContext),
@@ -80,6 +84,7 @@ class Programs:
             (Leases, "ask", ViewLeases(scheduler).ask),
             (sqlite3, "connect", self._open_file),
             (running, "StateFolder", self._lock_folder),
+            (running, "_default_dir", self._default_state_dir),
             (reporter, "without_passwords", _without_folders),
             *aiokafka_parts.PARTS,
         )
@@ -96,10 +101,17 @@ class Programs:
             program.files.add(connection)
         return connection
 
+    def _default_state_dir(self) -> Path:
+        """Return a directory of this simulation, so that no run finds the state of another."""
+        if self._temporary is None:
+            self._temporary = Path(tempfile.mkdtemp(prefix="aegis-world-"))
+        return self._temporary
+
     def _lock_folder(self, parent: Path) -> StateFolder:
         """Lock the directory of a stream processor's worker; the lock ends with the simulated
         process."""
         folder = StateFolder(parent)
+        self.state_folders.add(parent.absolute())
         program = self.surroundings.process
         if isinstance(program, Program):
             program.files.add(folder)
@@ -143,6 +155,8 @@ class Programs:
             warnings.simplefilter("ignore", RuntimeWarning)
             for program in self.all:
                 program.close_coroutines()
+        if self._temporary is not None:
+            shutil.rmtree(self._temporary, ignore_errors=True)
 
 
 def _without_folders(text: str) -> str:

@@ -15,6 +15,7 @@ Functions that a module imported by name (`from time import monotonic`) stay rea
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import inspect
 import itertools
@@ -24,7 +25,8 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
@@ -94,10 +96,12 @@ class Surroundings:
         self._wanted: list[tuple[Any, str, Any]] = []
         self._before: list[Any] = []
         self._had_collector = False
+        self._host = ExitStack()
 
     def __enter__(self) -> Self:
         self._depth += 1
         if self._depth == 1:
+            self._host.enter_context(_outside_of_event_loop())
             if self._thread != get_ident():
                 self._thread = get_ident()
                 self._wanted = self._replacements()
@@ -124,6 +128,7 @@ class Surroundings:
             self._swap_chance()
             for (owner, name, _), value in zip(self._wanted, self._before, strict=True):
                 setattr(owner, name, value)
+            self._host.close()
 
     def _swap_chance(self) -> None:
         before = random.getstate()
@@ -205,6 +210,28 @@ class Surroundings:
     def sleep(self, seconds: float) -> None:
         """Advance the clock of the running code only."""
         self.ahead_us += max(0, round(seconds * SECOND))
+
+
+@contextmanager
+def _outside_of_event_loop() -> Iterator[None]:
+    """Hide the caller's event loop and task, such as those of a notebook, during the block."""
+    loop = python_internals.running_loop()
+    if loop is None:
+        yield
+        return
+    task = asyncio.current_task(loop)
+    hooks = sys.get_asyncgen_hooks()
+    if task is not None:  # since Python 3.14, a thread has one current task for all its loops
+        python_internals.leave_task(loop, task)
+    python_internals.set_running_loop(None)
+    sys.set_asyncgen_hooks(None, None)
+    try:
+        yield
+    finally:
+        sys.set_asyncgen_hooks(*hooks)
+        python_internals.set_running_loop(loop)
+        if task is not None:
+            python_internals.enter_task(loop, task)
 
 
 def _calling_package() -> str:
