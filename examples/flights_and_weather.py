@@ -54,7 +54,7 @@ def application(engine: StreamingEngine | None, state: Path) -> StreamProcessor:
         lambda row: (row["origin"], row["carrier"])
     )
     sums = {name: Sum(name) for name in ("cancelled", "delay", "wind", "with_wind")}
-    daily = by_carrier.window(DAY).aggregate({"flights": Count(), **sums})
+    daily = by_carrier.window(DAY, grace=0).aggregate({"flights": Count(), **sums})
     return daily.map(averages).sink("delays")
 
 

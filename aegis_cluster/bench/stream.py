@@ -70,7 +70,7 @@ def filter_and_map(processor: StreamProcessor) -> StreamProcessor:
 def count_by_key(processor: StreamProcessor) -> StreamProcessor:
     """Count the records of each customer and minute."""
     source = processor.source(SOURCE, timestamp="created_at")
-    return source.window(timedelta(minutes=1)).aggregate(Count()).sink(OUT)
+    return source.window(timedelta(minutes=1), grace=0).aggregate(Count()).sink(OUT)
 
 
 async def fill(engine: StreamingEngine, replicas: int) -> None:

@@ -53,7 +53,15 @@ if TYPE_CHECKING:
 
     Timestamp = str | Callable[[Any], Any] | ProcessingTime | None
 
-NO_GRACE: Final = timedelta(0)
+
+class _Default(timedelta):
+    """A duration that was left out. Python may have just one `timedelta(0)`."""
+
+    def __repr__(self) -> str:
+        return "0"
+
+
+NO_GRACE: Final = _Default(0)
 
 
 class StreamProcessor(Part):
@@ -440,6 +448,7 @@ class Stream:
         The result of a window is sent once, when the event-time watermark has passed its end plus
         `grace`; later records go to the `late` stream.
 
+        grace: how far records may be out of order. If it is left out, `start` warns.
         limit: the most values of one window, if they are stored one by one; more raise
             `WindowTooLarge`.
 
@@ -449,7 +458,7 @@ class Stream:
         grace_ms = span_ms(grace, "grace", least=0)
         if limit < 1:
             raise refusal("limit", limit, "1 or more")
-        return WindowedStream(self, kind, grace_ms, limit)
+        return WindowedStream(self, kind, grace_ms, limit, has_grace=grace is not NO_GRACE)
 
     def aggregate(
         self,
@@ -497,6 +506,7 @@ class Stream:
         `"outer"`, a record of either stream. With a table: each record of this stream with the row
         that its key had when the record was stored; with `how="left"` also if there was none.
 
+        grace: for a stream, as in `window`.
         limit: the most records of one key that may wait for partners in each stream.
         """
         _callable("join", function)
@@ -511,8 +521,9 @@ class Stream:
             raise ConfigError("A join of two streams needs within=.", key="within")
         _check_how(how, "inner", "left", "outer")
         within_ms = span_ms(within, "within", least=0)
+        has_grace = grace is not NO_GRACE
         grace_ms = span_ms(grace, "grace", least=0)
-        made = spec.StreamJoin(within_ms, grace_ms, function, how, limit)
+        made = spec.StreamJoin(within_ms, grace_ms, function, how, limit, has_grace)
         return _joined("join", made, self, other, name)
 
     # ---- ends
@@ -589,6 +600,7 @@ class WindowedStream:
     kind: WindowKind
     grace_ms: int
     limit: int
+    has_grace: bool = True
 
     def aggregate(
         self,
@@ -617,7 +629,9 @@ class WindowedStream:
             raise ConfigError("early= and every= only work together.", key="early")
         early_ms = None if every is None else span_ms(every, "every")
         aggregator = aggregator_of(aggregate)
-        made = spec.WindowAggregate(self.kind, self.grace_ms, aggregator, self.limit, early_ms)
+        made = spec.WindowAggregate(
+            self.kind, self.grace_ms, aggregator, self.limit, early_ms, self.has_grace
+        )
         results = _step(_together(self.stream), "window", made, name)
         if late is not None:
             late(_at(results, Port(results.port.node, 1)))
@@ -901,7 +915,6 @@ def _has_windows(nodes: Sequence[Node], port: Port) -> bool:
     has_windows = False
     for node in reversed(nodes[: port.node + 1]):
         outputs = {output for number, output in ports if number == node.number}
-        is_rekeying = isinstance(node.spec, spec.Call) and node.spec.key_field is not None
         if isinstance(node.spec, spec.WindowAggregate):
             has_windows |= bool(outputs - {1})
             if 2 in outputs and isinstance(node.spec.window, Session):
@@ -910,7 +923,7 @@ def _has_windows(nodes: Sequence[Node], port: Port) -> bool:
                     " a TableSink. Call to_table() before it, which keeps each key's last result.",
                     key="sink",
                 )
-        elif outputs and not (node.is_stateful or is_rekeying):
+        elif outputs and not (node.is_stateful or spec.changes_keys(node)):
             ports.update(node.inputs)
     return has_windows
 

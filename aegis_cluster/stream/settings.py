@@ -51,6 +51,7 @@ class ProcessorOptions(TypedDict, total=False):
     dead_letter: str | None
     commit_interval: Seconds
     idle_timeout: Seconds
+    close_after_idle: Seconds | None
     standby_replicas: int
     state_dir: str | Path | None
     max_ahead: Seconds | None
@@ -72,6 +73,8 @@ class ProcessorSettings(Options):
         are larger and up to ten times as rare.
     idle_timeout: a partition that was read to its end and got no record for this time no longer
         holds event time back.
+    close_after_idle: once the sources have got no record for this time, close the windows and fire
+        the timers that are due by the clock minus this time. None: they wait for later records.
     standby_replicas: the number of other workers that keep a copy of each task's state up to date,
         so that the task can move without a long restore.
     state_dir: the directory for the state of tasks, which can be rebuilt from the changelogs.
@@ -100,6 +103,7 @@ class ProcessorSettings(Options):
     drop: tuple[str, ...] = option(STEPS, ())
     partial: tuple[str, ...] = option(STEPS, ())
     view_memory: int | str | None = option(ANY_SIZE)
+    close_after_idle: Seconds | None = option(span(1))
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)
@@ -120,6 +124,11 @@ class ProcessorSettings(Options):
     def max_ahead_ms(self) -> int | None:
         """`max_ahead` in milliseconds."""
         return None if self.max_ahead is None else duration_ms(self.max_ahead)
+
+    @property
+    def close_after_idle_ms(self) -> int | None:
+        """`close_after_idle` in milliseconds."""
+        return None if self.close_after_idle is None else duration_ms(self.close_after_idle)
 
     @classmethod
     def of(cls, given: dict[str, Any]) -> ProcessorSettings:

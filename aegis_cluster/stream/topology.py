@@ -204,6 +204,7 @@ class WindowAggregate:
 
     aggregate: an `Aggregator`, or a function of the window's values.
     limit: the most values of one window, if they are stored one by one.
+    has_grace: whether the application has chosen `grace_ms`.
     """
 
     window: WindowKind
@@ -211,6 +212,7 @@ class WindowAggregate:
     aggregate: Aggregator | Callable[..., Any]
     limit: int
     early_ms: int | None = None
+    has_grace: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +246,7 @@ class StreamJoin:
     function: Callable[[Any, Any], Any]
     how: str
     limit: int
+    has_grace: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,6 +340,11 @@ class Node:
     def label(self) -> str:
         """The operator's name and shape, which identify its state."""
         return f"{self.name}: {self.shape}"
+
+
+def changes_keys(node: Node) -> bool:
+    """Whether a node is a `key_by`."""
+    return isinstance(node.spec, Call) and node.spec.key_field is not None
 
 
 def _until(ttl_ms: int | None) -> str:

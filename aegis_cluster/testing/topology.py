@@ -21,6 +21,7 @@ from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import Message, ReceivedMessage, from_ms, to_row
 from aegis_cluster.errors import Misuse
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
@@ -28,11 +29,13 @@ from aegis_cluster.stream.deployments.layout import Layout
 from aegis_cluster.stream.event_time import milliseconds
 from aegis_cluster.stream.runtime.columns import own_copy
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
+from aegis_cluster.stream.runtime.idle_input import pending_by_topic
+from aegis_cluster.stream.runtime.key_checks import KeyChecks
 from aegis_cluster.stream.runtime.pool import check_program
 from aegis_cluster.stream.runtime.repartition import unpacked_record
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.sinks.table_sinks import Databases
-from aegis_cluster.stream.stores.state import MemoryStore, key_order
+from aegis_cluster.stream.stores.state import NO_TIME, MemoryStore, key_order
 from aegis_cluster.stream.tables.planner import distributed, with_snapshot_steps
 from aegis_cluster.stream.tables.specs import View
 from aegis_cluster.stream.topology import PooledMap, WriteRows
@@ -49,6 +52,7 @@ from aegis_cluster.wire.values import plain_key
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.client.publish.columns import Columns as Encoded
     from aegis_cluster.stream.operators.context import Dead
     from aegis_cluster.stream.operators.source_step import Records
@@ -105,6 +109,9 @@ class TopologyTestDriver:
         self._waiting: deque[tuple[str, int, _Batch]] = deque()
         self._outputs: dict[str, list[Message]] = defaultdict(list)
         self._clock_ms = 0
+        self._present_ms = NO_TIME
+        """The latest time of publishing, or of an event, plus the time that has passed idle."""
+        self._idle_ms = 0
         # Under another name, so that a test cannot empty the table of the real application.
         owner = f"test of {processor.application_id}"
         histories = dict.fromkeys((node.name for node in self._topology.nodes), uuid4().int >> 66)
@@ -119,6 +126,7 @@ class TopologyTestDriver:
             dead,
             self._topology.ordered,
         )
+        self._key_checks = KeyChecks(self._layout)
         for topic in self._topology.task_topics:
             for partition in range(partitions):
                 self._stores[topic, partition] = MemoryStore()
@@ -134,6 +142,7 @@ class TopologyTestDriver:
             writers=self._layout.writers(topic),
             max_ahead_ms=self._settings.max_ahead_ms,
             ordered=self._layout.ordered,
+            key_checks=self._key_checks,
         )
 
     # ---- records
@@ -194,6 +203,7 @@ class TopologyTestDriver:
                 f"{topic!r} is no source of this topology; these are:"
                 f" {', '.join(self._topology.source_topics)}."
             )
+        self._idle_ms = 0
         by_partition: dict[int, _Batch] = {}
         for key, value, time, given in rows:
             name, marks = encode_key(key)
@@ -231,6 +241,31 @@ class TopologyTestDriver:
                 self._drive(task.follow(mark))
                 self._collect(task)
         self._run()
+
+    def idle(self, time: Seconds) -> None:
+        """Let time pass without a record, for the processor's `close_after_idle`. The clock goes on
+        from the last `now` of `pipe`, or from the latest event time."""
+        time_ms = round(1000 * arguments.seconds(time, "time"))
+        marks = (task.time.watermark for task in self._tasks.values())
+        self._present_ms = max(self._present_ms, *marks) + time_ms
+        self._idle_ms += time_ms
+        idle_ms = self._settings.close_after_idle_ms
+        if idle_ms is not None and self._idle_ms >= idle_ms:
+            while self._close_pending(self._present_ms - idle_ms):
+                self._run()
+
+    def _close_pending(self, latest_ms: int) -> bool:
+        """Move the sources to the windows that are due by then. Returns whether any has moved."""
+        pending = pending_by_topic(self._tasks.values())
+        has_moved = False
+        for (topic, _), task in self._tasks.items():
+            if topic in pending and not task.is_behind_repartition:
+                mark = pending[topic].target(latest_ms)
+                if mark is not None and mark > task.time.watermark:
+                    self._drive(task.follow(mark))
+                    self._collect(task)
+                    has_moved = True
+        return has_moved
 
     def finish(self) -> None:
         """Close all open windows and fire all pending timers, as `Running.finish` does."""
@@ -280,6 +315,8 @@ class TopologyTestDriver:
 
     def _run(self, now: float | datetime | None = None) -> None:
         now_ms = None if now is None else milliseconds(now, "now")
+        if now_ms is not None:
+            self._present_ms = now_ms
         while self._waiting or self._join_held():
             topic, partition, batch = self._waiting.popleft()
             task = self._tasks[topic, partition]

@@ -27,9 +27,16 @@ from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.decisions import Facts
 from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
-from aegis_cluster.stream.deployments.layout import check_topics, laid_out, may_store, sources_of
+from aegis_cluster.stream.deployments.layout import (
+    check_topics,
+    compacted_sinks,
+    laid_out,
+    may_store,
+    sources_of,
+)
 from aegis_cluster.stream.deployments.plan import Comparison, Plan, StepPlan
 from aegis_cluster.stream.deployments.sink_checks import checked_sinks
+from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.reading import read_some
@@ -62,7 +69,9 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         catalogs = await check_catalogs(engine, topology, is_preview=True)
         ways = await catalogs.ways()
         steps = (_with_way(step, ways.get(step.name)) for step in plan.steps)
-        plan = replace(plan, steps=tuple(steps), warnings=(*plan.warnings, *catalogs.warnings))
+        warnings = [*plan.warnings, *catalogs.warnings]
+        warnings += topology_warnings(topology, compacted_sinks(engine, topology))
+        plan = replace(plan, steps=tuple(steps), warnings=tuple(warnings))
         refusals = await losses(app, comparison.topology, comparison.deployment)
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
         refusals = [str(error)]
@@ -99,7 +108,10 @@ async def deployed(
     async with advising(
         engine.cluster, "processor", name, topic=sources, output=sinks, dead_letter=dead
     ):
-        return await _deployed(engine, topology, settings)
+        layout = await _deployed(engine, topology, settings)
+    for warning in topology_warnings(topology, layout.compacted):
+        LOG.warning("%s: %s", name, warning)
+    return layout
 
 
 async def _deployed(

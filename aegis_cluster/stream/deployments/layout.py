@@ -97,12 +97,9 @@ async def laid_out(
     await _require_release(engine, topology, is_preview=False)
     partitions = await sources_of(engine, topology)
     message_bytes = {}
-    keyed = set()
     for topic in topology.sink_topics:
         sink = await _existing(engine, topic, "writes to")
         message_bytes[topic] = sink.settings.max_message_bytes
-        if "compact" in sink.settings.cleanup:
-            keyed.add(topic)
     dead = settings.dead_letter_topic(topology.application_id)
     if settings.on_error == "dead_letter":
         await engine.create_topic(dead, exist_ok=True)
@@ -125,7 +122,8 @@ async def laid_out(
     deadline = engine.cluster.deadline(engine.request_timeout)
     if ordered and not await engine.cluster.may_write(versions.HELD_RECORDS, deadline):
         ordered = {}
-    layout = Layout(topology, partitions, message_bytes, dead, ordered, compacted=frozenset(keyed))
+    keyed = compacted_sinks(engine, topology)
+    layout = Layout(topology, partitions, message_bytes, dead, ordered, compacted=keyed)
     if layout.shares_progress:
         await make_progress_topic(engine, topology)
     if layout.stateful_tasks:  # needed even for one task, since workers without it send queries
@@ -136,6 +134,16 @@ async def laid_out(
         for topic in (topology.shown_topic, *map(topology.view_topic, topology.views)):
             await create_internal(engine, topic, compacted(1))
     return layout
+
+
+def compacted_sinks(engine: StreamingEngine, topology: Topology) -> frozenset[str]:
+    """Return the sink topics that are compacted. They have to be looked up before."""
+    known = engine.cluster.metadata.topics
+    return frozenset(
+        topic
+        for topic in topology.sink_topics
+        if topic in known and "compact" in known[topic].settings.cleanup
+    )
 
 
 async def sources_of(engine: StreamingEngine, topology: Topology) -> dict[str, int]:

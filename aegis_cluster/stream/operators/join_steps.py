@@ -387,6 +387,9 @@ class StreamJoinStep(_PairingStep):
             self.context.came_late(self.node, len(late))
             await self.emit(late, 1)
 
+    def due_times(self) -> tuple[int, int] | None:
+        return self._ends.bounds() if any(self._sends_unpaired) else None
+
     async def close(self) -> None:
         if any(self._sends_unpaired) and (dues := self._ends.dues):
             mark = self.context.close_until(self.node, self._mark, dues, self._wait)

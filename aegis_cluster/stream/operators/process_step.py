@@ -64,6 +64,9 @@ class ProcessStep(Step):
             await self._fire(due, entry, self.context.origin)
         await self._hand_on()
 
+    def due_times(self) -> tuple[int, int] | None:
+        return self._timers.bounds()
+
     async def _hand_on(self) -> None:
         out = self._out
         self._out = Columns.empty()

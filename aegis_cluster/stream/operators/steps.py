@@ -67,6 +67,10 @@ class Step:
     async def close(self) -> None:
         """Send the results that wait for event time, because the input has ended."""
 
+    def due_times(self) -> tuple[int, int] | None:
+        """Return its watermarks at which the first and the last of these results are due."""
+        return None
+
     def metadata(self, batch: Columns, index: int) -> tuple[Any, ...]:
         """Return the last arguments of `Columns.add` for a result of this record."""
         return batch.metadata(index) if self.has_metadata else ()

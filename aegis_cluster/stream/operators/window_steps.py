@@ -379,6 +379,9 @@ class AlignedStep(WindowingStep):
         # A local day may be longer than its size.
         await self._close_all(self._open.dues, self._size * (2 if self._calendar else 1))
 
+    def due_times(self) -> tuple[int, int] | None:
+        return self._open.bounds()
+
     def _next_due(self) -> int:
         due = self._open.next_due
         return min(due, self._passing.next_due) if self._slides else due
@@ -524,6 +527,9 @@ class SessionStep(WindowingStep):
 
     async def close(self) -> None:
         await self._close_all(self._ends.dues, self._gap + 1)
+
+    def due_times(self) -> tuple[int, int] | None:
+        return self._ends.bounds()
 
     def _due(self, last: int) -> int:
         return last + self._gap + 1 + self._grace

@@ -21,6 +21,7 @@ from aegis_cluster.stream.deployments.layout import keys_have_moved
 from aegis_cluster.stream.operators.source_step import part_of
 from aegis_cluster.stream.runtime.catalogs import Catalogs
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
+from aegis_cluster.stream.runtime.key_checks import KeyChecks
 from aegis_cluster.stream.runtime.own_offsets import OwnOffsets
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member, Written
@@ -62,10 +63,13 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self._workspace = Workspace(files.folder.path / "views", memory_bytes, self.engine.session)
         self._workspace.empty()
         self.cycle = Cycle(self.layout)
+        self._key_checks = KeyChecks(self.layout)
         self.lock = asyncio.Lock()
         """Held while tasks process or commit. Partitions are assigned and revoked in between."""
         self.active_at: dict[TopicPartition, float] = {}
         """The loop's time at which each partition last had a record. Idle ones are missing."""
+        self.read_at: dict[TopicPartition, float] = {}
+        """The loop's time at which each partition's last batch was read."""
 
     # ---- which tasks there are
 
@@ -105,6 +109,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             max_ahead_ms=self.settings.max_ahead_ms,
             ordered=self.layout.ordered,
             deployment=self.layout.deployment,
+            key_checks=self._key_checks,
         )
         written = self.offsets.written.get(partition, {})
         writer = FencedWriter(self.database_sinks, self.member, partition, written)
@@ -219,6 +224,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             return
         new = part_of(batch, done, len(batch)) if done else batch
         self.touch(partition)
+        self.read_at[partition] = self.active_at[partition]
         await self.catalogs.give_for(task, new.offsets[-1] + 1, fetched)
         task.context.consistency.has_more = has_more
         await task.process(new, self.now_ms(), new.columns.appended_ms)

@@ -18,6 +18,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.layout import make_progress_topic
 from aegis_cluster.stream.event_time import TIME_MS_MAX
+from aegis_cluster.stream.runtime.idle_input import IdleInput, Pending, pending_by_topic
 from aegis_cluster.stream.runtime.listening import listen
 from aegis_cluster.stream.runtime.time_sources import followed_topics
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
@@ -52,11 +53,21 @@ class Board:
         self.finished: set[str] = set()
         """The tasks that have come to the end of their input, here or elsewhere."""
         self.is_finishing = False
+        self.pending: dict[str, Pending] = {}
+        """What this worker's tasks wait for, by topic, with `close_after_idle`."""
         self._tasks = tasks
         self._engine = tasks.engine
         self._topic = tasks.layout.topology.progress_topic
         self._name = tasks.files.folder.identity
         self._heard: dict[TopicPartition, tuple[float, Standing]] = {}
+        self._pending: dict[str, tuple[float, dict[str, Pending]]] = {}
+
+    def pending_elsewhere(self, now: float) -> list[dict[str, Pending]]:
+        """Return the recent `pending` of each other worker."""
+        self._pending = {
+            worker: heard for worker, heard in self._pending.items() if now - heard[0] <= FRESH_S
+        }
+        return [pending for _, pending in self._pending.values()]
 
     def of_others(self, now: float) -> dict[TopicPartition, Standing]:
         """Return standings that are not too old at the loop's time `now`."""
@@ -76,14 +87,26 @@ class Board:
         while True:
             standings = [[*partition, *standing] for partition, standing in mine().items()]
             wanted = max((task.wanted for task in self._tasks.values() if task.held), default=0)
-            if standings or wanted or self.finished:
+            pending = self._pending_to_share()
+            if standings or wanted or self.finished or pending:
                 news = {"worker": self._name, "standings": standings, "wanted": wanted}
                 if self.finished:
                     news |= {"finished": sorted(self.finished)}
+                if pending:
+                    news |= {"pending": pending}
                 await self._engine.publish(self._topic, Message(payload=news))
             for message in await subscriber.poll(timeout=TELL_S):
                 self._hear(message.payload)
             await asyncio.sleep(TELL_S / 4)
+
+    def _pending_to_share(self) -> dict[str, list[int]]:
+        """Return what waits for the tasks of other workers."""
+        here = {task.name for task in self._tasks.values()}
+        return {
+            topic: [*pending]
+            for topic, pending in self.pending.items()
+            if not here.issuperset(self._tasks.layout.writers(topic))
+        }
 
     def _hear(self, news: Any) -> None:
         if news["worker"] == self._name:
@@ -93,6 +116,9 @@ class Board:
         if self.is_finishing:
             self.finished.update(map(str, news.get("finished", ())))
         now = asyncio.get_running_loop().time()
+        if self._tasks.settings.close_after_idle is not None:
+            pending = {topic: Pending(*dues) for topic, dues in news.get("pending", {}).items()}
+            self._pending[news["worker"]] = now, pending
         for topic, partition, mark, is_idle in news["standings"]:
             self._heard[TopicPartition(topic, partition)] = now, Standing(mark, is_idle)
 
@@ -125,6 +151,8 @@ class EventTime:
         self._board = board
         topology = tasks.layout.topology
         self._followed = {t: followed_topics(topology, t) for t in topology.source_topics}
+        idle_ms = tasks.settings.close_after_idle_ms
+        self._idle_input = None if idle_ms is None else IdleInput(tasks, idle_ms)
         self.newest_ms = 0
         """The time at which the cluster stored the newest record that this worker has read."""
 
@@ -133,7 +161,7 @@ class EventTime:
         has_topic = self._tasks.layout.shares_progress
         while not has_topic:
             await asyncio.sleep(TELL_S)
-            if len(self._tasks.sources()) > 1 or self._board.is_finishing:
+            if len(self._tasks.sources()) > 1 or self._board.is_finishing or self._idle_input:
                 with suppress(AegisError):  # the next round retries
                     await make_progress_topic(self._tasks.engine, self._tasks.layout.topology)
                     has_topic = True
@@ -151,7 +179,8 @@ class EventTime:
             if task.goes_by_clock and not is_paused:
                 await self._move_on(task, self._tasks.now_ms())
         await self._find_idle(subscriber, mine, now)
-        moves = list(self._moves(self._board.of_others(now) | self._standings(), sources))
+        standings = self._board.of_others(now) | self._standings()
+        moves = [*self._moves(standings, sources), *await self._closing_moves(standings, now)]
         # An idle partition may have got records that cannot be read yet: it has no leader, or an
         # open transaction. So it is asked again, after the others have reached their watermarks.
         lag = await _lag(subscriber) if moves else {}
@@ -160,6 +189,39 @@ class EventTime:
                 self._tasks.touch(task.source)
                 continue
             await self._move(task, end, mark)
+
+    async def _closing_moves(
+        self, standings: Mapping[TopicPartition, Standing], now: float
+    ) -> list[tuple[Task, None, int]]:
+        """Return the watermarks that close the windows of idle sources."""
+        if self._idle_input is None or not self._idle_input.take_turn():
+            return []
+        latest_ms = self.present_ms() - self._idle_input.idle_ms
+        pending = pending_by_topic(self._tasks.values(), self._board.pending_elsewhere(now))
+        self._board.pending = pending
+        peers = {
+            topic: set[str]().union(*followed_by.values())
+            for topic, followed_by in self._followed.items()
+            if topic in pending
+        }
+        idle = await self._idle_input.idle_topics(set[str]().union(*peers.values()))
+        for source in self._tasks.sources():
+            if source not in standings or not standings[source].is_idle:
+                idle.discard(source.topic)
+        moves = []
+        for (topic, _), task in self._tasks.items():
+            if topic in peers and peers[topic] <= idle:
+                mark = pending[topic].target(latest_ms)
+                if mark is not None and mark > task.time.watermark:
+                    moves.append((task, None, mark))
+        return moves
+
+    def end_idle_timeout(self) -> None:
+        """Let all partitions count as idle at the next tick, for a sandbox."""
+        self._tasks.active_at.clear()
+        self._tasks.read_at.clear()
+        if self._idle_input is not None:
+            self._idle_input.hurry()
 
     async def follow_fastest(self, task: Task) -> None:
         """Move a task as if all partitions were idle, because they are read to their ends."""
@@ -241,6 +303,8 @@ class EventTime:
     ) -> None:
         """Find partitions that were read to their end and have had no record for `idle_timeout`."""
         quiet_s = arguments.seconds(self._tasks.settings.idle_timeout)
+        if self._idle_input is not None:
+            quiet_s = min(quiet_s, self._idle_input.idle_ms / 1000)
         active_at = self._tasks.active_at
         quiet = [source for source in mine if now - active_at.get(source, now) >= quiet_s]
         lag = await _lag(subscriber) if quiet else {}

@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Schemas
     from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.stream.deployments.deployment import Deployment
+    from aegis_cluster.stream.runtime.key_checks import KeyChecks
     from aegis_cluster.stream.stores.state import Store
     from aegis_cluster.stream.tables.base import WatchedStep
     from aegis_cluster.stream.tables.captured import Reading
@@ -112,6 +113,7 @@ class Task:
         again.
     max_ahead_ms: None: every record moves event time.
     ordered, deployment: see `Layout`.
+    key_checks: those of its worker.
 
     Raises `TopologyChanged` if the state in the store is from another topology.
     """
@@ -130,6 +132,7 @@ class Task:
         ordered: Mapping[str, bool] | None = None,
         deployment: Deployment | None = None,
         schemas: Schemas | None = None,
+        key_checks: KeyChecks | None = None,
     ) -> None:
         self.source = TopicPartition(topic, partition)
         self.position = 0
@@ -146,6 +149,7 @@ class Task:
         self.time = TaskTime(writers, max_ahead_ms, by_clock=topic in topology.by_clock)
         self.log = log
         self._schemas = schemas
+        self._key_checks = key_checks
         self._ordered = ordered or {}
         self._wanted = 0
         self._generation = deployment.generation if deployment else 0
@@ -165,6 +169,11 @@ class Task:
     def name(self) -> str:
         """The task's name, which is unique in its application."""
         return str(self.source)
+
+    @property
+    def steps(self) -> Iterable[Step]:
+        """Its steps, in the order of the topology."""
+        return self._steps.values()
 
     # ---- records
 
@@ -583,8 +592,9 @@ class Task:
             delays = {i: _delay_after(steps[port.node], port.output) for i, port in inputs}
             step.delay = max(delays.values())
             step.shifts = [step.delay - delays.get(i, step.delay) for i in range(len(node.inputs))]
+            entry = self._key_checks.before(step) if self._key_checks else step
             for index, port in () if isinstance(node.spec, specs.View) else inputs:  # it watches
-                steps[port.node].next.setdefault(port.output, []).append((step, index))
+                steps[port.node].next.setdefault(port.output, []).append((entry, index))
         return steps
 
     def _step_for(self, node: Node, earlier: Mapping[int, Step]) -> Step:

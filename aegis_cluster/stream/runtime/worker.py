@@ -19,6 +19,7 @@ from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
+from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.session import Work
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange
 from aegis_cluster.ids import TopicPartition
@@ -33,7 +34,7 @@ from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.own_offsets import with_advice
 from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
-from aegis_cluster.stream.runtime.reporting import report_of, subject_of
+from aegis_cluster.stream.runtime.reporting import definition_of, report_of, subject_of
 from aegis_cluster.stream.runtime.shared_time import Board, EventTime
 from aegis_cluster.stream.runtime.shown import ShownOffsets
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
@@ -271,7 +272,7 @@ class StreamWorker(Work):
         """Let all partitions count as idle, and wait until event time has followed."""
         if any(node.follows_event_time for node in self._tasks.layout.topology.nodes):
             async with self._tasks.lock:
-                self._tasks.active_at.clear()
+                self._time.end_idle_timeout()
                 ticks = self._ticks
             while self._ticks == ticks and not self._member.is_stopping:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S / 10)
@@ -285,7 +286,8 @@ class StreamWorker(Work):
             reported = session.reporter.running(
                 self._subject, self._as_report, self._member.failure
             )
-            with session.work.having(self), reported:
+            noted = running_code(session, self.label, definition_of(self._tasks.layout.topology))
+            with session.work.having(self), reported, noted:
                 await self._member.run(self._work)
         except asyncio.CancelledError as error:
             if self._main is None or self._main.cancelling():

@@ -372,6 +372,21 @@ class Agenda:
             self._look_further()
         return sorted(self._dues)
 
+    def bounds(self) -> tuple[int, int] | None:
+        """Return the first and the last of `dues`, without reading all of them."""
+        if self.next_due == NEVER:
+            return None
+        end = after(self._prefix)
+
+        def is_past_all(time: int) -> bool:
+            return not self._state.scan(self._prefix + time_bytes(time), end, 1)
+
+        last = max(self._dues, default=self.next_due)
+        if self._far != NEVER and not is_past_all(self._far):
+            later = range(self._far, NEVER)
+            last = max(last, self._far + bisect_left(later, True, key=is_past_all) - 1)
+        return self.next_due, last
+
     def at(self, due: int) -> Due:
         """Return the entry for a due time, for changes to its `fresh` values."""
         slot = self._dues.get(due)

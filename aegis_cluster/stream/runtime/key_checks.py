@@ -1,0 +1,204 @@
+"""Keeps the partial results of one key from replacing each other in a sink.
+
+A step with state sees only the records of its own partition. If records have no key, or a key is
+in several partitions, each partition computes a part of that key's result. A sink with one row for
+each key would keep only the part that came last.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from aegis_cluster.errors import Misuse
+from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream.errors import ProcessingFailed
+from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.sinks.shared_keys import keyed_sink
+from aegis_cluster.stream.tables.specs import GroupBy, View
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.deployments.layout import Layout
+    from aegis_cluster.stream.runtime.columns import Columns
+    from aegis_cluster.stream.topology import Node, Topology
+
+KEYS_REMEMBERED: Final = 50_000
+_AGGREGATES: Final = (spec.WindowAggregate, spec.RunningAggregate)
+_COMBINING: Final = (*_AGGREGATES, spec.Process, GroupBy, View)
+_ENDS: Final = (spec.Sink, spec.WriteRows, spec.WriteTable)
+
+LOG = logging.getLogger(__name__)
+
+
+class _Owner(NamedTuple):
+    """The first key that was seen for a row of a sink, and its partition."""
+
+    key: Any
+    partition: int
+
+
+class KeyChecks:
+    """The checks of one worker. They share the recent keys of all its tasks."""
+
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+        self.owners: dict[tuple[int, Any], _Owner] = {}
+        self._warned: set[int] = set()
+
+    def before(self, step: Step) -> Step:
+        """Return the step that receives the input of this one: a check, or the step itself."""
+        node = step.node
+        topology = self.layout.topology
+        topic = step.context.source.topic
+        if isinstance(node.spec, spec.WriteTable):
+            if _has_message_keys(topology, node):
+                return _KeyCheck(step, self, [_Path(node)])
+        elif isinstance(node.spec, (*_AGGREGATES, spec.Process)):
+            is_split = topic in topology.source_topics and self.layout.partitions[topic] > 1
+            paths = [*_paths(topology, node)]
+            if any(is_split or keyed_sink(path.sink, self.layout.compacted) for path in paths):
+                return _KeyCheck(step, self, paths)
+        return step
+
+    def warn_once(self, node: Node, text: str) -> None:
+        if node.number not in self._warned:
+            self._warned.add(node.number)
+            LOG.warning("%s: %s", self.layout.topology.application_id, text)
+
+
+class _Path(NamedTuple):
+    """A sink that gets the results of a step, and whether they have other keys by then."""
+
+    sink: Node
+    is_rekeyed: bool = False
+
+
+class _KeyCheck(Step):
+    """Checks the keys of the records on their way into a step."""
+
+    def __init__(self, step: Step, checks: KeyChecks, paths: Collection[_Path]) -> None:
+        super().__init__(step.node, step.context)
+        self.shifts = step.shifts
+        self._step = step
+        self._checks = checks
+        layout = checks.layout
+        topic, self._partition = step.context.source
+        self._is_split = topic in layout.topology.source_topics and layout.partitions[topic] > 1
+        keyed = [path for path in paths if keyed_sink(path.sink, layout.compacted)]
+        self._sink = keyed_sink(keyed[0].sink, layout.compacted) if keyed else ""
+        self._keeps_keys = any(not path.is_rekeyed for path in keyed)
+        self._is_sink = isinstance(step.node.spec, spec.WriteTable)
+
+    async def process(self, batch: Columns, index: int) -> None:
+        if None in batch.keys:
+            batch = self._after_keyless(batch)
+        if self._sink and not self._is_sink and (self._is_split or self._keeps_keys):
+            self._check_owners(batch)
+        if len(batch):
+            await self._step.process(batch, index)
+
+    def _after_keyless(self, batch: Columns) -> Columns:
+        """Return the records that may go on."""
+        name = self.node.name
+        topic = self.context.source.topic
+        if self._is_split and self._sink:
+            error = Misuse(
+                f"The record has no key, so the partitions of {topic} would overwrite each other's"
+                f" results in {self._sink}. Publish with keys, or put a key_by() before this step;"
+                ' key_by(lambda _: "all") gives one result for all records'
+            )
+            for key, origin in zip(batch.keys, batch.origins, strict=True):
+                if key is None:
+                    self.context.failed(self.node, origin, error)
+            return batch.chosen(key is not None for key in batch.keys)
+        if self._is_sink:
+            self._checks.warn_once(
+                self.node,
+                f"records without a key replace each other in one row of {self._sink}. For a row"
+                " each, put a key_by() before the sink.",
+            )
+        elif self._is_split and not isinstance(self.node.spec, spec.Process):
+            self._checks.warn_once(
+                self.node,
+                f"{name} gets records without a key, so each partition of {topic} has a result of"
+                ' its own. For one result, put key_by(lambda _: "all") before it.',
+            )
+        return batch
+
+    def _check_owners(self, batch: Columns) -> None:
+        """Raise `ProcessingFailed` if two states would share a row. Skipping the record is no
+        remedy, since the other state is just as partial."""
+        owners = self._checks.owners
+        if len(owners) > KEYS_REMEMBERED:
+            owners.clear()
+        for _, key in dict.fromkeys(zip(map(type, batch.keys), map(_hashable, batch.keys))):  # noqa: B905
+            row = self.node.number, _as_stored(key) if self._keeps_keys else key
+            owner = owners.setdefault(row, _Owner(key, self._partition))
+            if self._keeps_keys and repr(owner.key) != repr(key):
+                raise self._conflict(
+                    f"the keys {owner.key!r:.80} and {key!r:.80}",
+                    "Convert them to one type in a key_by()",
+                )
+            if self._is_split and owner.partition != self._partition:
+                raise self._conflict(
+                    f"the key {key!r:.80} from the partitions {owner.partition} and"
+                    f" {self._partition} of {self.context.source.topic}",
+                    "Put a key_by() before the step",
+                )
+
+    def _conflict(self, what: str, remedy: str) -> ProcessingFailed:
+        return ProcessingFailed(
+            f"{self.node.name} has got {what}, whose results would overwrite each other in"
+            f" {self._sink}. {remedy}, and run"
+            f" `aegis stream reset {self.context.topology.application_id}`.",
+            step=self.node.name,
+            **self.context.source._asdict(),
+        )
+
+
+def _hashable(key: Any) -> Any:
+    """Return a key for a dict. A wrong key fails later, in the step."""
+    if isinstance(key, tuple):
+        return tuple(map(_hashable, key))
+    return key if key is None or isinstance(key, str | bytes | int | float) else repr(key)
+
+
+def _as_stored(key: Any) -> Any:
+    """Return the same value for keys that a database or a topic may confuse: 1, 1.0 and "1"."""
+    if isinstance(key, tuple):
+        return tuple(map(_as_stored, key))
+    if isinstance(key, float) and key.is_integer():
+        return str(int(key))
+    return str(key) if isinstance(key, int | float) else key
+
+
+def _paths(topology: Topology, step: Node) -> Iterator[_Path]:
+    """Yield the sinks that get the results of a step, without another step that combines them."""
+    # Other steps, and those before a flat_map, may pass single records on under their own keys.
+    is_total = isinstance(step.spec, _AGGREGATES)
+    outputs = (0, 2) if isinstance(step.spec, spec.WindowAggregate) else (0,)
+    reached = {spec.Port(step.number, output): (False, is_total) for output in outputs}
+    for node in topology.nodes[step.number + 1 :]:
+        for index, port in enumerate(node.inputs):
+            found = reached.get(port) or reached.get(spec.Port(port.node, -1))
+            if found is None or isinstance(node.spec, _COMBINING):
+                continue
+            is_rekeyed, is_total = found
+            is_rekeyed |= spec.changes_keys(node)
+            is_total &= not isinstance(node.spec, spec.FlatMap)
+            if is_rekeyed and not is_total:
+                continue
+            if isinstance(node.spec, _ENDS) or getattr(node.spec, "is_sink", False):
+                yield _Path(node, is_rekeyed)
+            output = index if isinstance(node.spec, spec.Repartition) else -1  # -1: all outputs
+            reached[spec.Port(node.number, output)] = is_rekeyed, is_total
+
+
+def _has_message_keys(topology: Topology, node: Node) -> bool:
+    """Whether a step gets the records of its source one by one, under the keys of the messages."""
+    earlier = [topology.nodes[port.node] for port in node.inputs]
+    return all(
+        not (step.is_stateful or spec.changes_keys(step)) and _has_message_keys(topology, step)
+        for step in earlier
+    )
