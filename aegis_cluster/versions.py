@@ -466,6 +466,7 @@ REBUILDS: Final = Addition(
     5,
     True,
 )
+RELEASED_IDS: Final = Addition("requests", "a producer releases its transactional id", 6, True)
 ISSUED_KEYS: Final = Addition(
     "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
 )

@@ -12,7 +12,7 @@ that has ended.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
@@ -250,6 +250,12 @@ class CoordinatorAhead(Coordinator[G]):
         stamp = self.write(commands, compression)
         self.fold.appended(stamp.index, name, commands, stamp.time_ms)
         return stamp.index
+
+    def append_all(self, decisions: Mapping[str, Sequence[Any]]) -> None:
+        """Append decisions about several names in one frame. Raises `NotLeader`, `Throttled`."""
+        stamp = self.write([command for commands in decisions.values() for command in commands])
+        for name, commands in decisions.items():
+            self.fold.appended(stamp.index, name, commands, stamp.time_ms)
 
     def answer(
         self, name: str, exchange: Exchange, fields: Sequence[Any], *, own: bool = False

@@ -255,8 +255,10 @@ class Session:
     async def close(self) -> None:
         """Close all links. After the end of the event loop, close only what does not need it."""
         try:
-            if self._reporter is not None and not (self.home and self.home.is_closed):
-                await self._reporter.close()
+            if not (self.home and self.home.is_closed):
+                if self._reporter is not None:
+                    await self._reporter.close()
+                await asyncio.gather(*(queue.close() for queue in self.append_queues.values()))
         finally:
             await self._close_links()
 

@@ -66,6 +66,10 @@ class AppendQueue:
         self._entering = 0
         self._has_stamps = False
 
+    async def close(self) -> None:
+        """Release what the cluster keeps for this queue."""
+        await self._transactions.close()
+
     async def enter(
         self, find: Callable[[float], Awaitable[TopicInfo]], deadline: float
     ) -> TopicInfo:

@@ -16,6 +16,7 @@ import os
 import socket
 import uuid
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -55,6 +56,8 @@ HOLD: Final = Backoff(0.5, HOLD_MS_MAX / 1000, factor=2, jitter=0)
 ABORT_S: Final = 5.0
 ABORT_WAIT_S: Final = 0.25
 """Seconds that a call waits for its abort, which then continues in the background."""
+RELEASE_S: Final = 1.0
+"""Seconds that a closing engine spends on releasing its ids. Those that are left expire."""
 WRITERS_MAX: Final = 32
 """The number of transactions that one store runs at a time. Others wait."""
 
@@ -104,7 +107,7 @@ class EventTransactions:
         until = self._cluster.delays.moving(deadline)
         async with self._cluster.delays.held(self._free_writers, deadline, late):
             while True:
-                writer = self._idle.pop() if self._idle else _new_writer()
+                writer = self._take_writer()
                 hold_ms = int(1000 * HOLD.pause_s(too_slow))
                 try:
                     return await self._append_as(writer, group, hold_ms, until())
@@ -123,8 +126,31 @@ class EventTransactions:
                     if self._cluster.now() >= until():
                         raise _not_done(error) from error
                 finally:
-                    if not writer.aborting:
-                        self._idle.append(writer)
+                    self._idle.append(writer)
+
+    async def close(self) -> None:
+        """Release the transactional ids, which no other engine will ever use."""
+        deadline = self._cluster.now() + RELEASE_S
+        writers = self._idle
+        self._idle = []
+
+        async def release(writer: _Writer) -> None:
+            if writer.identity is not None:
+                await transaction_calls.release(
+                    self._cluster, writer.name, writer.identity, deadline
+                )
+
+        with suppress(AegisError, TimeoutError):
+            async with asyncio.timeout(RELEASE_S):  # a quota would move the deadline
+                await together(release, writers)
+
+    def _take_writer(self) -> _Writer:
+        """Return the writer that was used last and whose transaction has ended, or a new one."""
+        for writer in reversed(self._idle):
+            if not writer.aborting:
+                self._idle.remove(writer)
+                return writer
+        return _new_writer()
 
     async def _wait_for_streams(self, group: Group, held: StreamHeld, deadline: float) -> None:
         """Wait for another transaction without holding anything. Raises `RequestTimeout`."""

@@ -179,6 +179,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.TRANSACTION_DESCRIBE: ["x"],
     Api.TRANSACTION_LIST: [0, "", 10],
     Api.TRANSACTION_ABORT: ["x", 1, 0],
+    Api.TRANSACTION_RELEASE: ["x", 1, 0],
     Api.WRITE_MARKERS: [[[1, 1, 1, True, 1]]],
     Api.VERIFY_TRANSACTION: ["x", 1, 0, 1],
     Api.RAFT: [[[1, -1, [1, 1, 0]], [1, 0, [2, 1, 0, 0, 0, [[1, 1, 0, 10]]]]]],

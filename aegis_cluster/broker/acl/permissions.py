@@ -317,6 +317,7 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     transactions.BeginProducer: Declared((_id(WRITE),)),
     transactions.JoinTransaction: Declared((_id(WRITE), On(WRITE, Kind.TOPIC, _joined))),
     transactions.EndTransaction: Declared((_id(WRITE),)),
+    transactions.ReleaseProducer: Declared((_id(WRITE),)),
     transactions.AbortTransaction: Declared((_id(WRITE),), is_audited=True),
     transactions.DescribeTransaction: Declared(
         (_id(DESCRIBE),), reply_filter=reply_filters.transaction

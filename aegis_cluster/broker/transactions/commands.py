@@ -80,7 +80,7 @@ class Finish(_OfProducer, frozen=True, tag="finish"):
 
 
 class Forget(Command, frozen=True, tag="forget"):
-    """The transactional id has expired."""
+    """The transactional id has expired, or its producer has released it."""
 
     name: str
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.command_log import CoordinatorAhead
 from aegis_cluster.broker.transactions import decisions, recovered
 from aegis_cluster.broker.transactions.commands import Finish
@@ -24,6 +25,7 @@ from aegis_cluster.broker.transactions.decisions import Unfinished
 from aegis_cluster.broker.transactions.markers import MarkerToSend
 from aegis_cluster.broker.transactions.table import TransactionFold
 from aegis_cluster.errors import AegisError, NoOpenTransaction, NotReady, Refused
+from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
 from aegis_cluster.wire.messages.transactions import Phase, VerifyTransaction
 
 if TYPE_CHECKING:
@@ -40,10 +42,12 @@ if TYPE_CHECKING:
         EndTransaction,
         Identity,
         JoinTransaction,
+        ReleaseProducer,
     )
 
 EXPIRE_EVERY_MS: Final = 100
-FORGET_EVERY_MS: Final = 60_000
+FORGET_AT_ONCE: Final = 500
+"""The expired transactional ids that one frame deletes."""
 RETRY_MS: Final = 100
 """The delay before a marker is sent again."""
 PATIENCE_MS: Final = 2_000
@@ -92,26 +96,26 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         self._fresh_id = fresh_id
         self._recoveries = recoveries
         self._look_at_ms = now_ms
-        self._look_at_all_ms = now_ms + FORGET_EVERY_MS
         self._open_since: dict[tuple[Identity, int | None], int] = {}
         """When each open transaction began, by the shard's clock. Like the producers on this
         machine, that clock pauses while the machine is suspended."""
         transactions = self.fold.table.transactions
-        self._abandoned = (
-            {
-                txn.identity
-                for txn in transactions.values()
-                if txn.phase is Phase.OPEN and txn.serial is None
-            }
-            if producers_are_dead
-            else set()
-        )
+        self._last_use = Deadlines((name, txn.touched_ms) for name, txn in transactions.items())
+        """Each id by the append time of one of its commands. It may have had later ones."""
+        unfinished = [txn for txn in transactions.values() if txn.phase is not Phase.IDLE]
+        opened = [txn for txn in unfinished if txn.phase is Phase.OPEN]
+        self._open = dict.fromkeys(txn.name for txn in opened)
+        """The ids that may have an open transaction."""
+        self._abandoned = {
+            txn.identity for txn in opened if producers_are_dead and txn.serial is None
+        }
         self._endings: dict[str, _Ending] = {}
         self._askers: defaultdict[str, list[_Waiting]] = defaultdict(list)
         """Requests to end a transaction, which are answered once all markers are written."""
         self._waiting: defaultdict[str, list[_Waiting]] = defaultdict(list)
-        for name in sorted(transactions):
+        for name in sorted(txn.name for txn in unfinished):
             self._finish(name)
+        self._forget_expired()  # a short script may end before the first tick
 
     # ---- requests: each answers through its exchange or raises an error
 
@@ -210,6 +214,12 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         reply = partial(self.answer, name, exchange, [], own=True)
         self._waiting[name].append(_Waiting(exchange, self._now_ms + exchange.wait_ms, reply))
 
+    def release(self, exchange: Exchange, request: ReleaseProducer) -> None:
+        """Delete a transactional id that its producer has no further use for, and reply []."""
+        name = request.key
+        self._append(name, decisions.release(self.fold.get(name), request.identity))
+        self.answer(name, exchange, [], own=True)
+
     def verify(self, exchange: Exchange, request: VerifyTransaction) -> None:
         """Reply [serial] if this transaction is open and includes this log, by what is committed.
 
@@ -277,7 +287,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if now_ms < self._look_at_ms:
             return
         self._look_at_ms = now_ms + EXPIRE_EVERY_MS
-        self._let_time_pass(now_ms)
+        self._abort_overdue(now_ms)
+        self._forget_expired()
         for name, ending in list(self._endings.items()):
             self._finish_if_done(name, ending)
             if ending.left - ending.under_way and ending.retry_ms <= now_ms:
@@ -292,26 +303,47 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         # Late confirmations must have no effect, because a new coordinator may be active by then.
         self._endings.clear()
 
-    def _let_time_pass(self, now_ms: int) -> None:
+    def _abort_overdue(self, now_ms: int) -> None:
         age = self.partition.time.age
-        look_at_all = now_ms >= self._look_at_all_ms
-        if look_at_all:
-            self._look_at_all_ms = now_ms + FORGET_EVERY_MS
         open_since: dict[tuple[Identity, int | None], int] = {}
-        for name, txn in list(self.fold.table.transactions.items()):
-            phase_ms = age(txn.touched_ms)
-            if txn.phase is Phase.OPEN:
-                key = (txn.identity, txn.serial)
-                since_ms = open_since[key] = self._open_since.get(key, now_ms - age(txn.since_ms))
-                phase_ms = now_ms - since_ms
-            if (txn.phase is Phase.OPEN or look_at_all) and self.fold.get(name) is txn:
+        for name in list(self._open):
+            txn = self.fold.table.get(name)
+            is_committed = self.fold.get(name) is txn
+            if txn is None or txn.phase is not Phase.OPEN:
+                if is_committed:
+                    del self._open[name]
+                continue
+            key = (txn.identity, txn.serial)
+            since_ms = self._open_since.get(key, now_ms - age(txn.since_ms))
+            open_since[key] = since_ms
+            if is_committed:
                 with suppress(Refused):  # a later tick decides again
-                    self._append(name, self._overdue(name, txn, phase_ms))
+                    self._append(name, self._overdue(name, txn, now_ms - since_ms))
         self._open_since = open_since
 
+    def _forget_expired(self) -> None:
+        """Delete the ids whose last command is old enough by the log's clock."""
+        time = self.partition.time
+        expired: dict[str, list[TransactionCommand]] = {}
+        due_ms = time.ago(TRANSACTIONAL_ID_EXPIRY_MS)
+        for name in self._last_use.pop_due(due_ms, FORGET_AT_ONCE):
+            txn = self.fold.get(name)
+            if txn is None:
+                continue
+            self._last_use.schedule(name, txn.touched_ms)
+            if txn.phase is Phase.IDLE:
+                unused_ms = time.age(txn.touched_ms)
+                if commands := decisions.time_passed(txn, unused_ms, self._fresh_id):
+                    expired[name] = commands
+        if expired:
+            with suppress(Refused):  # they stay due
+                self.append_all(expired)
+                for name in expired:
+                    self._last_use.cancel(name)
+
     def _overdue(self, name: str, txn: Transaction, phase_ms: int) -> list[TransactionCommand]:
-        """Return the commands that end a timed-out transaction or an expired transactional id."""
-        if txn.phase is Phase.OPEN and txn.identity in self._abandoned:
+        """Return the commands that abort an open transaction, if it has to end."""
+        if txn.identity in self._abandoned:
             return decisions.abort(txn, name, txn.identity, self._fresh_id, decisions.BY_END)
         return self._lost(name, txn) or decisions.time_passed(txn, phase_ms, self._fresh_id)
 
@@ -378,7 +410,13 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
             return
         index = self.append(name, commands)
         txn = self.fold.get(name)
-        if txn is not None and txn.is_decided:
+        if txn is None:
+            self._last_use.cancel(name)
+            return
+        self._last_use.schedule(name, txn.touched_ms)
+        if txn.phase is Phase.OPEN:
+            self._open[name] = None
+        elif txn.is_decided:
             self._after_commit(index, name)
 
     def _after_commit(self, index: LogIndex, name: str) -> None:

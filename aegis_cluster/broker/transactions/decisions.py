@@ -191,6 +191,13 @@ def abort(
     return [_decide(txn, fresh_id, committed=False, reason=reason)]
 
 
+def release(txn: Transaction | None, identity: Identity) -> list[TransactionCommand]:
+    """Delete a transactional id, unless it has a transaction or another producer."""
+    if txn is None or txn.phase is not Phase.IDLE or txn.identity != identity:
+        return []
+    return [Forget(txn.name)]
+
+
 def time_passed(txn: Transaction, phase_ms: int, fresh_id: FreshId) -> list[TransactionCommand]:
     """Abort a transaction that has timed out, or delete a transactional id that has expired.
 

@@ -54,6 +54,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
                 messages.JoinTransaction: self._join,
                 messages.EndTransaction: self.passes(TransactionCoordinator.end),
                 messages.AbortTransaction: self.passes(TransactionCoordinator.abort),
+                messages.ReleaseProducer: self.passes(TransactionCoordinator.release),
                 messages.DescribeTransaction: self.answers(self._describe),
                 messages.ListTransactions: self._list,
             },
@@ -162,9 +163,7 @@ def _fates(coordinator: TransactionCoordinator, request: messages.AskFates) -> m
 
 
 def _owner(coordinator: TransactionCoordinator, request: messages.AskOwner) -> messages.Owner:
-    known = coordinator.fold.table.transactions.values()
-    names = (txn.name for txn in known if txn.identity.producer == request.producer)
-    return messages.Owner(next(names, ""))
+    return messages.Owner(coordinator.fold.table.names.get(request.producer, ""))
 
 
 def _page(

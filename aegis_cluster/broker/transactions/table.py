@@ -194,6 +194,8 @@ class TransactionTable:
 
     def __init__(self) -> None:
         self.transactions: dict[str, Transaction] = {}
+        self.names: dict[int, str] = {}
+        """The transactional ids by their present producers."""
 
     def get(self, name: str) -> Transaction | None:
         return self.transactions.get(name)
@@ -212,10 +214,18 @@ class TransactionTable:
         time_ms: the append time of its frame.
         """
         after = moved(self.transactions.get(command.name), command, time_ms)
-        if after is None:
-            self.transactions.pop(command.name, None)
-        else:
-            self.transactions[command.name] = after
+        if after is not None:
+            self.put(after)
+        elif (before := self.transactions.pop(command.name, None)) is not None:
+            self.names.pop(before.identity.producer, None)
+
+    def put(self, txn: Transaction) -> None:
+        """Add or replace the state of a transactional id."""
+        before = self.transactions.get(txn.name)
+        if before is not None and before.identity.producer != txn.identity.producer:
+            self.names.pop(before.identity.producer, None)
+        self.transactions[txn.name] = txn
+        self.names[txn.identity.producer] = txn.name
 
     # ---- snapshots
 
@@ -226,8 +236,7 @@ class TransactionTable:
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
         for fields in piece:
-            txn = msgspec.convert(fields, Transaction)
-            self.transactions[txn.name] = txn
+            self.put(msgspec.convert(fields, Transaction))
 
 
 class TransactionFold(FoldAhead[TransactionTable]):
@@ -255,7 +264,7 @@ class TransactionFold(FoldAhead[TransactionTable]):
                 table.apply(Finish(name, *txn.identity), restore.time_ms)
             identity = Identity(restore.new_producer_id(), 0)
             ended = table.transactions[name]
-            table.transactions[name] = replace(ended, identity=identity, tokens=(), serial=None)
+            table.put(replace(ended, identity=identity, tokens=(), serial=None))
 
     def commits(self) -> Iterator[tuple[int, Marker]]:
         """Yield the logs and markers of the transactions whose commit is decided."""

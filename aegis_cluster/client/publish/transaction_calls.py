@@ -25,6 +25,7 @@ from aegis_cluster.wire.messages.transactions import (
     JoinTransaction,
     ListedTransaction,
     ListTransactions,
+    ReleaseProducer,
     TransactionState,
 )
 
@@ -79,6 +80,12 @@ async def end(
     """Commit or abort a transaction. If it was decided before, return that decision. Raises
     `ProducerFenced`, `RequestTimeout`, `OutcomeUnknown`."""
     return await ask_coordinator(cluster, EndTransaction(name, *identity, committed), deadline)
+
+
+async def release(cluster: ClusterClient, name: str, identity: Identity, deadline: float) -> None:
+    """Delete a transactional id that will not be used again. Raises `RequestTimeout`,
+    `OutcomeUnknown`, and `UnsupportedVersion` if its coordinator runs release 0.5 or older."""
+    await ask_coordinator(cluster, ReleaseProducer(name, *identity), deadline)
 
 
 async def describe(cluster: ClusterClient, name: str, deadline: float) -> TransactionState:

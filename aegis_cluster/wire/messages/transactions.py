@@ -158,6 +158,12 @@ class AbortTransaction(IdentifiedRequest[Nothing]):
     knows_repeats = False
 
 
+class ReleaseProducer(IdentifiedRequest[Nothing]):
+    """Delete a transactional id with its outcomes, if it is idle and still has this identity."""
+
+    api = Api.TRANSACTION_RELEASE
+
+
 class Verified(Message):
     """A verified transaction.
 

@@ -147,7 +147,7 @@ def each_reader_leaves_a_connection(patch):
 
 
 def transactional_ids_are_never_forgotten(patch):
-    patch.setattr(coordinator, "FORGET_EVERY_MS", 10**15)
+    patch.setattr(coordinator, "FORGET_AT_ONCE", 0)
 
 
 def a_group_keeps_what_it_knew_of_deleted_topics(patch):

@@ -128,7 +128,7 @@ def cases(log):
         case(Api.TASK_END, WRITE, READ),
         case(Api.SUBSCRIPTION_DESCRIBE, need("describe", "queue", "s"), SEE),
         case(Api.SUBSCRIPTION_DELETE, need("delete", "queue", "s"), SEE),
-        *each("TRANSACTION_INIT TRANSACTION_END TRANSACTION_ABORT", ID),
+        *each("TRANSACTION_INIT TRANSACTION_END TRANSACTION_ABORT TRANSACTION_RELEASE", ID),
         case(Api.TRANSACTION_JOIN, ID, WRITE),
         case(Api.TRANSACTION_DESCRIBE, need("describe", "transactional_id", "x")),
         case(Api.STEP_DOWN, *ADMIN, fields=[], instead=OPERATOR),
