@@ -93,6 +93,8 @@ REPORT_BYTES_MAX: Final = 32 * KIB
 REPORTS_OF_ANCHOR_MAX: Final = 1_000
 """The reporting consumers of one topic, so that its readers cannot crowd out all others."""
 REPORTS_OF_COORDINATOR_MAX: Final = 10_000
+GROUPS_DESCRIBED_MAX: Final = 250
+"""Groups that one request asks about."""
 GROUP_MEMBERS_MAX: Final = 1_000
 GROUP_TOPICS_MAX: Final = 1_000
 """Names and patterns to which one member subscribes."""

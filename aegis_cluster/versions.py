@@ -467,6 +467,7 @@ REBUILDS: Final = Addition(
     True,
 )
 RELEASED_IDS: Final = Addition("requests", "a producer releases its transactional id", 6, True)
+MANY_GROUPS: Final = Addition("requests", "the members and offsets of many groups at once", 6, True)
 ISSUED_KEYS: Final = Addition(
     "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
 )

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 _ADVICE: Final = {
     "no_answer": "Ask again in a moment; if that does not help, look at `aegis cluster status`.",
+    "not_asked": "Ask for it by its name, with `aegis explain consumer`.",
     "no_leader": "`aegis cluster status` shows which nodes are missing.",
     "error": "Correct the cause of its last error, and start it again.",
     "retrying": "It tries again by itself, and continues once the cause is gone.",
@@ -35,6 +36,7 @@ _DETAILED: Final = {
     "view": "group",
     "queue": "subscription",
 }
+EXPIRING: Final = "The node setting `group_retention` deletes unused groups by itself."
 _DOWN: Final = ("stuck", "failed", "stopped")
 
 
@@ -114,6 +116,8 @@ def _state(consumer: ConsumerSummary) -> Finding:
             "Start it, or see in its log why its process ends. If it is retired, run"
             f" `{retiring(consumer)}`."
         )
+        if consumer.kind == "group":
+            do += f" {EXPIRING}"
     elif consumer.cause == "no_progress" and consumer.client:
         do = f"{do.removesuffix('.')}, {consumer.client}."
     if consumer.cause == "no_progress" and (details := _DETAILED.get(consumer.kind)):

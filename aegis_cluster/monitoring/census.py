@@ -7,7 +7,7 @@ Consumers that were known before and cannot be listed now stay, in the state `un
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -68,7 +68,7 @@ class Census:
 
     def __init__(self, session: Session, groups: GroupCollector | None = None) -> None:
         self._session = session
-        self._groups = groups or GroupCollector(session)
+        self._groups = groups or GroupCollector(session, has_budget=False)
         self._tasks = Tasks()
         self.letter_counts = LetterCounts(session, self._tasks)
         self._stillness = Stillness()
@@ -81,12 +81,21 @@ class Census:
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def take(self) -> Found:
-        """Raises the errors of a cluster that does not answer at all."""
+    async def take(self, is_named: Callable[[str], bool] | None = None) -> Found:
+        """Raises the errors of a cluster that does not answer at all.
+
+        is_named: chooses among the groups without members and reports; None: all of them.
+        """
         cluster = self._session.cluster
         await cluster.catch_up(None, self._session.deadline(None))
         survey = await take_survey(cluster, cluster.deadline_in(STEP_S))
-        return await self.at(survey, await self._groups.groups_at(survey))
+        if is_named is None:
+            return await self.at(survey, await self._groups.groups_at(survey))
+        reported = {subject.name for subject in (await self._reports(survey))[0]}
+        groups = await self._groups.groups_at(
+            survey, lambda row: bool(row.members) or row.name in reported or is_named(row.name)
+        )
+        return await self.at(survey, groups)
 
     async def at(self, survey: Survey, groups: Groups) -> Found:
         """The same, for a caller that has just collected these with this census's collector."""
@@ -169,6 +178,7 @@ class Census:
         async def measure(subject: Subject) -> Facts:
             if groups.unknown and subject.name not in groups.by_name:
                 return self._unanswered(subject)
+            await asyncio.sleep(0)  # thousands of groups must not let other requests time out
             return await readers.of_group(
                 subject, rows.get(subject), groups.by_name.get(subject.name)
             )

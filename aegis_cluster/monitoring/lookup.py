@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -24,7 +25,7 @@ from aegis_cluster.wire.messages.reports import IN_GROUP, ForgetReports, Subject
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.monitoring.census import Found
+    from aegis_cluster.monitoring.census import Census, Found
     from aegis_cluster.monitoring.explain.findings import Explanation
     from aegis_cluster.monitoring.model import ConsumerSummary, Facts
 
@@ -68,12 +69,28 @@ async def explain(
     watch_s: the time between two looks, if it has a lag.
     """
     async with census_of(engine.session) as census:
-        found = await census.take()
+        found = await _look_for(census, name, kind)
         first = judged(named(found, name, kind))
         if first.state == "running" and first.lag:
             await asyncio.sleep(watch_s)
-            found = await census.take()
+            found = await _look_for(census, name, kind)
     return explain_in(found, name, kind, max(STUCK_S_MIN, watch_s))
+
+
+async def _look_for(census: Census, name: str, kind: str | None) -> Found:
+    """Find the consumers that bear on this one, or all if the error has to name them."""
+    found = await census.take(partial(_may_mean, name))
+    try:
+        named(found, name, kind)
+    except Unavailable:
+        pass
+    except Misuse:
+        return await census.take()
+    return found
+
+
+def _may_mean(name: str, group: str) -> bool:
+    return name == group or name in _parts(group)
 
 
 def explain_in(
@@ -84,9 +101,13 @@ def explain_in(
     return explained.as_json() | {"consumer": msgspec.to_builtins(consumer)}
 
 
-async def take(engine: StreamingEngine) -> Found:
+async def take(engine: StreamingEngine, name: str | None = None) -> Found:
+    """Find all consumers.
+
+    name: leave out the unused groups that have another one.
+    """
     async with census_of(engine.session) as census:
-        return await census.take()
+        return await census.take(None if name is None else partial(_may_mean, name))
 
 
 async def completed(
@@ -142,7 +163,8 @@ def _with_state(
 async def forget(engine: StreamingEngine, name: str, kind: str | None) -> ConsumerSummary:
     """Remove a retired consumer from the monitoring. Raises `Misuse` if it runs, or if it would
     stay because the cluster has its offsets."""
-    facts = named(await take(engine), name, kind)
+    async with census_of(engine.session) as census:
+        facts = named(await _look_for(census, name, kind), name, kind)
     consumer = judged(facts)
     subject = facts.subject
     if consumer.processes:

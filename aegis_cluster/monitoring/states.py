@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.groups import NOT_ASKED
 from aegis_cluster.monitoring.model import ConsumerSummary, LastError, TopicLag, kind_of, name_of
 from aegis_cluster.wire.messages.reports import SILENT, Report
 
@@ -123,7 +124,8 @@ def _processes(facts: Facts, report: Report) -> int:
 def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _Verdict:
     row = facts.reported
     if facts.unknown:
-        return _Verdict("unknown", "no_answer", facts.unknown)
+        cause = "not_asked" if facts.unknown == NOT_ASKED else "no_answer"
+        return _Verdict("unknown", cause, facts.unknown)
     if row and report.state == SILENT:
         silence = f"{report.client} has not reported for {seconds(row.silent_ms)}"
         why = f"{silence}: its event loop is blocked, or it is frozen or cut off."

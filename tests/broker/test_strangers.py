@@ -117,6 +117,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.GROUP_OFFSETS: ["g", [["t", 0]]],
     Api.GROUP_DESCRIBE: ["g"],
     Api.GROUP_LIST: [0],
+    Api.GROUP_DESCRIBE_MANY: [0, ["g"]],
     Api.GROUP_DELETE: ["g"],
     Api.MEMBERS_READ: ["k"],
     Api.GROUP_CONFIGS: ["k"],

@@ -217,7 +217,7 @@ def test_api_numbers_never_change() -> None:
     moves = "NODE_CHANGE REBALANCE MOVES REASSIGN MOVES_LIMIT ELECT HELD"
     later |= {name: 130 + at for at, name in enumerate(moves.split())}
     later |= {"SURVEY": 140, "RECOVER": 141, "TRANSACTION_FATES": 142, "TRANSACTION_OWNER": 143}
-    later |= {"TRANSACTION_RELEASE": 144}
+    later |= {"TRANSACTION_RELEASE": 144, "GROUP_DESCRIBE_MANY": 145}
     later |= {"NODE_ADD": 20, "ADDRESSES": 21}
     later |= {"CLUSTER_VIEW": 40, "LEASE": 41, "NODE_STATE": 42}
     later |= {"MEMBERS_READ": 50, "MEMBERS_KEEP": 51, "HOSTED_COMMIT": 52}

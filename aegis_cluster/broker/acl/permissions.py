@@ -258,6 +258,7 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
         reply_filter=reply_filters.positions,
     ),
     groups.DescribeGroup: Declared((_group(DESCRIBE),), reply_filter=reply_filters.group),
+    groups.DescribeGroups: Declared(reply_filter=reply_filters.described_groups),
     groups.DeleteGroup: Declared((_group(DELETE),), is_audited=True),
     groups.ListGroups: Declared(reply_filter=reply_filters.groups),
     hosted.AskConfigs: Declared((_group(Operation.DESCRIBE_CONFIGS),)),

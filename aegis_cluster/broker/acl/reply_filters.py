@@ -69,6 +69,13 @@ def group(sight: Visibility, reply: of_groups.GroupState) -> None:
                 reply.has_hidden = True
 
 
+def described_groups(sight: Visibility, reply: of_groups.DescribedGroups) -> None:
+    """Its handler has left out the groups that are hidden."""
+    for row in reply.groups:
+        group(sight, row.state)
+        positions(sight, row.offsets)
+
+
 def groups(sight: Visibility, reply: of_groups.ListedGroups) -> None:
     reply.groups = tuple(row for row in reply.groups if sight.sees(Kind.GROUP, row.name))
     for row in reply.groups:

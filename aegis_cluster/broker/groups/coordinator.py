@@ -5,10 +5,10 @@ It appends what `decisions` returns, and answers once that is committed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.command_log import CoordinatorAhead
 from aegis_cluster.broker.groups import decisions, hosted
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.groups.table import Group
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.ids import LogIndex
     from aegis_cluster.wire.messages import groups as messages
     from aegis_cluster.wire.messages.hosted import CommitHosted, KeepMembers
 
@@ -50,6 +51,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
     """The groups of one partition, for one term of its leadership.
 
     members_are_dead: the processes of all members in the log have ended.
+    retention_ms: see `Expiry`.
     """
 
     def __init__(
@@ -58,6 +60,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         *,
         now_ms: int,
         members_are_dead: bool = False,
+        retention_ms: int | None = None,
     ) -> None:
         super().__init__(partition, partition.state.of(GroupFold), now_ms)
         self._expire_at_ms = now_ms
@@ -66,10 +69,11 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
             self.fold.table.reports, partition.time, clients_are_gone=members_are_dead
         )
         self.forgetting = Forgetting(self)
-        self.expiry = Expiry(self, self.sessions, self.reports)
+        self.expiry = Expiry(self, self.sessions, self.reports, retention_ms)
         self._topics = Topics({}, LogId(0))
-        for name, group in sorted(self.fold.table.groups.items()):
-            for _, member in sorted(group.members.items()):
+        groups = self.fold.table.groups
+        for name in sorted(name for name, group in groups.items() if group.size):
+            for _, member in sorted(groups[name].members.items()):
                 self.sessions.begin(name, member, now_ms, is_dead=members_are_dead)
             self._host_is_alive(name)
 
@@ -230,9 +234,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
             return
         for name in [
             name
-            for name, group in self.fold.table.groups.items()
-            if group.members
-            and (changed is None or decisions.follows(self.fold.get(name), changed))
+            for name in self.sessions.groups()
+            if changed is None or decisions.follows(self.fold.get(name), changed)
         ]:
             waiting = self.sessions.waiting(name)
             decision = decisions.topics_changed(self.fold.get(name), topics, waiting)
@@ -271,6 +274,15 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         for _, _, session in self.sessions:
             if session.exchange is not None:
                 session.exchange.refuse(self.partition.not_leader())
+
+    def append(self, name: str, commands: Sequence[Any], compression: str = "none") -> LogIndex:
+        index = super().append(name, commands, compression)
+        for timer in (self.expiry, self.forgetting):
+            if isinstance(commands[-1], DropGroup):
+                timer.deleted(name)
+            else:
+                timer.changed(name, self._now_ms)
+        return index
 
     # ---- internals
 

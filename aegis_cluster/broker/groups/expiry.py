@@ -13,6 +13,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.groups.commands import DropGroup, NoteUnused
 from aegis_cluster.errors import Refused
 
@@ -22,58 +23,83 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.groups.sessions import Sessions
     from aegis_cluster.broker.groups.table import GroupFold
 
-ROUNDS_PER_RETENTION: Final = 10
-EVERY_MS_MAX: Final = 600_000
+CHECKS_PER_RETENTION: Final = 10
+CHECK_MS_MAX: Final = 600_000
 GROUPS_PER_TICK: Final = 100
 
 log = logging.getLogger(__name__)
 
 
 class Expiry:
-    """The rounds of one coordinator."""
+    """The groups of one coordinator that may expire.
+
+    retention_ms: None keeps all groups.
+    """
 
     def __init__(
-        self, coordinator: CoordinatorAhead[GroupFold], sessions: Sessions, reports: Reports
+        self,
+        coordinator: CoordinatorAhead[GroupFold],
+        sessions: Sessions,
+        reports: Reports,
+        retention_ms: int | None,
     ) -> None:
         self._reports = reports
         self._sessions = sessions
         self._coordinator = coordinator
-        self._left: list[str] = []
-        self._next_round_ms = 0
+        self._retention_ms = retention_ms or 0
+        self._check_ms = min(self._retention_ms // CHECKS_PER_RETENTION, CHECK_MS_MAX)
+        groups = coordinator.fold.table.groups.values() if retention_ms else ()
+        self._checks = Deadlines((group.name, 0) for group in groups if not group.unused_ms)
+        """Groups that may have become unused, by the shard's clock."""
+        self._unused = Deadlines(
+            (group.name, group.unused_ms) for group in groups if group.unused_ms
+        )
+        """Groups by the append time of their note."""
 
-    def tick(self, now_ms: int, retention_ms: int, is_needed: Callable[[str], bool]) -> None:
-        """Look at the next groups.
+    def changed(self, name: str, now_ms: int) -> None:
+        """Check a group soon, because it has got a command."""
+        if self._retention_ms:
+            self._checks.schedule(name, now_ms + self._check_ms)
+
+    def deleted(self, name: str) -> None:
+        self._checks.cancel(name)
+        self._unused.cancel(name)
+
+    def tick(self, now_ms: int, is_needed: Callable[[str], bool]) -> None:
+        """Look at the groups that are due.
 
         is_needed: whether other state depends on a group's offsets.
         """
-        if not self._left and now_ms >= self._next_round_ms:
-            self._left = list(self._coordinator.fold.table.groups)
-            self._next_round_ms = now_ms + min(retention_ms // ROUNDS_PER_RETENTION, EVERY_MS_MAX)
-        for _ in range(min(GROUPS_PER_TICK, len(self._left))):
+        due_ms = self._coordinator.partition.time.ago(self._retention_ms)
+        names = self._unused.pop_due(due_ms, GROUPS_PER_TICK)
+        names += self._checks.pop_due(now_ms, GROUPS_PER_TICK - len(names))
+        for name in names:
             try:
-                self._look_at(self._left[-1], retention_ms, is_needed)
+                is_settled = self._look_at(name, is_needed)
             except Refused:
-                return  # a later tick decides again
-            self._left.pop()
+                is_settled = False
+            if not is_settled:
+                self.changed(name, now_ms)
 
-    def _look_at(self, name: str, retention_ms: int, is_needed: Callable[[str], bool]) -> None:
+    def _look_at(self, name: str, is_needed: Callable[[str], bool]) -> bool:
+        """Note or delete an unused group. Return False if it has to be checked again."""
         coordinator = self._coordinator
         fold = self._coordinator.fold
         group = fold.table.groups.get(name)
-        if (
-            group is None
-            or group.size
-            or fold.index_of(name)
-            or fold.table.pending_partitions(name)
-        ):
-            return
+        if fold.index_of(name) or fold.table.pending_partitions(name):
+            return False
+        if group is None or group.size:
+            return True
         if not group.unused_ms:
             coordinator.append(name, [NoteUnused(name)])
-        elif coordinator.partition.time.age(group.unused_ms) >= retention_ms and not is_needed(
-            name
-        ):
+        elif coordinator.partition.time.age(group.unused_ms) < self._retention_ms:
+            self._unused.schedule(name, group.unused_ms)
+        elif is_needed(name):
+            return False
+        else:
             if reports := self._reports.forget_group(name):
                 coordinator.write(reports)
             coordinator.append(name, [DropGroup(name)])
             self._sessions.last.pop(name, None)
             log.info("Group %r was unused for its retention, and is deleted.", name)
+        return True

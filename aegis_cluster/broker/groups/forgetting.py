@@ -1,7 +1,8 @@
 """Lets groups forget deleted topics, so that their size follows the topics that exist.
 
-The idea: a coordinator goes through its groups, a few at a time: when it begins, after a topic was
-deleted, and every hour for what late commits and members that leave have left behind.
+The idea: a coordinator goes through its groups, a few at a time, when it begins and after a topic
+was deleted. A group is also checked an hour after a change, for what late commits and members that
+leave have left behind.
 
 The rule it protects: a member that waits for a topic by name reads it from its beginning when it is
 created again, so the group remembers such a topic.
@@ -12,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.groups.commands import ForgetTopics
 from aegis_cluster.errors import Refused
 
@@ -34,11 +36,19 @@ class Forgetting:
     def __init__(self, coordinator: CoordinatorAhead[GroupFold]) -> None:
         self._coordinator = coordinator
         self._left: list[str] = []
-        self._next_round_ms = 0
+        self._is_round_due = True
+        self._changed = Deadlines[str]()
 
     def hurry(self) -> None:
         """Begin another round as soon as this one is over."""
-        self._next_round_ms = 0
+        self._is_round_due = True
+
+    def changed(self, name: str, now_ms: int) -> None:
+        """Check a group later, because it has got a command."""
+        self._changed.schedule(name, now_ms + EVERY_MS)
+
+    def deleted(self, name: str) -> None:
+        self._changed.cancel(name)
 
     def tick(self, now_ms: int, is_gone: Callable[[LogId], bool]) -> None:
         """Look at the next groups.
@@ -46,9 +56,11 @@ class Forgetting:
         is_gone: whether a log's topic was deleted.
         """
         fold = self._coordinator.fold
-        if not self._left and now_ms >= self._next_round_ms:
+        if not self._left and self._is_round_due:
             self._left = list(fold.table.groups)
-            self._next_round_ms = now_ms + EVERY_MS
+            self._is_round_due = False
+        if not self._left:
+            self._left = self._changed.pop_due(now_ms, WORK_PER_TICK // WORK_OF_GROUP)
         work = 0
         while self._left and work < WORK_PER_TICK:
             name = self._left[-1]

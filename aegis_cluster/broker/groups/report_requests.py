@@ -70,7 +70,7 @@ class ReportRequests:
             if old := coordinator.reports.forget_leftovers(self._env.table.topics.__contains__):
                 with suppress(Refused):  # the next coordinator finds them again
                     coordinator.write(old)
-            for subject in coordinator.reports:
+            for subject in coordinator.reports.active():
                 self._store(coordinator, subject)
 
 

@@ -9,6 +9,7 @@ The rule it protects: a process counts as running only while it says so.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -35,6 +36,7 @@ DEAD_MS: Final = 300_000
 """A process that is silent for this long counts as ended, even if its connection is open."""
 LEFTOVER_MS: Final = 7 * 86_400_000
 """How long the errors of groups and queues stay, and the reports about a deleted topic."""
+LEFTOVERS_EVERY_MS: Final = 3_600_000
 _WORST_FIRST: Final = {"waiting": 0, "starting": 1, "running": 2}
 
 
@@ -81,6 +83,11 @@ class Reports:
             self._consumers[subject] = _Consumer(
                 last, kept.fault, kept.times[2], kept, 0, not clients_are_gone, kept.outputs
             )
+        self._anchors = Counter(subject.anchor for subject in stored)
+        self._active = dict.fromkeys(stored)
+        """The consumers that have processes, or whose summary in the log may be outdated."""
+        self._searched_ms: int | None = None
+        """The time of the last search for leftovers."""
 
     def hear(
         self,
@@ -93,6 +100,8 @@ class Reports:
         """Note a report. Raises `Refused` if there is no room for another consumer."""
         if subject not in self._consumers:
             self._check_room(subject)
+            self._anchors[subject.anchor] += 1
+        self._active[subject] = None
         consumer = self._consumers.setdefault(subject, _Consumer())
         now_ms = self._time.now()
         if outputs:
@@ -115,7 +124,7 @@ class Reports:
             consumer.processes[origin] = consumer.last
 
     def _check_room(self, subject: Subject) -> None:
-        beside = sum(other.anchor == subject.anchor for other in self._consumers)
+        beside = self._anchors[subject.anchor]
         if beside >= REPORTS_OF_ANCHOR_MAX or len(self._consumers) >= REPORTS_OF_COORDINATOR_MAX:
             raise Refused(
                 "The cluster keeps no further reports of consumers. Remove the retired ones with"
@@ -123,8 +132,8 @@ class Reports:
             )
 
     def client_gone(self, origin: object) -> None:
-        for consumer in self._consumers.values():
-            consumer.processes.pop(origin, None)
+        for subject in self._active:
+            self._consumers[subject].processes.pop(origin, None)
 
     def forget(self, subject: Subject) -> DropReport | None:
         """Forget a consumer, and return what the log needs. Raises `Misuse` while it runs."""
@@ -134,14 +143,20 @@ class Reports:
         return self._drop(subject)
 
     def forget_group(self, group: str) -> list[DropReport]:
+        if group not in self._anchors:
+            return []
         subjects = [it for it in self._consumers if it.kind in IN_GROUP and it.name == group]
         return [command for it in subjects if (command := self._drop(it))]
 
     def forget_leftovers(self, exists: Callable[[str], bool]) -> list[DropReport]:
-        """Return the commands that drop the reports of consumers which are gone.
+        """Return the commands that drop the reports of consumers which are gone. It searches
+        once in `LEFTOVERS_EVERY_MS`.
 
         exists: whether there is a topic with a name.
         """
+        if self._searched_ms is not None and self._time.age(self._searched_ms) < LEFTOVERS_EVERY_MS:
+            return []
+        self._searched_ms = self._time.now()
         old = [
             subject
             for subject, it in self._consumers.items()
@@ -155,12 +170,25 @@ class Reports:
 
     def _drop(self, subject: Subject) -> DropReport | None:
         consumer = self._consumers.pop(subject, None)
-        return DropReport(subject) if consumer and consumer.stored else None
+        if consumer is None:
+            return None
+        self._active.pop(subject, None)
+        self._anchors[subject.anchor] -= 1
+        if not self._anchors[subject.anchor]:
+            del self._anchors[subject.anchor]
+        return DropReport(subject) if consumer.stored else None
 
     # ---- for the log
 
     def __iter__(self) -> Iterator[Subject]:
         return iter(self._consumers)
+
+    def __len__(self) -> int:
+        return len(self._consumers)
+
+    def active(self) -> list[Subject]:
+        """Return the consumers whose summary may change without another report."""
+        return list(self._active)
 
     def to_store(self, subject: Subject) -> KeepReport | None:
         """Return the summary that the log should get now, if any."""
@@ -171,6 +199,8 @@ class Reports:
         if (before := consumer.stored) is None:
             return kept
         if kept == before:
+            if not consumer.processes and (report is None or report.state in ENDED):
+                self._active.pop(subject, None)
             return None
         is_same = (report and report.state) == (before.report and before.report.state)
         is_same &= (kept.fault is None) == (before.fault is None)

@@ -7,7 +7,7 @@ index).
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import DecodeError
 
@@ -37,6 +37,10 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.security.acl.model import Caller
 
+DESCRIBED_ROWS: Final = 4_000
+"""The members and offsets after which a reply about many groups ends, so that it delays no other
+request for long."""
+
 
 class GroupRequests(Coordinators[GroupCoordinator]):
     """Handles the consumer-group requests of one shard."""
@@ -55,6 +59,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 messages.DeleteGroup: self.passes(GroupCoordinator.delete),
                 messages.AskOffsets: self.answers(self._offsets),
                 messages.DescribeGroup: self.answers(self._describe),
+                messages.DescribeGroups: self._describe_many,
                 messages.ListGroups: self.answers(self._list),
                 hosted.AskMembers: self.answers(self._members),
                 hosted.KeepMembers: self._keep_members,
@@ -97,7 +102,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         retention_ms = self._env.context.group_retention_ms
         if retention_ms and versions.may_write(versions.UNUSED_GROUPS, self._env.table.release):
             for coordinator in self:
-                coordinator.expiry.tick(self._env.now_ms, retention_ms, self._has_state)
+                coordinator.expiry.tick(self._env.now_ms, self._has_state)
 
     def _has_state(self, group: str) -> bool:
         """Whether it is the group of a processor with state, which would count its input twice."""
@@ -106,7 +111,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def make(self, partition: Partition, clients_are_gone: bool) -> GroupCoordinator:
         made = GroupCoordinator(
-            partition, now_ms=self._env.now_ms, members_are_dead=clients_are_gone
+            partition,
+            now_ms=self._env.now_ms,
+            members_are_dead=clients_are_gone,
+            retention_ms=self._env.context.group_retention_ms,
         )
         made.topics_are(self._topics)
         return made
@@ -229,6 +237,26 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         return messages.GroupState(
             epoch, group.is_settled, self._node, members, tuple(last), _share_topics(group)
         )
+
+    def _describe_many(self, exchange: Exchange, request: messages.DescribeGroups) -> None:
+        coordinator = self.of(request)
+        caller = exchange.client.caller
+
+        def answer() -> list[Any]:
+            described: list[Any] = []
+            rows = 0
+            for count, name in enumerate(request.groups):
+                if rows >= DESCRIBED_ROWS:
+                    return [described, count]
+                is_seen = self._env.authorizer.sees(caller, Kind.GROUP, name)
+                if is_seen and name in coordinator.fold.table.groups:
+                    state = self._describe(coordinator, messages.DescribeGroup(name))
+                    positions = self._positions(coordinator.fold, name, None)
+                    described.append([name, state, [positions]])
+                    rows += len(state.members) + len(positions)
+            return [described, len(request.groups)]
+
+        coordinator.read(exchange, answer)
 
     def _list(self, coordinator: GroupCoordinator, _: messages.ListGroups) -> list[Any]:
         rows = [

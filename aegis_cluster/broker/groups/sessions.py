@@ -111,6 +111,10 @@ class Sessions:
             self.last[group] = Left(name, session.client, session.unacknowledged)
         return session
 
+    def groups(self) -> list[str]:
+        """Return the groups that have members of their own."""
+        return list(self._groups)
+
     def of(self, group: str) -> dict[str, Session]:
         return self._groups.get(group, {})
 

@@ -61,7 +61,7 @@ async def list_command(engine: StreamingEngine, kind: str | None) -> Output:
     empty = none_seen(engine, "consumers")
     if found.unknown:
         note(found.unknown)
-    return msgspec.to_builtins(consumers), lambda: _show(consumers, empty)
+    return msgspec.to_builtins(consumers), lambda: _show_all(consumers, empty)
 
 
 @consumer.command()
@@ -134,8 +134,20 @@ def show_consumers(view: dict[str, Any]) -> None:
         _show(shown, "", TOLD_IN_STATUS)
     if len(consumers) > len(shown):
         note(f"`aegis consumer list` shows all {len(consumers):,} consumers.")
+    _advise_retention(consumers)
     if unknown:
         note(unknown)
+
+
+def _show_all(consumers: Sequence[ConsumerSummary], empty: str) -> None:
+    _show(consumers, empty)
+    _advise_retention(consumers)
+
+
+def _advise_retention(consumers: Sequence[ConsumerSummary]) -> None:
+    stopped = [row for row in consumers if row.kind == "group" and row.state == "stopped"]
+    if sum(row.needs_attention for row in stopped) > 1:
+        note(f"{len(stopped):,} groups are stopped. {causes.EXPIRING}")
 
 
 def _show(consumers: Sequence[ConsumerSummary], empty: str, told: int | None = None) -> None:

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.cli.connection import Output, none_seen, on_cluster
 from aegis_cluster.cli.consumers.lags import group_lags, note_unknown
 from aegis_cluster.cli.output.tables import Red, amount, show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.positions import both_readings, positions_output, start_option
-from aegis_cluster.errors import GroupNotFound
+from aegis_cluster.client.read.many_groups import describe_all
 
 if TYPE_CHECKING:
     from aegis_cluster import GroupDescription, Offset, StreamingEngine
-    from aegis_cluster.client.read.consumer_group import GroupListing
     from aegis_cluster.client.read.lag import GroupLag
 
 MEMBER_CHARS: Final = 15
@@ -40,14 +37,7 @@ async def list_command(engine: StreamingEngine) -> Output:
     Example:
       aegis group list --json
     """
-    groups: list[GroupDescription] = []
-
-    async def add(listed: GroupListing) -> None:
-        with suppress(GroupNotFound):  # it was deleted a moment ago
-            groups.append(await engine.group(listed.name).describe())
-
-    await together(add, await engine.list_groups())
-    groups.sort(key=lambda group: group.name)
+    groups = await describe_all(engine.session, engine.request_timeout)
     values: list[dict[str, Any]] = []
     rows = []
     for group, lag in zip(groups, await group_lags(engine, groups), strict=True):

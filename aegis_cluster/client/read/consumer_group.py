@@ -27,7 +27,12 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.session import Session
-    from aegis_cluster.wire.messages.groups import LeftMember, MemberState
+    from aegis_cluster.wire.messages.groups import (
+        GroupPositions,
+        GroupState,
+        LeftMember,
+        MemberState,
+    )
     from aegis_cluster.wire.messages.records import FoundOffsets
 
 
@@ -59,21 +64,7 @@ class ConsumerGroup:
         deadline = self._session.deadline(timeout)
         state = await coordinator.describe_group(cluster, self.name, deadline)
         offsets = await coordinator.ask_coordinator(cluster, AskOffsets(self.name, None), deadline)
-        committed = {position.topic_partition: position for position in offsets.positions}
-        node = cluster.metadata.nodes.get(NodeId(state.coordinator))
-        return GroupDescription(
-            self.name,
-            _state(len(state.members), settled=state.settled),
-            state.epoch,
-            node.name if node else f"node {state.coordinator}",
-            tuple(_member(member) for member in state.members),
-            {partition: position.offset for partition, position in sorted(committed.items())},
-            None if state.last is None else _left(state.last),
-            {partition: position.time_ms for partition, position in sorted(committed.items())},
-            "consumer" if state.share_topics is None else "share",
-            state.share_topics or (),
-            state.has_hidden or offsets.has_hidden,
-        )
+        return description_of(cluster, self.name, state, offsets)
 
     async def positions(self, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
         """The committed offset of the group in each partition, which is the next one to read.
@@ -161,6 +152,27 @@ async def list_groups(cluster: ClusterClient, deadline: float) -> list[GroupList
         GroupListing(group.name, _state(group.members, settled=group.settled), group.members)
         for group in await coordinator.list_groups(cluster, deadline)
     ]
+
+
+def description_of(
+    cluster: ClusterClient, name: str, state: GroupState, offsets: GroupPositions
+) -> GroupDescription:
+    """Describe a group by the replies of its coordinator."""
+    committed = sorted({row.topic_partition: row for row in offsets.positions}.items())
+    node = cluster.metadata.nodes.get(NodeId(state.coordinator))
+    return GroupDescription(
+        name,
+        _state(len(state.members), settled=state.settled),
+        state.epoch,
+        node.name if node else f"node {state.coordinator}",
+        tuple(_member(member) for member in state.members),
+        {partition: position.offset for partition, position in committed},
+        None if state.last is None else _left(state.last),
+        {partition: position.time_ms for partition, position in committed},
+        "consumer" if state.share_topics is None else "share",
+        state.share_topics or (),
+        state.has_hidden or offsets.has_hidden,
+    )
 
 
 def _state(members: int, *, settled: bool) -> str:

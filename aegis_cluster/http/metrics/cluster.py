@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.admin.status import disk_of, last_backup
 from aegis_cluster.http.metrics.text import Metric
+from aegis_cluster.monitoring.groups import NOT_ASKED
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.survey import Survey
@@ -135,9 +136,8 @@ def _group_metrics(groups: Groups) -> Iterator[Metric]:
     listed.add(int(groups.unknown is None))
     for name, group in groups.by_name.items():
         if not group.lag.partitions:
-            unknown.add(
-                1, consumergroup=name, reason="not_committed" if group.type else "no_answer"
-            )
+            silence = "not_asked" if group.lag.missing == NOT_ASKED else "no_answer"
+            unknown.add(1, consumergroup=name, reason="not_committed" if group.type else silence)
         if group.type:
             age.add(round(group.age_s, 3), consumergroup=name)
             members.add(group.members, consumergroup=name)

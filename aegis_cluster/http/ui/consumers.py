@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import page, wanted
+from aegis_cluster.monitoring import lookup
+from aegis_cluster.monitoring.groups import NOT_ASKED
 from aegis_cluster.monitoring.states import judged
 
 if TYPE_CHECKING:
@@ -18,6 +20,14 @@ if TYPE_CHECKING:
 
 async def visible(watch: Watch, call: Call) -> Found:
     return (await watch.consumers.get()).seen_by(visit_of(call.request).permits)
+
+
+async def visible_with(watch: Watch, call: Call, name: str) -> Found:
+    """Return the visible consumers, with an answer about this one even if lists lack the time."""
+    found = await visible(watch, call)
+    if any(facts.unknown == NOT_ASKED and facts.subject.name == name for facts in found.facts):
+        return (await lookup.take(watch.engine, name)).seen_by(visit_of(call.request).permits)
+    return found
 
 
 async def listed(watch: Watch, call: Call) -> shapes.Consumers:

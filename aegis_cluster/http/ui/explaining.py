@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.admin.status import status_json, take_survey
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.responses import in_path
-from aegis_cluster.http.ui.consumers import visible
+from aegis_cluster.http.ui.consumers import visible, visible_with
 from aegis_cluster.monitoring import lookup, model
 from aegis_cluster.monitoring.explain import gather
 
@@ -44,14 +44,14 @@ async def explain(watch: Watch, call: Call) -> dict[str, Any]:
             explanation = await gather.partition(look, name)
         case "group":
             explaining = gather.group(engine, look, name, WATCH_S)
-            return await lookup.completed(explaining, visible(watch, call))
+            return await lookup.completed(explaining, visible_with(watch, call, name))
         case "subscription":
             explaining = gather.subscription(engine, look, name, WATCH_S)
             return await lookup.completed(explaining, visible(watch, call))
         case "txn":
             explanation = await gather.transaction(engine, look, name)
         case _ if kind in KINDS:
-            found = await visible(watch, call)
+            found = await visible_with(watch, call, name)
             return lookup.explain_in(found, name, None if kind == "consumer" else kind)
         case _:
             raise Misuse(f"{kind[:40]!r} cannot be explained; allowed: {', '.join(KINDS)}.")

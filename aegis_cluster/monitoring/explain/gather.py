@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.read.lag import ask_lag, group_lag
+from aegis_cluster.client.read.many_groups import describe_all
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import (
     AegisError,
     Forbidden,
-    GroupNotFound,
     Misuse,
     OutcomeUnknown,
     SubscriptionNotFound,
@@ -190,14 +190,12 @@ async def _groups_of(
     """The groups that read this topic, without the share groups of these queues."""
     readers = []
     bounds = _bounds(partitions)
-    for listing in await engine.list_groups(timeout=ANSWER_S):
-        with suppress(GroupNotFound):  # it was deleted a moment ago
-            group = await engine.group(listing.name).describe(timeout=ANSWER_S)
-            if topic in group.topics and not (group.type == "share" and group.name in queues):
-                lag = await ask_lag(engine.cluster, group, bounds, engine.deadline(ANSWER_S))
-                lag = lag.by_topic().get(topic, lag)
-                members = sum(topic in dict(member.target) for member in group.members)
-                readers.append(ReaderFacts("group", group.name, members, lag.total, lag.unknown))
+    for group in await describe_all(engine.session, ANSWER_S):
+        if topic in group.topics and not (group.type == "share" and group.name in queues):
+            lag = await ask_lag(engine.cluster, group, bounds, engine.deadline(ANSWER_S))
+            lag = lag.by_topic().get(topic, lag)
+            members = sum(topic in dict(member.target) for member in group.members)
+            readers.append(ReaderFacts("group", group.name, members, lag.total, lag.unknown))
     return readers
 
 

@@ -10,6 +10,7 @@ from aegis_cluster.ids import GROUPS_TOPIC, TopicPartition
 from aegis_cluster.limits import (
     GROUP_COMMIT_POSITIONS_MAX,
     GROUP_TOPICS_MAX,
+    GROUPS_DESCRIBED_MAX,
     SESSION_TIMEOUT_MS_MAX,
     SESSION_TIMEOUT_MS_MIN,
     TOPIC_PATTERN_CHARS_MAX,
@@ -251,6 +252,29 @@ class GroupState(Message):
 class DescribeGroup(GroupRequest[GroupState]):
     api = Api.GROUP_DESCRIBE
     is_read = True
+
+
+class DescribedGroup(Message):
+    """What `DescribeGroup` and `AskOffsets` would reply about a group."""
+
+    name: Text
+    state: GroupState
+    offsets: GroupPositions
+
+
+class DescribedGroups(Message):
+    """The groups among the first `answered` of a request that exist, and that the user may see."""
+
+    groups: tuple[DescribedGroup, ...]
+    answered: Annotated[int, Meta(ge=1)]
+
+
+class DescribeGroups(ListRequest[DescribedGroups]):
+    """Describe groups of one partition of `__groups`, with their offsets."""
+
+    api = Api.GROUP_DESCRIBE_MANY
+    home = GROUPS_TOPIC
+    groups: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=GROUPS_DESCRIBED_MAX)]
 
 
 class DeleteGroup(GroupRequest[Nothing]):

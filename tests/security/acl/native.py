@@ -45,7 +45,7 @@ def cases(log):
     tasks = [msgspec.msgpack.encode([SCHEDULE.encode(Schedule(log, 1, None, 0, None, b"", []))])]
     return [
         *each("INTERNAL_TOPIC STATUS CLUSTER_VIEW NODE_STATE"),
-        *each("GROUP_LIST SUBSCRIPTION_LIST TRANSACTION_LIST"),
+        *each("GROUP_LIST GROUP_DESCRIBE_MANY SUBSCRIPTION_LIST TRANSACTION_LIST"),
         case(Api.METADATA, fields=[0, None], note="of all"),
         case(Api.METADATA, SEE, fields=[0, ["t"]], instead=AS_CLUSTER),
         case(
