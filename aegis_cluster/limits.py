@@ -50,6 +50,10 @@ PRODUCER_WINDOW_BATCHES: Final = 16
 """Batches that one producer may have in flight to a partition. The leader remembers as many, to
 recognise retries."""
 PRODUCERS_PER_PARTITION_MAX: Final = 10_000
+PRODUCERS_IN_MEMORY_MAX: Final = 50_000
+"""The producers that a shard keeps in memory, counted once for each of their partitions."""
+PRODUCER_IDLE_MS: Final = 5 * 60_000
+"""A producer leaves memory after this time without a batch."""
 PRODUCER_ID_BLOCK: Final = 1_000
 
 # Change feeds

@@ -57,6 +57,7 @@ class ShardContext:
     in_memory: `durability = "memory"`: users' writes are acknowledged before they are synced.
     event_index: the file for the index of event streams, beside which those of delayed messages
         are. None keeps them in memory, for simulations.
+    scratch_directory: where the shard makes its `ScratchFile`.
     embedded: no client can remain from an earlier run.
     finalized: the release that this node's data directory is finalized at; see `versions`.
     listeners: where Kafka clients reach this node.
@@ -73,6 +74,7 @@ class ShardContext:
     peers: tuple[NodeAddress, ...]
     in_memory: bool = False
     event_index: str | None = None
+    scratch_directory: str | None = None
     embedded: bool = False
     finalized: int = versions.FIRST
     listeners: tuple[Listener, ...] = ()

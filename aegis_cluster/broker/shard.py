@@ -57,6 +57,7 @@ from aegis_cluster.broker.network.clients import Clients
 from aegis_cluster.broker.network.links import Links
 from aegis_cluster.broker.network.violations import ViolationLog
 from aegis_cluster.broker.parts import Parts
+from aegis_cluster.broker.producer_memory import ProducerMemory
 from aegis_cluster.broker.quotas.delays import Delays
 from aegis_cluster.broker.quotas.requests import QuotaRequests
 from aegis_cluster.broker.raft_messages import RaftMessages
@@ -77,6 +78,7 @@ from aegis_cluster.broker.recovery.takeovers import Takeovers
 from aegis_cluster.broker.replica.campaigns import Campaigns
 from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.broker.replica.state import PartitionState
+from aegis_cluster.broker.scratch import ScratchFile
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
@@ -206,6 +208,8 @@ class Shard:
             self._join_metadata,
             lambda client: self.liveness.heard(client),
         )
+        scratch = ScratchFile(context.scratch_directory, lambda: store.space.is_full)
+        self.producer_memory = ProducerMemory(scratch, now_ms, context.memory_share)
         self.manager = ReplicaManager(
             me=context.me,
             store=store,
@@ -213,7 +217,7 @@ class Shard:
             campaigns=campaigns,
             rng=rng,
             clock=clock,
-            state_of=state_of,
+            state_of=self._state_of,
             send=self.raft.send,
             read_later=transport.read_later,
             on_advance=self._advanced,
@@ -306,6 +310,11 @@ class Shard:
         self.addresses.start()
         self.groups.metadata_changed()
 
+    def _state_of(self, name: TopicPartition) -> PartitionState:
+        state = state_of(name)
+        state.producers.memory = self.producer_memory
+        return state
+
     def _join_metadata(self, leader: Member) -> Partition | None:
         """Create a replica of `__cluster/0`, because its leader has added this node as a learner.
 
@@ -382,6 +391,7 @@ class Shard:
         self.manager.tick(self.liveness.needs_patience)
         self.links.expire(self.env.now_ms)
         self.violations.tick()
+        self.producer_memory.tick(self.env.now_ms)
 
     def _next_tick_ms(self) -> int:
         is_idle = self.env.now_ms - self.client_api.heard_ms >= IDLE_MS and self.manager.is_quiet

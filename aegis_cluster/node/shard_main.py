@@ -117,6 +117,7 @@ def open_shard(
         book=read_book(config.data),
         in_memory=config.durability == "memory",
         event_index=str(config.data / "index" / f"streams-{shard}.sqlite"),
+        scratch_directory=str(config.data),
         finalized=identity.release,
         embedded=not clients_remain,
         leases=leases,
@@ -158,6 +159,7 @@ def open_shard(
     )
     after_workers.callback(loop.shard.events.close)
     after_workers.callback(loop.shard.later.close)
+    after_workers.callback(loop.shard.producer_memory.scratch.close)
     return loop, workers
 
 

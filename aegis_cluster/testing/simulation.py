@@ -18,11 +18,11 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker import machine_clock
+from aegis_cluster.broker import machine_clock, producer_memory
 from aegis_cluster.broker.events import table
 from aegis_cluster.broker.groups import table as group_table
 from aegis_cluster.broker.maintenance import compaction, scavenging
-from aegis_cluster.broker.replica import last_snapshot, producers, replicas
+from aegis_cluster.broker.replica import last_snapshot, producer_archive, producers, replicas
 from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.transactions import table as transaction_table
 from aegis_cluster.client.topics import TopicConfig
@@ -717,6 +717,12 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
         ]
     if plan.producers_known:
         wanted += [(producers, "PRODUCERS_MAX", plan.producers_known)]
+    if plan.slice_rows or plan.producers_known:
+        wanted += [
+            (producer_archive, "PAGE_PRODUCERS", 3),
+            (producer_memory, "IDLE_MS", 100),
+            (producer_memory, "CAPACITY", 4),
+        ]
     if plan.slice_rows:
         wanted += [(module, name, plan.slice_rows) for module, name in SLICES]
     return wanted

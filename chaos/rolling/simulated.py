@@ -20,6 +20,8 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
+from aegis_cluster.broker import producer_memory
+from aegis_cluster.broker.replica import producer_archive
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.cluster import controller as decisions
 from aegis_cluster.cluster.controller import assign_replicas
@@ -219,6 +221,8 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     """Replace the same constants in the older program."""
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "assign_replicas", _assign_replicas)]
     for place, name, value in knobs(plan):
+        if place in (producer_archive, producer_memory):  # release 0.5 has no archive
+            continue
         old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)

@@ -76,7 +76,7 @@ def _checked(batch: bytes) -> BatchHeader:
 
 def _restored_to(partition: Partition) -> int:
     """Return the offset after the last restored batch that is committed."""
-    state = dict(partition.state.producers.known()).get(RESTORING)
+    state = partition.state.producers.committed(RESTORING)
     if state is None or not state.batches:
         return 0
     last = state.batches[-1]

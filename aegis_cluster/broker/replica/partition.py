@@ -35,6 +35,7 @@ from aegis_cluster.broker.replica.sending import Sending
 from aegis_cluster.broker.replica.snapshot_offers import Offers, Sender
 from aegis_cluster.broker.replica.snapshots import Package
 from aegis_cluster.broker.replica.waiters import Waiter, Waiters
+from aegis_cluster.broker.scratch import ScratchDamaged
 from aegis_cluster.errors import (
     AegisError,
     Corruption,
@@ -852,6 +853,8 @@ class Partition:
         settled = self.state.settled.committed
         try:
             self.applier.apply(framed)
+        except ScratchDamaged:
+            raise  # the log is intact
         except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
             why = f"its frame {header.index} cannot be applied: {type(error).__name__}: {error}"
             self.integrity.damage_met(CorruptLog(why, index=header.index))

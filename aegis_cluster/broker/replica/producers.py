@@ -10,6 +10,9 @@ and a marker with the next epoch ends it. Readers of committed records get every
 start of the oldest open transaction, with a list of the aborted ranges. A producer that keeps its
 epoch has several transactions in it, and its sequence numbers run on through their markers.
 
+The table is ordered by last use. Its older part may be in an archive on disk, which changes neither
+its contents nor its snapshots; see `broker.producer_memory`.
+
 The rule it protects: a repeated batch gets its original offset, after any number of leader changes.
 A batch that may be a repeat is refused, and never silently accepted. An epoch accepts nothing after
 the marker that ends it, and no marker is appended twice.
@@ -20,14 +23,17 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
 from msgspec.structs import astuple
 
 from aegis_cluster.basics.values import Value
+from aegis_cluster.broker.replica.producer_archive import ProducerArchive
 from aegis_cluster.errors import (
     InvalidBatch,
     NotReady,
@@ -49,6 +55,8 @@ from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
 from aegis_cluster.wire.markers import serial_of
 
 if TYPE_CHECKING:
+    from aegis_cluster.broker.producer_memory import ProducerMemory
+    from aegis_cluster.broker.replica.producer_archive import Row
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.markers import Marker
 
@@ -73,6 +81,9 @@ class KnownBatch(Value):
     time_ms: int
 
 
+BATCH_FIELDS: Final = len(KnownBatch.__struct_fields__)
+
+
 @dataclass(slots=True)
 class ProducerState:
     """A producer's newest epoch in this partition, and its last batches, the oldest first."""
@@ -89,6 +100,8 @@ class ProducerState:
     """The serial of its last marker in `epoch`; 0 unless it keeps its epoch."""
     index: LogIndex = NO_INDEX
     """The index of its newest entry, which may be uncommitted."""
+    used_ms: int = 0
+    """When that entry was applied, by the shard's clock."""
 
     def copy(self, captures: int = 0) -> ProducerState:
         batches = self.batches.copy()
@@ -131,11 +144,18 @@ class ProducerTable:
     Leaders call `decide` and `appended`, and every replica calls `apply`.
 
     producers_max: the limit; None means `PRODUCERS_MAX`.
+    memory: the shard's budget; None keeps all producers in memory.
     """
 
-    def __init__(self, producers_max: int | None = None) -> None:
+    def __init__(
+        self, producers_max: int | None = None, memory: ProducerMemory | None = None
+    ) -> None:
         self._producers_max = producers_max or PRODUCERS_MAX
+        self.memory = memory
         self.applied_states: OrderedDict[ProducerId, ProducerState] = OrderedDict()
+        """The committed producers that are in memory, the least recently used first."""
+        self._archive: ProducerArchive | None = None
+        """Those before them. None of these has an open transaction."""
         self._overlay: dict[ProducerId, ProducerState] = {}
         self._open: dict[ProducerId, RecordOffset] = {}
         """The first offsets of open transactions in the committed table, the oldest first."""
@@ -155,7 +175,7 @@ class ProducerTable:
             return APPEND
         producer = ProducerId(batch.producer_id)
         ahead = self._overlay.get(producer)
-        state = ahead or self.applied_states.get(producer)
+        state = ahead or self.committed(producer)
         decision = APPEND if any_sequence and state is None else _judge(state, batch)
         if batch.attributes & TRANSACTIONAL_BIT and decision is APPEND:
             decision = self._room_for_another(producer)
@@ -191,7 +211,7 @@ class ProducerTable:
     def opens(self, batch: BatchHeader) -> bool:
         """Whether a transactional batch would be the first of its transaction here."""
         producer = ProducerId(batch.producer_id)
-        state = self._overlay.get(producer) or self.applied_states.get(producer)
+        state = self._overlay.get(producer) or self.committed(producer)
         if state is None or batch.producer_epoch > state.epoch:
             return True
         return batch.producer_epoch == state.epoch and state.open_since is None
@@ -204,21 +224,21 @@ class ProducerTable:
         """
         producer = ProducerId(marker.producer_id)
         ahead = self._overlay.get(producer)
-        state = ahead or self.applied_states.get(producer)
+        state = ahead or self.committed(producer)
         if state is None or (state.epoch, state.serial) < (marker.producer_epoch, marker.serial):
             return None
         return ahead.index if ahead is not None else NO_INDEX
 
     def has_ended(self, producer: ProducerId, epoch: int, serial: int) -> bool:
         """Whether this transaction or a later one has its marker here, committed or not."""
-        state = self._overlay.get(producer) or self.applied_states.get(producer)
+        state = self._overlay.get(producer) or self.committed(producer)
         if state is None:
             return False
         return state.epoch > epoch or (state.epoch == epoch and 0 < serial <= state.serial)
 
     def serial_in(self, producer: ProducerId, epoch: int) -> int:
         """Return the serial of a producer's last committed marker in this epoch; 0 without one."""
-        state = self.applied_states.get(producer)
+        state = self.committed(producer)
         return state.serial if state is not None and state.epoch == epoch else 0
 
     def epoch_of(self, producer: ProducerId) -> tuple[int, LogIndex]:
@@ -227,7 +247,7 @@ class ProducerTable:
         This is for logs whose part in a transaction is not a record.
         """
         ahead = self._overlay.get(producer)
-        state = ahead or self.applied_states.get(producer)
+        state = ahead or self.committed(producer)
         index = ahead.index if ahead is not None else NO_INDEX
         return (-1 if state is None else state.epoch), index
 
@@ -240,7 +260,7 @@ class ProducerTable:
         producer = ProducerId(batch.producer_id)
         state = self._overlay.get(producer)
         if state is None:
-            committed = self.applied_states.get(producer)
+            committed = self.committed(producer)
             state = committed.copy() if committed else ProducerState(batch.producer_epoch)
             self._overlay[producer] = state
         state.index = index
@@ -256,12 +276,13 @@ class ProducerTable:
         if batch.producer_id == NO_PRODUCER:
             return
         producer = ProducerId(batch.producer_id)
+        is_new = producer not in self.applied_states
         state = self._own_state(producer, batch.producer_epoch)
         invariant(batch.producer_epoch >= state.epoch, "an old epoch was committed", at=index)
         _record(state, batch, index, offset, time_ms)
         if state.open_since is not None and producer not in self._open:
             self._open[producer] = state.open_since
-        self._applied(producer, index)
+        self._applied(producer, state, index, may_archive=is_new)
 
     def end_transaction(self, marker: Marker, *, index: LogIndex, offset: RecordOffset) -> None:
         """Apply one committed marker."""
@@ -272,27 +293,39 @@ class ProducerTable:
         if first is not None and not marker.committed:
             self.aborted_ranges.append(Aborted(producer, first, offset))
         _end(state, marker.producer_epoch, marker.serial)
-        self._applied(producer, index)
+        self._applied(producer, state, index, may_archive=True)
 
     def _own_state(self, producer: ProducerId, epoch: int) -> ProducerState:
         """Return a producer's state for a change, copied if a snapshot still needs the old one."""
         state = self.applied_states.get(producer)
         if state is None:
-            state = self.applied_states[producer] = ProducerState(epoch, captures=self._captures)
+            archived = None if self._archive is None else self._archive.pop(producer)
+            state = ProducerState(epoch) if archived is None else _unpacked(archived)
+            state.captures = self._captures
+            self.applied_states[producer] = state
         elif state.captures != self._captures:  # a snapshot may still have to write it
             state = self.applied_states[producer] = state.copy(self._captures)
         return state
 
-    def _applied(self, producer: ProducerId, index: LogIndex) -> None:
+    def _applied(
+        self, producer: ProducerId, state: ProducerState, index: LogIndex, *, may_archive: bool
+    ) -> None:
         self.applied_states.move_to_end(producer)
-        while len(self.applied_states) > self._producers_max and self._forgot_one():
+        while len(self.applied_states) + self.archived > self._producers_max and self._forgot_one():
             pass
         ahead = self._overlay.get(producer)
         if ahead is not None and ahead.index <= index:  # no later batch of it is uncommitted
             del self._overlay[producer]
+        if self.memory is not None:
+            state.used_ms = self.memory.now_ms
+            if may_archive:
+                self.memory.changed(self)
 
     def _forgot_one(self) -> bool:
         """Remove the least recently used producer without an open transaction."""
+        if self._archive is not None and self._archive.size:
+            self._archive.drop_oldest()
+            return True
         for producer in self.applied_states:
             if producer not in self._open:
                 del self.applied_states[producer]
@@ -301,7 +334,55 @@ class ProducerTable:
 
     def known(self) -> list[tuple[ProducerId, ProducerState]]:
         """Return the committed table, for reading."""
-        return list(self.applied_states.items())
+        return list(self._capture())
+
+    def committed(self, producer: ProducerId) -> ProducerState | None:
+        """Return a producer's committed state, for reading."""
+        state = self.applied_states.get(producer)
+        if state is not None or self._archive is None:
+            return state
+        archived = self._archive.get(producer)
+        return None if archived is None else _unpacked(archived)
+
+    # ---- the archive
+
+    @property
+    def archived(self) -> int:
+        """The number of producers that are not in memory."""
+        return 0 if self._archive is None else self._archive.size
+
+    def oldest_use_ms(self) -> int | None:
+        """Return the last use of the next producer to archive; None if there is none."""
+        for state in self.applied_states.values():
+            return state.used_ms if state.open_since is None else None
+        return None
+
+    def archive(self, used_by_ms: int, limit: int) -> int:
+        """Archive up to `limit` producers that were not used after a time, and return how many."""
+        idle: list[tuple[ProducerId, ProducerState]] = []
+        for producer, state in islice(self.applied_states.items(), limit):
+            if state.used_ms > used_by_ms or state.open_since is not None:
+                break
+            idle.append((producer, state))
+        if idle:
+            self._add_archived([_fields_of(producer, state) for producer, state in idle])
+        for producer, _ in idle:
+            del self.applied_states[producer]
+        if idle and not self.applied_states:
+            self.applied_states.clear()  # a dictionary keeps its largest size otherwise
+        return len(idle)
+
+    def _add_archived(self, rows: list[Any]) -> None:
+        assert self.memory is not None
+        if self._archive is None:
+            self._archive = ProducerArchive(self.memory.scratch)
+        self._archive.add([(row[0], msgspec.msgpack.encode(row)) for row in rows])
+
+    def _capture(self) -> Iterator[tuple[ProducerId, ProducerState]]:
+        in_memory = list(self.applied_states.items())
+        if self._archive is None:
+            return iter(in_memory)
+        return chain(_unpacked_rows(self._archive.rows()), in_memory)
 
     # ---- transactions, for readers
 
@@ -363,7 +444,7 @@ class ProducerTable:
         copied.
         """
         self._captures += 1
-        return _slices(list(self.applied_states.items()))
+        return _slices(self._capture())
 
     def aborted_slices(self) -> Iterator[list[Any]]:
         """Yield the aborted ranges as they are at the time of the call."""
@@ -372,20 +453,24 @@ class ProducerTable:
     def clear(self) -> None:
         self._overlay.clear()
         self.applied_states.clear()
+        self._archive = None
         self._open.clear()
         self.aborted_ranges.clear()
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece of a snapshot, in order."""
-        for number, epoch, batches, *later in piece:
-            known = (KnownBatch(*values) for values in batches)
-            state = ProducerState(epoch, deque(known, PRODUCER_WINDOW_BATCHES), self._captures)
-            producer = ProducerId(number)
+        is_idle = all(map(_is_idle_row, piece))
+        if self.memory is not None and is_idle and not self.applied_states:
+            self._add_archived(piece)
+            return
+        for row in piece:
+            producer = ProducerId(row[0])
+            state = _state_from(row)
+            state.captures = self._captures
+            state.used_ms = 0 if self.memory is None else self.memory.now_ms
             self.applied_states[producer] = state
-            if later and later[0] != NOT_OPEN:
-                state.open_since = self._open[producer] = RecordOffset(later[0])
-            if len(later) > 1:
-                state.serial = later[1]
+            if state.open_since is not None:
+                self._open[producer] = state.open_since
 
     def add_aborted(self, piece: list[Any]) -> None:
         """Add one piece of `aborted_slices`."""
@@ -395,23 +480,57 @@ class ProducerTable:
         """Replace this table with another one, which must not be used afterwards."""
         self._overlay.clear()
         self.applied_states = other.applied_states
+        self._archive = other._archive
         self._captures = other._captures
         self._open = dict(sorted(other._open.items(), key=lambda item: item[1]))
         self.aborted_ranges = other.aborted_ranges
+        if self.memory is not None:
+            self.memory.changed(self)
 
 
-def _slices(items: list[tuple[ProducerId, ProducerState]]) -> Iterator[list[Any]]:
-    for start in range(0, len(items), SLICE_PRODUCERS):
-        yield [
-            [
-                producer,
-                state.epoch,
-                [*map(astuple, state.batches)],
-                NOT_OPEN if state.open_since is None else state.open_since,
-                *([state.serial] if state.serial else []),
-            ]
-            for producer, state in items[start : start + SLICE_PRODUCERS]
-        ]
+def _slices(items: Iterable[tuple[ProducerId, ProducerState]]) -> Iterator[list[Any]]:
+    left = iter(items)
+    while some := list(islice(left, SLICE_PRODUCERS)):
+        yield [_fields_of(producer, state) for producer, state in some]
+
+
+def _fields_of(producer: ProducerId, state: ProducerState) -> list[Any]:
+    """Return a producer's row in a snapshot, or in the archive."""
+    return [
+        producer,
+        state.epoch,
+        [*map(astuple, state.batches)],
+        NOT_OPEN if state.open_since is None else state.open_since,
+        *([state.serial] if state.serial else []),
+    ]
+
+
+def _state_from(row: Any) -> ProducerState:
+    _, epoch, batches, *later = row
+    known = [KnownBatch(*values) for values in batches]
+    state = ProducerState(epoch, deque(known, PRODUCER_WINDOW_BATCHES))
+    if later and later[0] != NOT_OPEN:
+        state.open_since = RecordOffset(later[0])
+    if len(later) > 1:
+        state.serial = later[1]
+    return state
+
+
+def _is_idle_row(row: Any) -> bool:
+    """Whether a row has no open transaction. Raises for a malformed one, as `_state_from` does."""
+    producer, _, batches, *later = row
+    if not -(2**63) <= producer < 2**63 or any(len(values) != BATCH_FIELDS for values in batches):
+        raise ValueError("a producer is malformed")
+    return not later or later[0] == NOT_OPEN
+
+
+def _unpacked(state: bytes) -> ProducerState:
+    return _state_from(msgspec.msgpack.decode(state))
+
+
+def _unpacked_rows(rows: Iterator[Row]) -> Iterator[tuple[ProducerId, ProducerState]]:
+    for producer, state in rows:
+        yield ProducerId(producer), _unpacked(state)
 
 
 def _aborted_slices(aborted: list[Aborted]) -> Iterator[list[Any]]:

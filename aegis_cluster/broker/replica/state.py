@@ -128,7 +128,7 @@ class StateLoader:
 
     def __init__(self, producers: ProducerTable, folds: Mapping[str, FoldLoader]) -> None:
         self._old_producers = producers
-        self._producers = ProducerTable()
+        self._producers = ProducerTable(memory=producers.memory)
         self._folds = folds
 
     def add(self, data: bytes) -> None:

@@ -454,7 +454,7 @@ def folded(partition: Partition) -> tuple[object, ...]:
     producers = partition.state.producers
     table = [
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
-        for producer, state in producers.applied_states.items()
+        for producer, state in producers.known()
     ]
     noted = [piece for table in partition.state.noted.values() for piece in table.slices()]
     fold = partition.state.fold
