@@ -128,7 +128,7 @@ def status(sight: Visibility, reply: records.Status) -> None:
         placed = (partition for info in hidden for partition in info.partitions)
         reply.hidden = [(row.log_id, [node for node, _ in row.replicas]) for row in placed]
     if not sight.sees(Kind.CLUSTER):
-        reply.identity |= {"scrub": None, "machine": None}
+        reply.identity |= {"scrub": None, "machine": None, "tables": None}
 
 
 def _trouble(sight: Visibility, row: dict[str, Any]) -> dict[str, Any]:

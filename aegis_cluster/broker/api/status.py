@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
+from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.majority import missing_majority, wanted_voters
 from aegis_cluster.broker.metadata.founders import unstarted
@@ -67,6 +68,7 @@ class Status:
             "scrub": self.scrub.report() if logs is None else None,
             "no_majority": missing_majority(env),
             "machine": context.machine() if logs is None else None,
+            "tables": table_sizes(env) if logs is None else None,
             "rules": env.table.acls.mode.value,
             "last_backup_ms": env.table.last_backup_ms,
             "reduced_topics": len(env.table.factors.keys() - env.table.own_topics),

@@ -35,6 +35,7 @@ def node_metrics(
     replicas = Metric("aegis_shard_replicas", "Replicas of the shard, by their role.")
     size = Metric("aegis_shard_log_bytes", "Size of the files of all replicas.")
     problems = Metric("aegis_shard_problems", "Problems that `aegis cluster status` describes.")
+    entries = Metric("aegis_shard_table_entries", "Entries of the tables that grow with use.")
     for number, shard in enumerate(shards):
         up.add(int(shard is not None), shard=number)
         if shard is None:
@@ -50,7 +51,9 @@ def node_metrics(
             replicas.add(sum(report.role == role for report in reports), shard=number, role=role)
         size.add(sum(report.bytes or 0 for report in reports), shard=number)
         problems.add(len(shard.damaged), shard=number)
-    yield from (up, syncs, violations, changes, linked, replicas, size, problems)
+        for table, count in (identity.get("tables") or {}).items():
+            entries.add(count, shard=number, table=table)
+    yield from (up, syncs, violations, changes, linked, replicas, size, problems, entries)
     low = Metric("aegis_node_disk_nearly_full", "1 if its free space is below `disk_warning`.")
     if disk := disk_of(shards):
         low.add(int(disk["is_low"]))

@@ -1,0 +1,61 @@
+"""Counts the entries of a shard's tables that grow with use, for its status and metrics."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.transactions.table import TransactionFold
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.replica.state import PartitionState
+
+TABLES: Final = (
+    "producers_in_memory",
+    "producers_on_disk",
+    "aborted_transactions",
+    "transactional_ids",
+    "groups",
+    "group_configs",
+    "consumer_reports",
+    "queues",
+    "deleted_queues",
+    "unsettled_messages",
+    "parked_messages",
+    "task_results_in_memory",
+    "unique_task_names",
+    "topics",
+)
+
+
+def table_sizes(env: Environment) -> dict[str, int]:
+    """Return the entries of each table, summed over the shard's replicas."""
+    sizes = Counter(topics=len(env.table.topics))
+    for partition in env.partitions.values():
+        _count(partition.state, sizes)
+    return {name: sizes[name] for name in TABLES}
+
+
+def _count(state: PartitionState, sizes: Counter[str]) -> None:
+    sizes["producers_in_memory"] += len(state.producers.applied_states)
+    sizes["producers_on_disk"] += state.producers.archived
+    sizes["aborted_transactions"] += len(state.producers.aborted_ranges)
+    fold = state.fold
+    if isinstance(fold, TransactionFold):
+        sizes["transactional_ids"] += len(fold.table.transactions)
+    elif isinstance(fold, GroupFold):
+        sizes["groups"] += len(fold.table.groups)
+        sizes["group_configs"] += len(fold.table.configs)
+        sizes["consumer_reports"] += len(fold.table.reports)
+    elif isinstance(fold, SubscriptionFold):
+        sizes["queues"] += len(fold.table.subscriptions)
+        sizes["deleted_queues"] += len(fold.table.left)
+        for queue in fold.table.subscriptions.values():
+            sizes["unsettled_messages"] += queue.unsettled
+            sizes["parked_messages"] += queue.parked
+        for tasks in fold.table.ledgers.values():
+            sizes["task_results_in_memory"] += len(tasks.facts)
+            sizes["unique_task_names"] += len(tasks.claims)
