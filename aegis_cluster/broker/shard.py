@@ -57,7 +57,6 @@ from aegis_cluster.broker.network.clients import Clients
 from aegis_cluster.broker.network.links import Links
 from aegis_cluster.broker.network.violations import ViolationLog
 from aegis_cluster.broker.parts import Parts
-from aegis_cluster.broker.producer_memory import ProducerMemory
 from aegis_cluster.broker.quotas.delays import Delays
 from aegis_cluster.broker.quotas.requests import QuotaRequests
 from aegis_cluster.broker.raft_messages import RaftMessages
@@ -76,9 +75,9 @@ from aegis_cluster.broker.recovery.requests import RecoveryRequests
 from aegis_cluster.broker.recovery.survey import Surveys
 from aegis_cluster.broker.recovery.takeovers import Takeovers
 from aegis_cluster.broker.replica.campaigns import Campaigns
+from aegis_cluster.broker.replica.producer_memory import ProducerMemory
 from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.broker.replica.state import PartitionState
-from aegis_cluster.broker.scratch import ScratchFile
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
@@ -100,6 +99,7 @@ from aegis_cluster.ids import (
     TopicPartition,
 )
 from aegis_cluster.limits import RAFT_TICK_MS
+from aegis_cluster.storage.files.scratch import ScratchFile
 
 if TYPE_CHECKING:
     import random

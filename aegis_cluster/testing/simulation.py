@@ -18,11 +18,17 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker import machine_clock, producer_memory
+from aegis_cluster.broker import machine_clock
 from aegis_cluster.broker.events import table
 from aegis_cluster.broker.groups import table as group_table
 from aegis_cluster.broker.maintenance import compaction, scavenging
-from aegis_cluster.broker.replica import last_snapshot, producer_archive, producers, replicas
+from aegis_cluster.broker.replica import (
+    last_snapshot,
+    producer_archive,
+    producer_memory,
+    producers,
+    replicas,
+)
 from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.transactions import table as transaction_table
 from aegis_cluster.client.topics import TopicConfig

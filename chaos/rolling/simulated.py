@@ -20,8 +20,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker import producer_memory
-from aegis_cluster.broker.replica import producer_archive
+from aegis_cluster.broker.replica import producer_archive, producer_memory
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.cluster import controller as decisions
 from aegis_cluster.cluster.controller import assign_replicas

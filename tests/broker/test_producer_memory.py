@@ -8,12 +8,11 @@ from contextlib import closing
 
 import pytest
 
-from aegis_cluster.broker import producer_memory
-from aegis_cluster.broker.producer_memory import ProducerMemory
-from aegis_cluster.broker.replica import last_snapshot, producer_archive
+from aegis_cluster.broker.replica import last_snapshot, producer_archive, producer_memory
 from aegis_cluster.broker.replica.producer_archive import ProducerArchive
+from aegis_cluster.broker.replica.producer_memory import ProducerMemory
 from aegis_cluster.broker.replica.producers import ProducerTable
-from aegis_cluster.broker.scratch import ScratchDamaged, ScratchFile
+from aegis_cluster.storage.files.scratch import ScratchDamaged, ScratchFile
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.markers import Marker

@@ -9,6 +9,7 @@ import pytest
 
 from aegis_cluster.cli import connection
 from aegis_cluster.cli.app import run
+from aegis_cluster.cli.consumers import group_commands
 from aegis_cluster.cli.topics import publish
 from aegis_cluster.client.publish import delayed
 from tests.cli.fake_engine import FakeEngine
@@ -24,6 +25,7 @@ def engine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeEngine:
     for module in (connection, publish):
         monkeypatch.setattr(module, "connect", lambda *_: engine)
     monkeypatch.setattr(delayed, "count_of", engine.count_waiting)
+    monkeypatch.setattr(group_commands, "describe_all", engine.describe_groups)
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("AEGIS_BOOTSTRAP", raising=False)
     return engine

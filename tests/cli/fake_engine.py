@@ -32,6 +32,7 @@ class FakeEngine:
     """An engine whose topics have two partitions; a key's first letter chooses the partition."""
 
     request_timeout = 30.0
+    session = None
     cluster = SimpleNamespace(metadata=SimpleNamespace(has_acls=False))
 
     def __init__(self) -> None:
@@ -82,6 +83,9 @@ class FakeEngine:
 
     async def list_groups(self) -> list[GroupListing]:
         return self.groups
+
+    async def describe_groups(self, *_: object) -> list[GroupDescription]:
+        return [await self.group(listed.name).describe() for listed in self.groups]
 
     async def list_subscriptions(self, **_: object) -> list[object]:
         return []

@@ -53,7 +53,7 @@ def test_control_characters_in_group_names_are_escaped(
     async def explain(*_: Any) -> Explanation:
         return Explanation("group", RED, (Finding("idle", f"Group {RED}", f"Do {RED}"),))
 
-    async def no_census(_: Any) -> NoReturn:
+    async def no_census(*_: Any) -> NoReturn:
         raise RequestTimeout("No coordinator answers.")
 
     monkeypatch.setattr(gather, "group", explain)

@@ -40,7 +40,7 @@ def table_sizes(env: Environment) -> dict[str, int]:
 
 
 def _count(state: PartitionState, sizes: Counter[str]) -> None:
-    sizes["producers_in_memory"] += len(state.producers.applied_states)
+    sizes["producers_in_memory"] += state.producers.in_memory
     sizes["producers_on_disk"] += state.producers.archived
     sizes["aborted_transactions"] += len(state.producers.aborted_ranges)
     fold = state.fold

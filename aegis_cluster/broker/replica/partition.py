@@ -35,7 +35,6 @@ from aegis_cluster.broker.replica.sending import Sending
 from aegis_cluster.broker.replica.snapshot_offers import Offers, Sender
 from aegis_cluster.broker.replica.snapshots import Package
 from aegis_cluster.broker.replica.waiters import Waiter, Waiters
-from aegis_cluster.broker.scratch import ScratchDamaged
 from aegis_cluster.errors import (
     AegisError,
     Corruption,
@@ -70,6 +69,7 @@ from aegis_cluster.raft.messages import (
 )
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.checked_file import pack_body
+from aegis_cluster.storage.files.scratch import ScratchDamaged
 from aegis_cluster.storage.files.snapshot import decode_slice
 from aegis_cluster.wire.fingerprint import fits
 from aegis_cluster.wire.frame import DATA, FRAME_HEADER_BYTES, Framed, FrameKind

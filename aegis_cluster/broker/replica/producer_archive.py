@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgpack
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.scratch import Blob, ScratchFile
+    from aegis_cluster.storage.files.scratch import Blob, ScratchFile
 
 PAGE_PRODUCERS = 200
 

@@ -11,7 +11,7 @@ start of the oldest open transaction, with a list of the aborted ranges. A produ
 epoch has several transactions in it, and its sequence numbers run on through their markers.
 
 The table is ordered by last use. Its older part may be in an archive on disk, which changes neither
-its contents nor its snapshots; see `broker.producer_memory`.
+its contents nor its snapshots; see `producer_memory`.
 
 The rule it protects: a repeated batch gets its original offset, after any number of leader changes.
 A batch that may be a repeat is refused, and never silently accepted. An epoch accepts nothing after
@@ -55,8 +55,8 @@ from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
 from aegis_cluster.wire.markers import serial_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.producer_memory import ProducerMemory
     from aegis_cluster.broker.replica.producer_archive import Row
+    from aegis_cluster.broker.replica.producer_memory import ProducerMemory
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.markers import Marker
 
@@ -345,6 +345,11 @@ class ProducerTable:
         return None if archived is None else _unpacked(archived)
 
     # ---- the archive
+
+    @property
+    def in_memory(self) -> int:
+        """The number of producers in memory."""
+        return len(self.applied_states)
 
     @property
     def archived(self) -> int:

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from aegis_cluster import GroupListing, TopicConfig
+from aegis_cluster import TopicConfig
 from aegis_cluster.client.read.consumer_group import GroupDescription
-from aegis_cluster.errors import GroupNotFound, RequestTimeout
+from aegis_cluster.errors import RequestTimeout
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.monitoring.explain.topics import ReaderFacts, TopicFacts, explain_topic
@@ -69,33 +69,33 @@ def test_each_case_gives_its_findings(case: str) -> None:
 
 
 class Engine:
-    """A cluster with the topic orders, one group that reads it, and two that do not."""
+    """A cluster with the topic orders, one group that reads it, and one that does not."""
 
     cluster = SimpleNamespace(metadata=SimpleNamespace(has_acls=False))
     deadline = float
 
     def __init__(self, *, answers: bool = True) -> None:
         self.answers = answers
+        self.session = self
 
     async def describe_topic(self, _name: str, **_: Any) -> Any:
         return SimpleNamespace(settings=TopicConfig(retention="30d").settings())
 
-    async def list_groups(self, **_: Any) -> list[GroupListing]:
+    async def describe_groups(self, _timeout: float) -> list[GroupDescription]:
         if not self.answers:
             raise RequestTimeout("no answer")
-        return [GroupListing(name, "empty", 0) for name in ("billing", "deleted", "other")]
-
-    def group(self, name: str) -> Any:
-        async def describe(**_: Any) -> GroupDescription:
-            if name == "deleted":
-                raise GroupNotFound("it was deleted")
-            place = TopicPartition("orders" if name == "billing" else "flights", 0)
-            return GroupDescription(name, "empty", 1, "node-1", (), {place: 2})
-
-        return SimpleNamespace(describe=describe)
+        return [
+            GroupDescription(name, "empty", 1, "node-1", (), {TopicPartition(topic, 0): 2})
+            for name, topic in (("billing", "orders"), ("other", "flights"))
+        ]
 
     async def list_subscriptions(self, *_: Any, **__: Any) -> list[Any]:
         return []
+
+
+@pytest.fixture(autouse=True)
+def groups_of_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gather, "describe_all", Engine.describe_groups)
 
 
 @pytest.mark.parametrize("answers", [True, False])

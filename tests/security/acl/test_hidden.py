@@ -11,9 +11,11 @@ import pytest
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.connection.coordinators import ask_coordinator, list_groups
+from aegis_cluster.client.read.many_groups import describe_all
 from aegis_cluster.errors import AegisError, Forbidden
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.testing.simulator.network import Network
+from aegis_cluster.wire.messages.groups import DescribeGroups
 from aegis_cluster.wire.messages.hosted import Change, Heading, KeepMembers, ShareSummary
 from aegis_cluster.wire.messages.moves import AskMoves, Assignment, Reassign
 from aegis_cluster.wire.protocol import Api
@@ -62,6 +64,11 @@ async def look_around(engine, bootstrap, logs):
     assert [(row.topic, row.name) for row in await engine.list_subscriptions()] == [("t", "s")]
     assert len(await engine.list_transactions()) == 1
     assert (await engine.group("g").describe()).members
+    (shared,) = await describe_all(engine.session, 10)
+    assert shared.has_hidden_topics
+    for partition in range(len(engine.cluster.metadata.topic("__groups").partitions)):
+        request = DescribeGroups(partition, (SECRET,))
+        assert not (await ask_coordinator(engine.cluster, request, engine.deadline(None))).groups
     await engine.describe_transaction("x")
     await engine.count_waiting()
     await gather.topic(engine, look, "t")

@@ -7,19 +7,29 @@ need not agree on where they keep it, and no answer depends on that.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.limits import PRODUCER_IDLE_MS, PRODUCERS_IN_MEMORY_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.producers import ProducerTable
-    from aegis_cluster.broker.scratch import ScratchFile
+    from aegis_cluster.storage.files.scratch import ScratchFile
 
 IDLE_MS = PRODUCER_IDLE_MS
 CAPACITY = PRODUCERS_IN_MEMORY_MAX
 PRODUCERS_PER_STEP: Final = 200
 TABLES_PER_TICK: Final = 20
+
+
+class Table(Protocol):
+    """See `ProducerTable`."""
+
+    @property
+    def in_memory(self) -> int: ...
+
+    def oldest_use_ms(self) -> int | None: ...
+
+    def archive(self, used_by_ms: int, limit: int) -> int: ...
 
 
 class ProducerMemory:
@@ -33,11 +43,11 @@ class ProducerMemory:
         self.now_ms = now_ms
         self.used = 0
         self._capacity = max(1, round(CAPACITY * share))
-        self._sizes: dict[ProducerTable, int] = {}
-        self._oldest_use: Deadlines[ProducerTable] = Deadlines()
+        self._sizes: dict[Table, int] = {}
+        self._oldest_use: Deadlines[Table] = Deadlines()
         """The tables by the time at which their oldest producer was used, or an earlier one."""
 
-    def changed(self, table: ProducerTable) -> None:
+    def changed(self, table: Table) -> None:
         """Count a table's producers again, and archive some if the budget is spent."""
         self._count(table)
         while self.used > self._capacity:
@@ -54,12 +64,12 @@ class ProducerMemory:
                 left -= table.archive(now_ms - IDLE_MS // 2, PRODUCERS_PER_STEP)
             self._count(table)
 
-    def _count(self, table: ProducerTable) -> None:
+    def _count(self, table: Table) -> None:
         """Leave out a table that can archive nothing until a transaction ends. It may have been
         removed from the shard, and would be kept for ever."""
         self.used -= self._sizes.pop(table, 0)
         oldest_ms = table.oldest_use_ms()
         if oldest_ms is not None:
-            self._sizes[table] = len(table.applied_states)
-            self.used += len(table.applied_states)
+            self._sizes[table] = table.in_memory
+            self.used += table.in_memory
             self._oldest_use.schedule(table, oldest_ms)
