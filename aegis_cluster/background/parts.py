@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT, RequestCount
 from aegis_cluster.client.service import Part, Service
 from aegis_cluster.client.session import FUNCTION
-from aegis_cluster.client.subscriptions.handlers import is_async
+from aegis_cluster.client.user_functions import as_outcome, call, is_async
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Misuse
 
@@ -114,9 +114,10 @@ class Function(Service):
         FUNCTION.set(self.name)
         IN_FLIGHT.set(self._requests)
         work = self._work
-        if not inspect.iscoroutine(work):
-            work = work() if takes(work) else work(self._engine)
-        result = await work
+        if inspect.iscoroutine(work):
+            result = await call(as_outcome, lambda: work)
+        else:
+            result = await call(as_outcome, work, *(() if takes(work) else (self._engine,)))
         if any(isinstance(given, Part | Setup) for given in flattened([result])):
             await self._adopt(checked_parts([result]))
 

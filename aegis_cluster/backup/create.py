@@ -33,6 +33,7 @@ from aegis_cluster.backup.reader import backup_names, read_manifest
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.leaders import ask_leader
+from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.errors import (
     AegisError,
     CorruptLog,
@@ -67,7 +68,7 @@ async def create_backup(
     *,
     patience_s: float,
     full: bool = False,
-    on_progress: Callable[[int, int], None] | None = None,
+    on_progress: Callable[[int, int], object] | None = None,
 ) -> Manifest:
     """Add a backup to an archive.
 
@@ -148,7 +149,7 @@ class _Copying:
         chunks: Chunks,
         copies: dict[LogId, LogCopy],
         patience_s: float,
-        on_progress: Callable[[int, int], None] | None,
+        on_progress: Callable[[int, int], object] | None,
     ) -> None:
         self._cutter = cutter
         self._cluster = cutter.cluster
@@ -168,6 +169,7 @@ class _Copying:
             cut = await self._cutter.cut(self._deadline())
             await self._cluster.refresh(None, self._deadline(), cut.metadata_index)
             self._aim_at(cut)
+            await self._progress(0)
             saved: list[SavedLog] = []
             left = iter(cut.logs)
             async with meanwhile(
@@ -175,7 +177,7 @@ class _Copying:
             ) as workers:
                 await asyncio.gather(*workers)
             if self._lost is None:
-                self._on_progress(self._done_bytes, self._done_bytes)
+                await call(as_nothing, self._on_progress, self._done_bytes, self._done_bytes)
                 return cut, sorted(saved, key=lambda log: log.log_id)
         raise RequestTimeout(
             f"No backup was taken: {CUTS_MAX} times, the cluster lost a part of it before that was"
@@ -192,11 +194,11 @@ class _Copying:
             copy = earlier[log_id].towards(log) if log_id in earlier else LogCopy.empty(log)
             self._copies[log_id] = copy
             self._total_bytes += max(0, log.size - copy.size)
-        self._progress(0)
 
-    def _progress(self, size: int) -> None:
+    async def _progress(self, size: int) -> None:
         self._done_bytes += size
-        self._on_progress(self._done_bytes, max(self._done_bytes, self._total_bytes))
+        total_bytes = max(self._done_bytes, self._total_bytes)
+        await call(as_nothing, self._on_progress, self._done_bytes, total_bytes)
 
     async def _copy_logs(self, cut: Cut, left: Iterator[LogId], saved: list[SavedLog]) -> None:
         for log_id in left:
@@ -230,7 +232,7 @@ class _Copying:
             data = bytes(take_part(reply.parts, 0, "frames"))
             trusted_to = read(CutFrames, reply.fields).trusted_to
             await asyncio.to_thread(self._store_frames, copy, runs, data, trusted_to)
-            self._progress(len(data))
+            await self._progress(len(data))
         return copy
 
     def _store_frames(self, copy: LogCopy, runs: Runs, data: bytes, trusted_to: int) -> None:

@@ -33,6 +33,7 @@ from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.cdc.verify.requests import ConnectorLink, Responder, digest_of
 from aegis_cluster.cdc.verify.schedule import verify_regularly
 from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.fixed_arguments import fixed_items, fixes
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import BlockTask
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
@@ -213,6 +214,7 @@ class CDCEngine(BlockTask):
                 await pauses.wait()  # the connector is restarting
         await command(self._engine, self.feed, SNAPSHOT, table)
 
+    @fixes(tables=fixed_items, mirrors=fixed_items)
     async def verify(
         self,
         /,

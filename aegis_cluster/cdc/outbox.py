@@ -24,6 +24,7 @@ from aegis_cluster.cdc.publisher import UNFIT, FeedPublisher
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import ConfigError, CorruptRecord, OffsetOutOfRange
+from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeEvent
@@ -68,6 +69,7 @@ class OutboxConfig:
             raise ConfigError(f"topic = {self.topic!r}: {error}.", key="topic") from error
         if "" in fields:
             raise ConfigError(f"topic = {self.topic!r}; name a column in the braces.", key="topic")
+        object.__setattr__(self, "headers", copy_value(self.headers))
 
     def is_of(self, change: ChangeEvent) -> bool:
         """Whether a change belongs to the outbox's table."""

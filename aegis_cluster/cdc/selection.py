@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import InitVar, dataclass, field, replace
-from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cdc.events import Delete, Insert, Operation, Update, halves
 from aegis_cluster.cdc.names import hint, spelled
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
+from aegis_cluster.client.user_functions import as_condition, as_value, call_plain, is_async
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
@@ -87,6 +88,8 @@ class CDCConfig:
             raise self._refused("columns", "a list of names, one at least")
         if self.where is not None and not _is_plain(self.where):
             raise self._refused("where", "a function, not an async one")
+        object.__setattr__(self, "masks", dict(self.masks))
+        object.__setattr__(self, "columns", copy_value(self.columns))
 
     def _refused(self, key: str, allowed: str) -> ConfigError:
         return ConfigError(f"{key} = {getattr(self, key)!r}; allowed: {allowed}.", key=key)
@@ -113,7 +116,7 @@ class CDCConfig:
     def _holds(where: Callable[[ChangeEvent], bool], change: ChangeEvent) -> bool:
         """Call `where`. Raises `ConfigError` if it reads a column that the row does not have."""
         try:
-            return where(change)
+            return bool(call_plain(as_condition, where, change))
         except KeyError as error:
             there = {name for row in halves(change) for name in row or ()}
             if not isinstance(error.args[0], str) or error.args[0] in there:
@@ -142,15 +145,16 @@ class CDCConfig:
         changed = {}
         for name, value in row.items():
             mask = masks.get(spelled(source, name))
-            changed[name] = (
-                value if mask is None else mask if isinstance(mask, str) else mask(value)
-            )
+            if mask is None:
+                changed[name] = value
+            else:
+                changed[name] = mask if isinstance(mask, str) else call_plain(as_value, mask, value)
         return changed
 
 
 def _is_plain(value: object) -> bool:
     """Whether this is a synchronous function. A coroutine would always count as true."""
-    return callable(value) and not iscoroutinefunction(value)
+    return callable(value) and not is_async(value)
 
 
 def _are_names(value: object) -> bool:

@@ -41,12 +41,13 @@ from aegis_cluster.wire.payload import (
     encode_payload,
     true_headers,
 )
+from aegis_cluster.wire.records import Record
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.messages.records import FoundOffsets
-    from aegis_cluster.wire.records import Record, RecordColumns
+    from aegis_cluster.wire.records import RecordColumns
     from aegis_cluster.wire.types import Key
 
 M = TypeVar("M", bound="Message")
@@ -176,9 +177,13 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     fields with read-only properties, and creates the `datetime` and the headers only on request.
 
     time_ms: milliseconds since 1970, in place of `timestamp`.
+    stored_value: the encoded payload, which `nack` decodes again.
     """
 
-    __slots__ = ("_headers", "_key", "_offset", "_payload", "_place", "_time_ms")
+    __slots__ = (
+        "_headers", "_key", "_offset", "_payload", "_place", "_stored_headers", "_stored_value",
+        "_time_ms",
+    )  # fmt: skip
     # The properties have no setters. Both lines are needed, since the two methods share one slot of
     # the type: otherwise `__init__` assigns through the `__setattr__` of `Message`, four times as
     # slow.
@@ -196,12 +201,15 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         offset: int = 0,
         source: Redelivery | None = None,
         time_ms: int | None = None,
+        stored_value: bytes | None = None,
     ) -> None:
         self._key = key
         self._payload = payload
         self._headers: Any = headers
         """A mapping, or the record's list until they are asked for."""
         self._time_ms = time_ms if timestamp is None else to_ms(timestamp)
+        self._stored_value = stored_value
+        self._stored_headers = headers if type(self._headers) is list else None
         self._offset = offset
         self._place = topic, partition, source
 
@@ -265,14 +273,15 @@ class ReceivedMessage(Message, Generic[PayloadT]):
             starmap(object.__new__, repeat((ReceivedMessage,), count))
         )
         place = topic, partition, source
-        rows = zip(
-            messages, keys, payloads, headers, columns.offsets, columns.timestamps, strict=True
-        )
+        values = columns.values if source is not None else [None] * count
+        times = columns.timestamps
+        rows = zip(messages, keys, payloads, values, headers, columns.offsets, times, strict=True)
         message: ReceivedMessage
-        for message, key, payload, stored, offset, time_ms in rows:
+        for message, key, payload, value, stored, offset, time_ms in rows:
             message._key = key
             message._payload = payload
-            message._headers = stored
+            message._stored_value = value
+            message._headers = message._stored_headers = stored
             message._time_ms = time_ms
             message._offset = offset
             message._place = place
@@ -324,7 +333,15 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         if self.source is None:
             raise Misuse("This message was not read by a subscriber, so it cannot be given back.")
         wait_s = None if delay is None else arguments.seconds(delay, "delay")
-        self.source.consumer.hand_out_again(self, wait_s)
+        self.source.consumer.hand_out_again(self, wait_s, self._record())
+
+    def _record(self) -> Record | None:
+        """The message as it is stored, whatever the application has done to its payload."""
+        headers: Any = self._stored_headers
+        if headers is None:
+            return None
+        key, _ = encode_key(self._key)
+        return Record(self._offset, self._time_ms or 0, key, self._stored_value, headers)
 
 
 class Redelivery(Protocol):
@@ -340,7 +357,9 @@ class Acknowledging(Protocol):
     def handled(self, message: ReceivedMessage, /) -> None:
         """Mark the message as handled."""
 
-    def hand_out_again(self, message: ReceivedMessage, delay: float | None, /) -> None:
+    def hand_out_again(
+        self, message: ReceivedMessage, delay: float | None, record: Record | None, /
+    ) -> None:
         """Deliver the message again, before the next one of its partition."""
 
 
@@ -542,7 +561,10 @@ def from_record(
     payload = decode(value, headers) if headers else value
     name = None if key is None else decode_key(key, headers)
     stored: Any = headers if type(headers) is list else list(headers)
-    return ReceivedMessage(name, payload, stored, None, topic, partition, offset, source, time_ms)
+    kept = None if source is None else value
+    return ReceivedMessage(
+        name, payload, stored, None, topic, partition, offset, source, time_ms, kept
+    )
 
 
 def _shown(stored: list[tuple[str, bytes | None]]) -> Mapping[str, str | bytes]:

@@ -391,11 +391,14 @@ def stepping(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Method[
     @functools.wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         portal = self._portal
-        steps = method(self._inner, *args, **kwargs)
-        while (item := portal.run(next_of(steps))) is not None:
-            yield item
+        return _stepped(portal, method(self._inner, *args, **kwargs))
 
     return call
+
+
+def _stepped(portal: Portal, steps: AsyncIterator[T]) -> Iterator[T]:
+    while (item := portal.run(next_of(steps))) is not None:
+        yield item
 
 
 class Read(Generic[T]):

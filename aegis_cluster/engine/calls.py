@@ -16,6 +16,14 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import given
 from aegis_cluster.basics.payload_types import NO_TYPE
 from aegis_cluster.client import tracing
+from aegis_cluster.client.fixed_arguments import (
+    as_copy,
+    as_message,
+    fixed_items,
+    fixes,
+    fixes_message,
+    fixes_messages,
+)
 from aegis_cluster.client.topics import TopicConfig, create_named_topic
 from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
@@ -217,6 +225,7 @@ class EngineCalls:
             for partition, offsets in bounds.items()
         }
 
+    @fixes(checkpoint=as_copy)
     async def check_checkpoint(
         self,
         topic: str,
@@ -283,6 +292,7 @@ class EngineCalls:
 
     # ---- publishing
 
+    @fixes_message
     async def publish(
         self,
         topic: str,
@@ -325,6 +335,7 @@ class EngineCalls:
         with tracing.tracer.sending(topic):
             return await (await sending).receipt()
 
+    @fixes(topics=fixed_items, message=as_message, headers=as_copy)
     async def publish_to_many(
         self,
         topics: Sequence[str],
@@ -350,6 +361,7 @@ class EngineCalls:
         calls = [self.publish(name, message, delay=delay, at=at, **more) for name in names]
         return all_or_partly(await asyncio.gather(*calls, return_exceptions=True))
 
+    @fixes_messages
     async def publish_many(
         self,
         topic: str,
@@ -410,6 +422,7 @@ class EngineCalls:
 
     # ---- tasks
 
+    @fixes(message=as_message, headers=as_copy)
     async def enqueue(
         self,
         topic: str,
@@ -451,6 +464,7 @@ class EngineCalls:
         with tracing.tracer.sending(topic):
             return (await sending)[0]
 
+    @fixes_messages
     async def enqueue_many(
         self,
         topic: str,
@@ -758,7 +772,7 @@ class EngineCalls:
         from aegis_cluster.client.read.search import Conditions, Searcher, search_of
         from aegis_cluster.schemas.payloads import Payloads
 
-        conditions = Conditions(key, headers or {}, text, fields or {})
+        conditions = Conditions(key, as_copy(headers) or {}, text, as_copy(fields) or {})
         search = search_of(
             topic, conditions, start=start, until=until, partition=partition, offset=offset,
             last=last,
@@ -768,6 +782,7 @@ class EngineCalls:
         payloads = partial(Payloads, self.session, deadline)
         return Messages(lambda: Searcher(self.cluster, search, payloads(), deadline, tell).run())
 
+    @fixes(parameters=as_copy, types=as_copy)
     async def sql(
         self,
         query: str,
@@ -795,6 +810,7 @@ class EngineCalls:
         )
         return with_remarks(*await asked)
 
+    @fixes(columns=as_copy, types=as_copy)
     async def to_arrow(
         self,
         topic: str,

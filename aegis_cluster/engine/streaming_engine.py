@@ -36,6 +36,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.payload_types import NO_TYPE
+from aegis_cluster.client.fixed_arguments import fixed_items, fixes
 from aegis_cluster.client.home_loop import HomeLoop
 from aegis_cluster.client.session import (
     BY_ENVIRONMENT,
@@ -436,6 +437,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             raise Misuse("This engine serves no Kafka clients; open it with `kafka=`.")
         return str(address)
 
+    @fixes(topics=fixed_items)
     async def healthy(self, topics: str | Sequence[str] = (), *, timeout: Timeout = None) -> Health:
         """Whether the engine can work now, for a probe: it is open, the cluster has a majority, and
         all partitions of these topics have a leader. Otherwise the result is false, and has the
@@ -456,7 +458,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         location: str | os.PathLike[str],
         *,
         full: bool = False,
-        on_progress: Callable[[int, int], None] | None = None,
+        on_progress: Callable[[int, int], object] | None = None,
         timeout: Timeout = None,
     ) -> BackupInfo:
         """Add a backup of everything to a directory, or to an object store such as

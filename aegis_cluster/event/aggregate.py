@@ -6,7 +6,10 @@ from collections.abc import Iterable
 from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
+from aegis_cluster.client.user_functions import as_nothing, call_plain
+from aegis_cluster.event.model import OwnedEvents, copy_event
 from aegis_cluster.event.names import check_plain
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.models.kinds import is_model
 
 if TYPE_CHECKING:
@@ -39,12 +42,16 @@ class AggregateRoot:
         raise NotImplementedError(f"{type(self).__name__} does not say how to apply an event.")
 
     def record(self, event: Event) -> None:
-        """Apply a new event, and keep it until it is saved. A model as its data becomes JSON-like
-        first, so that `apply` gets the same now and after loading."""
+        """Apply a new event, and keep it as it is now until it is saved.
+
+        `apply` gets a copy, which it may keep and change. A model as the data becomes JSON-like
+        first, so that `apply` gets the same now and after loading.
+        """
         if is_model(type(event.data)):
             event._decode_data(*event._encoded_data())
-        self.apply(event)
-        self.recorded.append(event)
+        kept = copy_event(event)
+        call_plain(as_nothing, self.apply, copy_event(event))
+        self.recorded.append(kept)
 
     @property
     def recorded(self) -> list[Event]:
@@ -67,9 +74,9 @@ class AggregateRoot:
         return cls().replay(events)
 
     def replay(self, events: Iterable[Event]) -> Self:
-        """Apply stored events. Returns the aggregate."""
-        for event in events:
-            self.apply(event)
+        """Apply copies of stored events. Returns the aggregate."""
+        for event in events if type(events) is OwnedEvents else map(copy_event, events):
+            call_plain(as_nothing, self.apply, event)
             if event.version is not None:
                 self.version = event.version
         return self
@@ -83,6 +90,7 @@ class AggregateRoot:
 
     def restore(self, state: Any) -> None:
         """Restore a state that `snapshot` has returned."""
+        state = copy_value(state)
         slots = dict(self._slots())
         for name in slots.keys() & state:
             slots[name].__set__(self, state[name])

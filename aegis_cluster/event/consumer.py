@@ -20,6 +20,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.fixed_arguments import fixed_items, fixes
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig, lose, put_back
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.event.model import Event
@@ -145,11 +146,13 @@ class EventConsumer:
             if events or not messages or left == 0:
                 return events
 
+    @fixes(events=fixed_items)
     async def ack(self, events: Sequence[LeasedEvent], *, timeout: Timeout = None) -> None:
         """Mark events as handled. Many events together cost little more than one. Raises
         `LockLost`."""
         await self.subscription.ack(_messages(events), timeout=timeout)
 
+    @fixes(events=fixed_items)
     async def nack(
         self,
         events: Sequence[LeasedEvent],
@@ -160,12 +163,14 @@ class EventConsumer:
         """See `LeasedEvent.nack`."""
         await self.subscription.nack(_messages(events), delay, timeout=timeout)
 
+    @fixes(events=fixed_items)
     async def park(
         self, events: Sequence[LeasedEvent], reason: str = "", *, timeout: Timeout = None
     ) -> None:
         """See `LeasedEvent.park`."""
         await self.subscription.park(_messages(events), reason, timeout=timeout)
 
+    @fixes(events=fixed_items)
     async def extend(self, events: Sequence[LeasedEvent], *, timeout: Timeout = None) -> None:
         """See `LeasedEvent.extend`."""
         await self.subscription.extend(_messages(events), timeout=timeout)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
-from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from aegis_cluster.basics import arguments
@@ -16,11 +15,12 @@ from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.topics import TopicConfig, create_named_topic
+from aegis_cluster.client.user_functions import as_is, call_plain, is_async
 from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse
 from aegis_cluster.event.append_queue import AppendQueue
 from aegis_cluster.event.codec import events_of, from_record
 from aegis_cluster.event.link import EventLink
-from aegis_cluster.event.model import Event, StreamInfo
+from aegis_cluster.event.model import Event, StreamInfo, copy_event
 from aegis_cluster.event.names import check_stream, is_prefix
 from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.security.acl.model import Kind, Need, Operation
@@ -64,7 +64,7 @@ class EventLog:
     ) -> None:
         self.upcasters = dict(upcasters or {})
         for kind, upcaster in self.upcasters.items():
-            if iscoroutinefunction(upcaster):
+            if is_async(upcaster):
                 raise Misuse(f"The upcaster of {kind!r} is async; write a plain function.")
         self.subject_keys = subject_keys
         self._engine = arguments.engine(engine, "EventStore")
@@ -273,15 +273,17 @@ class EventLog:
             stored = event
             earlier = getattr(stored, "_upcast_from", ())
             try:
-                event = upcaster(event)
+                event = call_plain(as_is, upcaster, event)
             except Exception as error:
                 place = f"version {stored.version} of stream {stored.aggregate_id!r}"
                 error.add_note(f"The upcaster of {before!r} failed at {place}.")
                 raise
             if not isinstance(event, Event):
                 raise Misuse(f"The upcaster of {before!r} returned no event.")
+            is_new = event is not stored
+            event = copy_event(event)  # the upcaster may give one object to many events
             event._upcast_from = (*earlier, before)
-            if event is not stored:
+            if is_new:
                 event.take_place_of(stored)
             if event.event_type == before:
                 return event

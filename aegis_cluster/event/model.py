@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import uuid
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.client.message import from_ms
 from aegis_cluster.errors import Misuse
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.event_frames import ANY, EXISTS, NO_STREAM
 from aegis_cluster.wire.payload import (
     IS_JSON,
@@ -197,6 +199,27 @@ class Event:
     def __repr__(self) -> str:
         where = "" if self.version is None else f", {self.aggregate_id!r} version {self.version}"
         return f"Event({self.event_type!r}, {self.data!r}{where})"
+
+
+class OwnedEvents(list[Event]):
+    """Events that the application has no reference to, and that so need no copy."""
+
+    __slots__ = ()
+
+
+def copy_event(event: Event) -> Event:
+    """Return an equal event with its own data and metadata."""
+    if type(event) is Event:
+        duplicate = Event.__new__(Event)
+        for name in Event.__slots__:
+            setattr(duplicate, name, getattr(event, name, ()))
+    elif isinstance(event, Event):
+        duplicate = copy(event)
+    else:
+        return event  # the caller refuses it
+    duplicate.data = copy_value(event.data)
+    duplicate.metadata = copy_value(event.metadata)
+    return duplicate
 
 
 def _new_id() -> bytes:

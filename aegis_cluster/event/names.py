@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.basics.arguments import is_unicode
+from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import Misuse
 from aegis_cluster.limits import STREAM_NAME_CHARS_MAX
 from aegis_cluster.wire.event_frames import SYSTEM_PREFIX
@@ -41,7 +41,7 @@ def check_plain(owner: object, *functions: str) -> None:
     """Raise `Misuse` if one of these methods of an object or class is async. They are called from
     plain functions, which cannot await them."""
     for name in functions:
-        if iscoroutinefunction(getattr(owner, name, None)):
+        if is_async(getattr(owner, name, None)):
             of = owner if isinstance(owner, type) else type(owner)
             raise Misuse(f"{of.__name__}.{name} is async, so it would do nothing; write 'def'.")
 

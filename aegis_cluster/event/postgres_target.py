@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from typing import Any, Final, Literal, Self
 
+from aegis_cluster.client.user_functions import as_nothing, call_plain
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.catalog import Catalog, Lost
 from aegis_cluster.databases.errors import described, lacks_schema, sqlstate_of
@@ -279,7 +280,7 @@ class PostgresTarget(OwnTarget):
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
         name = projection.name
         revision = projection.revision
-        create = partial(projection.create, db)
+        create = partial(call_plain, as_nothing, projection.create, db)
         if self._staged:
             create()
             return
@@ -291,9 +292,9 @@ class PostgresTarget(OwnTarget):
             layout = layout_of(catalog.parts(it for it in catalog.objects() if it not in before))
         else:
             with as_lost():
-                layout = self._rebuild(name, revision, partial(projection.drop, db)).in_place(
-                    create
-                )
+                layout = self._rebuild(
+                    name, revision, partial(call_plain, as_nothing, projection.drop, db)
+                ).in_place(create)
         self.write_note("layout", name, revision, as_text(layout))
 
     def stage(self, name: str, revision: int, *, anew: bool) -> bool:

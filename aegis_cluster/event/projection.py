@@ -26,7 +26,7 @@ import json
 import logging
 import math
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypeVar, cast
@@ -43,6 +43,7 @@ from aegis_cluster.client.read.continuity import check, has_lost_records
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.service import Part, Service
 from aegis_cluster.client.session import Work
+from aegis_cluster.client.user_functions import as_is, as_nothing, as_value, call, call_plain
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, Address, Place
 from aegis_cluster.databases.catalog import Lost
@@ -62,6 +63,7 @@ from aegis_cluster.errors import (
     SourceUnavailable,
     TopicExists,
 )
+from aegis_cluster.event.model import copy_event
 from aegis_cluster.event.names import Filter, check_plain
 from aegis_cluster.event.postgres_target import PostgresConnection, PostgresTarget
 from aegis_cluster.event.projections import dead_letters
@@ -72,6 +74,7 @@ from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subscription import Position, is_at_end
 from aegis_cluster.event.target import NOT_ITS_OWN, OwnTarget, SQLiteTarget, Target, note_name
 from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.messages.reports import Report, Subject
 
 if TYPE_CHECKING:
@@ -82,7 +85,7 @@ if TYPE_CHECKING:
     from aegis_cluster.event.subscription import EventSubscription
     from aegis_cluster.ids import TopicPartition
 
-    Progress = Callable[[int, int], None]
+    Progress = Callable[[int, int], object]
 
 T = TypeVar("T")
 
@@ -208,12 +211,12 @@ class StateProjection(Projection):
         db.execute(f"DROP TABLE IF EXISTS {self.table}")
 
     def apply(self, event: Event, db: Any) -> None:
-        key = self.key(event)
+        key = call_plain(as_is, self.key, event)
         if key is None:
             return
         row = db.execute(self._sql(_GET_STATE, db), (key,)).fetchone()
-        begin = self.begin()
-        state = self.fold(begin if row is None else unpacked(row[0]), event)
+        begin = call_plain(as_value if row is None else as_is, self.begin)
+        state = call_plain(as_is, self.fold, begin if row is None else unpacked(row[0]), event)
         if state is None and begin is not None:
             raise Misuse(
                 f"{type(self).__name__}.fold returned None for {event!r}; return the new state. (If"
@@ -370,9 +373,12 @@ class ProjectionRunner(Part, Work):
         except SourceUnavailable as error:
             raise also_as(error.__cause__, error) from error.__cause__
 
-    async def live(self, sql: str, parameters: Any = ()) -> AsyncIterator[list[tuple[Any, ...]]]:
+    def live(self, sql: str, parameters: Any = ()) -> AsyncGenerator[list[tuple[Any, ...]]]:
         """Return the rows of a query now, and again whenever a commit of any runner changes them.
         The iteration waits through outages, and does not end automatically."""
+        return self._live(sql, copy_value(parameters))
+
+    async def _live(self, sql: str, parameters: Any) -> AsyncGenerator[list[tuple[Any, ...]]]:
         shown: list[tuple[Any, ...]] | None = None
         while True:
             news = self._news
@@ -385,7 +391,7 @@ class ProjectionRunner(Part, Work):
                 continue
             if rows != shown:
                 shown = rows
-                yield rows
+                yield copy_value(rows)
             while not news.is_set() and stamp == await self._last_commit():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LIVE_S):
@@ -499,7 +505,7 @@ class ProjectionRunner(Part, Work):
                 await self._require_revision()
                 await (outlast(self._send_dead_letters) if live else self._send_dead_letters())
                 if postgres is not None and postgres.is_rebuilding:
-                    await self._on_target(postgres.rehearse, name, revision, self._projection.drop)
+                    await self._on_target(postgres.rehearse, name, revision, self._drop)
                 while postgres is not None and postgres.is_rebuilding:
                     switch = partial(self._switch, postgres, catch_up)
                     await (outlast(switch) if live else switch())
@@ -538,7 +544,7 @@ class ProjectionRunner(Part, Work):
         name = self._projection.name
         revision = self._projection.revision
         try:
-            target.switch(name, revision, self._projection.drop, str(self._checkpoint))
+            target.switch(name, revision, self._drop, str(self._checkpoint))
         except SourceUnavailable as error:
             return str(error)
         return ""
@@ -587,7 +593,7 @@ class ProjectionRunner(Part, Work):
                 look_at = now() + positions.LOOK_S
                 if not is_next:
                     return False
-                self._report(progress, ends)
+                await self._report(progress, ends)
                 begin = end
             elif self._postgres is not None and now() >= look_at:
                 if not await self._on_target(self._is_at, begin):  # after a failover
@@ -709,7 +715,7 @@ class ProjectionRunner(Part, Work):
                     self._apply_alone(event, db)
                     continue
                 try:
-                    projection.apply(event, db)
+                    self._apply_one(event, db)
                 except Exception as error:  # noqa: BLE001 - whatever `apply` raises
                     self._fail(event, error)
                     raise _Again from None
@@ -718,12 +724,19 @@ class ProjectionRunner(Part, Work):
             target.note_progress(projection.name, projection.revision, str(end))
         return True
 
+    def _apply_one(self, event: Event, db: Any) -> None:
+        """`apply` gets a copy, because a transaction that fails is repeated with its events."""
+        call_plain(as_nothing, self._projection.apply, copy_event(event), db)
+
+    def _drop(self, db: Any) -> None:
+        call_plain(as_nothing, self._projection.drop, db)
+
     def _apply_alone(self, event: Event, db: Any) -> None:
         """Apply an event so that its failure undoes no other, if the target has savepoints."""
         if (event.aggregate_id, event.version) not in self._failed:
             try:
                 with db if self._own else nullcontext():
-                    self._projection.apply(event, db)
+                    self._apply_one(event, db)
             except Exception as error:  # noqa: BLE001
                 self._fail(event, error)
                 if self._own is None:
@@ -802,11 +815,11 @@ class ProjectionRunner(Part, Work):
         text = self._own.note("decoding", self._projection.name, stored[0])
         return None if text is None else Decoding.read(text)
 
-    def _report(self, progress: Progress | None, ends: dict[int, int]) -> None:
+    async def _report(self, progress: Progress | None, ends: dict[int, int]) -> None:
         if progress is not None:
             offsets = self._checkpoint.offsets
             done = sum(min(offsets.get(partition, 0), end) for partition, end in ends.items())
-            progress(done, sum(ends.values()))
+            await call(as_nothing, progress, done, sum(ends.values()))
 
     def _take_up(self) -> bool:
         """Read the position of this revision of the projection; False if there is none."""
@@ -837,8 +850,8 @@ class ProjectionRunner(Part, Work):
                 return
             if self._own is None:
                 if stored is not None:
-                    projection.drop(db)
-                projection.create(db)
+                    self._drop(db)
+                call_plain(as_nothing, projection.create, db)
             else:
                 self._own.begin(projection, db, None if stored is None else stored[0])
                 self._own.write_note("decoding", name, revision, str(self._decoding))

@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, cast
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import duration_ms
+from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.read.checkpoint import Checkpoint
+from aegis_cluster.client.user_functions import as_is, as_nothing, call_plain
 from aegis_cluster.errors import (
     AegisError,
     MessageTooLarge,
@@ -31,13 +33,15 @@ from aegis_cluster.event.append_group import Write
 from aegis_cluster.event.codec import checked_size, from_record, ids_of, to_rows
 from aegis_cluster.event.consumer import EventConsumer
 from aegis_cluster.event.fingerprint import ADOPTIONS_STREAM, SnapshotInputs, SnapshotValidator
+from aegis_cluster.event.fixed_events import fixed_events, fixed_events_by_stream, fixed_outgoing
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, whole
-from aegis_cluster.event.model import Appended, Event, ExpectedVersion
+from aegis_cluster.event.model import Appended, Event, ExpectedVersion, OwnedEvents
 from aegis_cluster.event.names import Filter, check_stream
 from aegis_cluster.event.outgoing import Outgoing, encoded
 from aegis_cluster.event.state import addition_for, packed, unpacked
 from aegis_cluster.event.subscription import EventSubscription, Position
 from aegis_cluster.limits import EVENTS_PER_APPEND_MAX, STREAMS_PER_APPEND_MAX
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.event_frames import (
     ANY,
     DELETED,
@@ -139,6 +143,7 @@ class EventStore(EventLog):
 
     # ---- appending
 
+    @fixes(events=fixed_events, publish=fixed_outgoing)
     async def append(
         self,
         stream: str,
@@ -164,6 +169,7 @@ class EventStore(EventLog):
         done = await self.append_many({stream: events}, versions, publish=publish, timeout=timeout)
         return done[stream]
 
+    @fixes(events=fixed_events_by_stream, expected_versions=copy_value, publish=fixed_outgoing)
     async def append_many(
         self,
         events: Mapping[str, Event | Iterable[Event]],
@@ -397,12 +403,12 @@ class EventStore(EventLog):
             raise _incomplete(kind, stream, history.missing)
         if history.snapshot is None:
             _empty(kind)
-            aggregate = kind.from_events(history.events)
+            aggregate = kind.from_events(OwnedEvents(history.events))
         else:
             aggregate = kind()
-            aggregate.restore(history.snapshot.state)
+            call_plain(as_nothing, aggregate.restore, history.snapshot.state)
             aggregate.version = history.snapshot.version
-            aggregate = aggregate.replay(history.events)
+            aggregate = aggregate.replay(OwnedEvents(history.events))
         if history.missing:
             aggregate.version = max(aggregate.version, history.missing[-1])
         return aggregate
@@ -453,6 +459,7 @@ class EventStore(EventLog):
         events = [self.decode(stream, v, partition, record) for v, record in records if v >= first]
         return _History(snapshot, events, _missing(events, first, head.last))
 
+    @fixes(publish=fixed_outgoing)
     async def save(
         self,
         stream: str,
@@ -504,7 +511,7 @@ class EventStore(EventLog):
             "version": version,
             **self._inputs_of(kind).fields(),
         }
-        state = aggregate.snapshot()
+        state = call_plain(as_is, aggregate.snapshot)
         kept = packed(state, f"The state of {kind.__name__}")
         if isinstance(kept, str):
             event = Event(SNAPSHOT_TYPE, data | {"state": state}, subject=aggregate.subject)
@@ -662,7 +669,7 @@ def _age_ms(value: object) -> int | None:
 
 def _events(stream: str, events: Any) -> list[Event]:
     listed: list[Event] = [events] if isinstance(events, Event) else events
-    if type(listed) is not list or set(map(type, listed)) != {Event}:
+    if not isinstance(listed, list) or set(map(type, listed)) != {Event}:
         what = f"What is appended to {stream!r}"
         given = arguments.many(listed, what, "give events")
         listed = [arguments.instance(event, Event, what, "give events") for event in given]

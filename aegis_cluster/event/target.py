@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, Protocol, Self
 
+from aegis_cluster.client.user_functions import as_nothing, call_plain
 from aegis_cluster.databases.address import Address, Addressed
 from aegis_cluster.databases.errors import explained, is_unavailable
 from aegis_cluster.databases.sqlite import SQLite
@@ -226,8 +227,10 @@ class SQLiteTarget(OwnTarget):
         revision = projection.revision
         layout = sqlite_rebuild.rebuild(
             db,
-            (lambda: None) if old_revision is None else partial(projection.drop, db),
-            partial(projection.create, db),
+            (lambda: None)
+            if old_revision is None
+            else partial(call_plain, as_nothing, projection.drop, db),
+            partial(call_plain, as_nothing, projection.create, db),
             None if old_revision is None else self.note("layout", name, old_revision),
             is_same_revision=old_revision == revision,
         )

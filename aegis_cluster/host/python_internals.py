@@ -7,6 +7,7 @@ no other module, and each has a test in `tests/host/test_python_internals.py`.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import random
 import sys
@@ -47,6 +48,15 @@ def unseen_error(task: asyncio.Task[Any]) -> BaseException | None:
 def is_closing_generators(loop: asyncio.AbstractEventLoop) -> bool:
     """Whether a loop has begun `shutdown_asyncgens`. Other kinds of loops do not tell."""
     return getattr(loop, "_asyncgens_shutdown_called", False)
+
+
+def mark_coroutine_function(function: Any) -> Any:
+    """Let `inspect.iscoroutinefunction` accept a plain function that returns a coroutine."""
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    code = function.__code__  # only an instruction makes a call return a coroutine, not this flag
+    function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
+    return function
 
 
 def watch_unawaited(dropped: Callable[[Any, FrameType | None], None]) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from aegis_cluster.client.read.offsets import settled_offsets
 from aegis_cluster.client.read.scan import scan
+from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import MIB
@@ -107,8 +108,8 @@ class Source:
         finally:
             self._is_closed = True
             self.interrupt()
-            for call in self._calls:
-                call.cancel()
+            for request in self._calls:
+                request.cancel()
             await asyncio.gather(*self._calls, return_exceptions=True)
             for pieces in self._scans:
                 await pieces.aclose()
@@ -177,7 +178,7 @@ class Source:
             piece = await anext(pieces, None)
             if piece is not None and is_counted and self._on_progress is not None:
                 self._read += len(piece.offsets)
-                self._on_progress(self._read, self._total)
+                await call(as_nothing, self._on_progress, self._read, self._total)
             return piece
 
         ahead = self._begin(following)

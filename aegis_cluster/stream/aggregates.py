@@ -17,6 +17,7 @@ from functools import reduce
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.client.user_functions import as_is, as_value, call_plain, is_async
 from aegis_cluster.stream.tables.declared import interval_mean, interval_sum, is_interval
 from aegis_cluster.stream.tables.ordering import ascending
 from aegis_cluster.wire.models.kinds import field_getter
@@ -77,9 +78,9 @@ def _reader(by: By) -> Callable[[Any], Any]:
         return _itself
     if isinstance(by, str):
         return field_getter(by)
-    if callable(by):
+    if callable(by) and not is_async(by):
         return by
-    raise refusal("by", by, "the name of a field, or a function")
+    raise refusal("by", by, "the name of a field, or a function that is not async")
 
 
 def _itself(value: Any) -> Any:
@@ -95,6 +96,10 @@ class _By(Aggregator):
         self._by = by
         self._read = _reader(by)
 
+    def _term_of(self, value: Any) -> Any:
+        by = self._by
+        return call_plain(as_value, by, value) if callable(by) else self._read(value)
+
     def _fields_read(self, role: str) -> dict[str, str]:
         return {role: self._by} if isinstance(self._by, str) else {}
 
@@ -109,7 +114,7 @@ class Count(_By):
         return 0
 
     def add(self, state: int, value: Any) -> int:
-        return state + 1 if self._by is None or self._read(value) is not None else state
+        return state + 1 if self._by is None or self._term_of(value) is not None else state
 
 
 class Sum(_By):
@@ -120,7 +125,7 @@ class Sum(_By):
         return None if type(self) is Sum else 0  # a subclass may add to it by itself
 
     def add(self, state: Any, value: Any) -> Any:
-        number = self._read(value)
+        number = self._term_of(value)
         return state if number is None else exact_add(0 if state is None else state, number)
 
     def result(self, state: Any) -> Any:
@@ -135,7 +140,7 @@ class Avg(_By):
 
     def add(self, state: Any, value: Any) -> Any:
         count, total = state
-        number = self._read(value)
+        number = self._term_of(value)
         return state if number is None else [count + 1, exact_add(total, number)]
 
     def result(self, state: Any) -> Any:
@@ -147,7 +152,7 @@ class Min(_By):
     """Finds the smallest value; None if there are only nulls."""
 
     def add(self, state: Any, value: Any) -> Any:
-        number = self._read(value)
+        number = self._term_of(value)
         is_new = number is not None and (state is None or _is_below(number, state))
         return _kept(number) if is_new else state
 
@@ -156,7 +161,7 @@ class Max(_By):
     """Finds the largest value; None if there are only nulls. NaN is the largest number."""
 
     def add(self, state: Any, value: Any) -> Any:
-        number = self._read(value)
+        number = self._term_of(value)
         is_new = number is not None and (state is None or _is_below(state, number))
         return _kept(number) if is_new else state
 
@@ -184,11 +189,15 @@ class Reduce(Aggregator):
 
     combine: Callable[[Any, Any], Any]
 
+    def __post_init__(self) -> None:
+        if is_async(self.combine):
+            raise refusal("reduce", self.combine, "a function that is not async")
+
     def initial(self) -> list[Any]:
         return []
 
     def add(self, state: list[Any], value: Any) -> list[Any]:
-        return [self.combine(state[0], value)] if state else [value]
+        return [call_plain(as_is, self.combine, state[0], value)] if state else [value]
 
     def result(self, state: list[Any]) -> Any:
         return state[0] if state else None

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.databases.address import ALLOWED, Address, Place
 from aegis_cluster.databases.drivers import Connector
 from aegis_cluster.databases.errors import Trouble, classify, sqlstate_of
@@ -39,6 +40,8 @@ class DatabaseSink:
     row: Callable[..., Sequence[Any]]
 
     def __post_init__(self) -> None:
+        if is_async(self.connect):
+            raise ConfigError("A DatabaseSink's connect cannot be async.", key="connect")
         if not callable(self.connect) and Address.of(self.connect) is None:
             raise ConfigError(f"A DatabaseSink needs a function, or {ALLOWED}.", key="connect")
 

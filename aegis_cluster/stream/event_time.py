@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.message import EPOCH, from_ms, to_ms
+from aegis_cluster.client.user_functions import as_is, call_plain, is_async
 from aegis_cluster.errors import Misuse
 from aegis_cluster.wire.json_batches import Fields
 from aegis_cluster.wire.models.kinds import is_model
@@ -40,10 +41,14 @@ def time_reader(timestamp: object) -> Callable[[Any], int] | None:
         return None
     if isinstance(timestamp, str):
         return _field_reader(timestamp)
-    if callable(timestamp):
+    if callable(timestamp) and not is_async(timestamp):
         function: Callable[[Any], Any] = timestamp
-        return lambda value: milliseconds(function(value), "what timestamp() returned")
-    raise refusal("timestamp", timestamp, "the name of a field, or a function of the value")
+        return lambda value: milliseconds(
+            call_plain(as_is, function, value), "what timestamp() returned"
+        )
+    raise refusal(
+        "timestamp", timestamp, "the name of a field, or a function of the value that is not async"
+    )
 
 
 def _field_reader(name: str) -> Callable[[Any], int]:

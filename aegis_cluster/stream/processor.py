@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.user_functions import as_nothing, call_plain
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX
 from aegis_cluster.query.calls import check_types, require
@@ -240,7 +241,7 @@ class StreamProcessor(Part):
         self,
         engine: StreamingEngine | None = None,
         *,
-        on_restore: Callable[[str, Progress], None] | None = None,
+        on_restore: Callable[[str, Progress], object] | None = None,
     ) -> Running:
         """Join the application's consumer group, and process records until `stop`.
 
@@ -279,7 +280,8 @@ class StreamProcessor(Part):
 class Stream:
     """The records of one output of a step, with key, value and event time. Each call adds a step.
 
-    Functions may be plain or async. They get the value, and may change it in place.
+    Functions may be plain or async. They get the value, and may change it in place. A result is
+    copied when it is returned or yielded.
 
     name: identifies the step's state, so that it is found again when other steps are added. A step
         without a name is identified by its place in the topology.
@@ -634,9 +636,9 @@ class WindowedStream:
         )
         results = _step(_together(self.stream), "window", made, name)
         if late is not None:
-            late(_at(results, Port(results.port.node, 1)))
+            call_plain(as_nothing, late, _at(results, Port(results.port.node, 1)))
         if early is not None:
-            early(_at(results, Port(results.port.node, 2)))
+            call_plain(as_nothing, early, _at(results, Port(results.port.node, 2)))
         return results
 
     def reduce(

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster.basics.names import made
+from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.service import Service
 from aegis_cluster.host import system
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
@@ -18,6 +19,7 @@ from aegis_cluster.stream.runtime.worker import StreamWorker
 from aegis_cluster.stream.stores.sqlite_store import StateFolder
 from aegis_cluster.stream.stores.state import key_order
 from aegis_cluster.stream.stores.state_queries import Query
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import plain_key
 
 if TYPE_CHECKING:
@@ -39,6 +41,7 @@ class Running(StreamWorker):
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
+    @fixes(key=copy_value)
     async def query(
         self, key: Any, step: str | None = None, *, timeout: Timeout = None
     ) -> dict[str, Any]:
@@ -56,6 +59,7 @@ class Running(StreamWorker):
             results |= part
         return results
 
+    @fixes(low=copy_value, high=copy_value)
     async def range(
         self,
         low: Any = None,
@@ -107,7 +111,7 @@ async def start(
     topology: Topology,
     settings: ProcessorSettings,
     engine: StreamingEngine,
-    on_restore: Callable[[str, Progress], None] | None = None,
+    on_restore: Callable[[str, Progress], object] | None = None,
 ) -> Running:
     """Start a processor. Raises the errors of `StreamProcessor.start`."""
     if topology.has_pool:

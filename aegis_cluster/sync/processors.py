@@ -94,7 +94,7 @@ class StreamProcessor(stream.StreamProcessor):
         self,
         engine: StreamingEngine | None = None,
         *,
-        on_restore: Callable[[str, Progress], None] | None = None,
+        on_restore: Callable[[str, Progress], object] | None = None,
     ) -> Running:
         """See `aegis_cluster.stream.StreamProcessor.start`."""
         chosen = self._blocking_engine if engine is None else engine

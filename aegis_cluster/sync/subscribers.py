@@ -21,6 +21,7 @@ from aegis_cluster.client.portal import (
     reads,
 )
 from aegis_cluster.client.read import consumer_group, subscriber
+from aegis_cluster.client.user_functions import begin
 from aegis_cluster.sync.messages import ReceivedMessage
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def _in_thread(callback: OnPartitions | None) -> OnPartitions | None:
     """Have a callback called in another thread, so that it may block and call its subscriber."""
     if callback is None:
         return None
-    return lambda partitions: asyncio.to_thread(callback, partitions)
+    return lambda partitions: asyncio.to_thread(begin, callback, partitions)
 
 
 class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):

@@ -15,19 +15,22 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field, fields, replace
-from inspect import isasyncgenfunction, iscoroutinefunction
+from inspect import isasyncgenfunction
 from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.client.fixed_messages import fixed_payload
 from aegis_cluster.client.message import Message, ReceivedMessage, from_ms, to_row
+from aegis_cluster.client.user_functions import PAUSES_BEFORE_AWAITING, is_async
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import python_internals
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.deployments.layout import Layout
 from aegis_cluster.stream.event_time import milliseconds
-from aegis_cluster.stream.runtime.columns import own_copy
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.idle_input import pending_by_topic
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
@@ -39,6 +42,7 @@ from aegis_cluster.stream.stores.state import NO_TIME, MemoryStore, key_order
 from aegis_cluster.stream.tables.planner import distributed, with_snapshot_steps
 from aegis_cluster.stream.tables.specs import View
 from aegis_cluster.stream.topology import PooledMap, WriteRows
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.payload import (
     RESERVED_HEADERS,
@@ -186,9 +190,9 @@ class TopologyTestDriver:
         rows = [
             (
                 m.key,
-                m.payload,
+                fixed_payload(m.payload),
                 0 if m.timestamp is None else milliseconds(m.timestamp, "timestamp"),
-                m.headers,
+                copy_value(m.headers),
             )
             for m in messages
         ]
@@ -230,7 +234,7 @@ class TopologyTestDriver:
         batch.values.append(value)
         batch.timestamps.append(time)
         self._inputs[source][offset] = ReceivedMessage(
-            key, own_copy(value), topic=topic, partition=partition, offset=offset, time_ms=time
+            key, copy_value(value), topic=topic, partition=partition, offset=offset, time_ms=time
         )
 
     def advance(self, time: float | datetime) -> None:
@@ -345,20 +349,19 @@ class TopologyTestDriver:
         return bool(self._waiting)
 
     def _drive(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine to its end. Without async functions it never waits, so it needs no event
-        loop, and may be called within one."""
+        """Run a coroutine to its end. It gets an event loop only if a function is async, or has
+        returned an awaitable."""
         if self._is_async:
             _awaited(work)
             return
+        context = copy_context()
+        context.run(PAUSES_BEFORE_AWAITING.set, True)
         try:
-            work.send(None)
+            context.run(work.send, None)
         except StopIteration:
             return
-        work.close()
-        raise Misuse(
-            "A function of this processor waits for something and is not declared with 'async def';"
-            " the driver knows async functions by that."
-        )
+        context.run(PAUSES_BEFORE_AWAITING.set, False)
+        _awaited(work, context)
 
     def _collect(self, task: Task, batch: _Batch | None = None) -> None:
         """Send everything that a running processor would commit."""
@@ -369,7 +372,9 @@ class TopologyTestDriver:
             if topic in self._topology.repartitions and records is not None:
                 self._loop_back(topic, partition, records)
             elif topic != _CHANGELOG:
-                sent = [replace(message, payload=own_copy(message.payload)) for message in messages]
+                sent = [
+                    replace(message, payload=copy_value(message.payload)) for message in messages
+                ]
                 rows = () if records is None else records.rows()
                 self._outputs[topic] += sent or starmap(_message, rows)
 
@@ -399,16 +404,19 @@ def _message(
     return Message(decode_key(key, headers), payload, texts, from_ms(time_ms))
 
 
-def _awaited(work: Coroutine[Any, Any, None]) -> None:
+def _awaited(work: Coroutine[Any, Any, None], context: Context | None = None) -> None:
     """Run a coroutine in a new event loop; in another thread if this one is already running a
     loop."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        asyncio.run(work)
+
+    def run() -> None:
+        with asyncio.Runner() as runner:
+            runner.run(work, context=context)
+
+    if python_internals.running_loop() is None:
+        run()
         return
     with ThreadPoolExecutor(1) as thread:
-        thread.submit(asyncio.run, work).result()
+        thread.submit(run).result()
 
 
 def _is_async(node: Node) -> bool:
@@ -418,4 +426,4 @@ def _is_async(node: Node) -> bool:
         if isinstance(given, tuple):
             functions += given
     is_waiting = isinstance(node.spec, PooledMap | WriteRows)
-    return is_waiting or any(iscoroutinefunction(f) or isasyncgenfunction(f) for f in functions)
+    return is_waiting or any(is_async(f) or isasyncgenfunction(f) for f in functions)

@@ -126,6 +126,24 @@ def declared_types(headers: Sequence[Header]) -> Types:
     return types
 
 
+class EncodedPayload(msgspec.Struct, frozen=True):
+    """A payload that was encoded early, so that later changes of its object have no effect.
+
+    error: why it cannot be encoded; `encode_payload` raises it.
+    """
+
+    value: bytes | None
+    headers: Sequence[Header]
+    error: Exception | None = None
+
+    @classmethod
+    def of(cls, payload: Any) -> EncodedPayload:
+        try:
+            return cls(*encode_payload(payload))
+        except Exception as error:  # noqa: BLE001 - a model's own code may run
+            return cls(None, (), error)
+
+
 def encode_payload(value: Any) -> tuple[bytes | None, list[Header]]:
     """Return a payload's bytes and the headers for its types. Raises `UnsupportedPayload`."""
     if value is None:
@@ -135,6 +153,10 @@ def encode_payload(value: Any) -> tuple[bytes | None, list[Header]]:
         return value, []
     if kind is str:
         return _utf8(value, "payload"), [IS_TEXT]
+    if kind is EncodedPayload:
+        if value.error is not None:
+            raise value.error
+        return value.value, list(value.headers)
     if kind is not dict and isinstance(value, str | bytes) and not isinstance(value, Declared):
         base = base_value(value)
         if base is not value:
@@ -303,7 +325,9 @@ def encode_payloads(values: Sequence[Any]) -> tuple[Sequence[bytes], list[Header
             return None
     if kinds and kinds <= {int, float} and _are_usual_numbers(values):
         return list(map(_WRITE, values)), [IS_JSON]
-    if not kinds or any(issubclass(kind, bytes | str | None) for kind in kinds):
+    if kinds == {EncodedPayload}:
+        return _with_shared_headers(values)
+    if not kinds or any(issubclass(kind, bytes | str | EncodedPayload | None) for kind in kinds):
         return None
     declarations: list[Header] = []
     try:
@@ -313,6 +337,12 @@ def encode_payloads(values: Sequence[Any]) -> tuple[Sequence[bytes], list[Header
     if declarations and declarations.count(declarations[0]) < len(values):
         return None
     return encoded, [*declarations[:1], IS_JSON]
+
+
+def _with_shared_headers(payloads: Sequence[Any]) -> tuple[list[bytes], list[Header]] | None:
+    headers = payloads[0].headers
+    values = [payload.value for payload in payloads if payload.headers == headers]
+    return (values, list(headers)) if len(values) == len(payloads) and headers else None
 
 
 def _are_usual_numbers(numbers: Sequence[Any]) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import gc
+import inspect
 import logging
 import secrets
 import subprocess
@@ -261,3 +262,19 @@ def test_an_error_is_unseen_until_somebody_asks_for_it():
         assert internals.unseen_error(task) is None
 
     asyncio.run(main())
+
+
+def test_a_plain_function_can_pass_for_an_async_one():
+    started = []
+
+    def begin():
+        started.append(True)
+        return asyncio.sleep(0, "slept")
+
+    marked = internals.mark_coroutine_function(begin)
+    assert inspect.iscoroutinefunction(marked)
+    for count in range(1, 100):  # Python optimizes a function after some calls
+        work = marked()
+        assert len(started) == count
+        work.close()
+    assert asyncio.run(marked()) == "slept"

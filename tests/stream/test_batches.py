@@ -16,11 +16,11 @@ from aegis_cluster.stream import Avg, Count, Hopping, Max, Min, StreamProcessor,
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators import join_steps, source_step, window_steps
-from aegis_cluster.stream.runtime.columns import own_copy
 from aegis_cluster.stream.runtime.needed_fields import needed_fields
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.wire import payload
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.models.reading import Model
 from aegis_cluster.wire.payload import IS_JSON, IS_TEXT, KEY_HEADER, encode_payload
 from aegis_cluster.wire.records import Record, RecordColumns
@@ -193,7 +193,7 @@ def test_a_sum_decodes_its_fields_and_takes_up_each_state_once(keys, absorbed):
     fields = needed_fields(app.topology)["in"]
     batch = message_batch.Block(task.source, columns).take_rest(None, fields)
     asyncio.run(task.process(batch))
-    assert own_copy(batch.values[0]) == {"at": 1, "n": 0.5}
+    assert copy_value(batch.values[0]) == {"at": 1, "n": 0.5}
     assert task.absorbed(100) == absorbed
 
 

@@ -37,6 +37,7 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_transient
+from aegis_cluster.client.fixed_messages import fixed_payload
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
 from aegis_cluster.client.publish.delayed import When
@@ -131,7 +132,7 @@ class Schedule(Part):
         if isinstance(payload, Message) or callable(payload):
             raise Misuse(f"payload is {payload!r:.60}; give the value for the handler of a Worker.")
         to_row(payload, 0, key, headers)
-        self._payload = payload
+        self._payload = fixed_payload(payload)
         self._key = key
         self._headers = {**(headers or {}), NAME_HEADER: name}
 

@@ -52,6 +52,7 @@ from aegis_cluster.errors import (
     SourceUnavailable,
 )
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ class Mirror(FeedFollower):
         self.applied = 0
         self._skips = Skips(engine, feed, skip, "mirror")
         self._target = target
-        self._tables = tables
+        self._tables: Sequence[str] = copy_value(tables)
         self._database = name_of(target)
         chosen = "" if [*tables] == ["*"] else ",".join(sorted(tables))
         self._subject = Subject("mirror", feed, f"{chosen}@{short(self._database)}")

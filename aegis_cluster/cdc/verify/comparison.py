@@ -26,6 +26,7 @@ from aegis_cluster.cdc.verify.requests import SILENT_S, Unanswered
 from aegis_cluster.cdc.verify.verdicts import judge, unexplained
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.host import system
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ class Comparison:
         self._tracker = tracker
         self.link = link
         self.config = config
-        self.on_progress = on_progress
+        self._on_progress = on_progress
         self.live = LiveTables(source, config.rows_per_second)
         self.worker = ProbeThread(source.name, spill.explained)
         """The thread that uses the temporary file and the mirrors."""
@@ -94,6 +95,9 @@ class Comparison:
 
         await self.worker.run(open_all)
 
+    async def report(self, progress: VerifyProgress) -> None:
+        await call(as_nothing, self._on_progress, progress)
+
     async def feed_ends(self) -> list[int]:
         """Return the end of each partition."""
         return await feed_ends(self._engine, self.feed)
@@ -101,7 +105,7 @@ class Comparison:
     async def checkpoint(self) -> VerifyCheckpoint:
         """Return a checkpoint, or else the feed's end."""
         if self._unanswered is None:
-            self.on_progress(VerifyProgress("waiting for the connector"))
+            await self.report(VerifyProgress("waiting for the connector"))
             try:
                 return await self.link.checkpoint()
             except Unanswered as error:
@@ -181,7 +185,7 @@ class Comparison:
                 for mirror in self.mirrors:
                     if mirror.tables:
                         await self.worker.run(mirror.apply, records)
-                self.on_progress(VerifyProgress("reading the feed", done, total))
+                await self.report(VerifyProgress("reading the feed", done, total))
 
     async def _read(self, table: Compared, start: VerifyCheckpoint) -> list[TableComparison]:
         """Read a table and its mirrors. A result has a reason if its rows were not compared."""
@@ -202,7 +206,7 @@ class Comparison:
             async for piece in self.live.pieces(table.live):
                 await run(self._add, table, piece, copies)
                 done += len(piece)
-                self.on_progress(VerifyProgress(f"reading {name}", done, table.live.estimate))
+                await self.report(VerifyProgress(f"reading {name}", done, table.live.estimate))
         except Unreadable as error:
             return [replace(result, reason=str(error)) for result in results]
         for copy in copies:
@@ -230,7 +234,7 @@ class Comparison:
         step = f"reading {table.live.source.full_name} in {mirror.name}"
         async for piece in self.worker.paced(mirror.read(table, piece_rows(rate)), rate):
             done += len(piece)
-            self.on_progress(VerifyProgress(step, done, total))
+            await self.report(VerifyProgress(step, done, total))
 
     async def _await_mirror(
         self, mirror: MirrorRows, table: Compared, start: VerifyCheckpoint
@@ -255,7 +259,7 @@ class Comparison:
             if system.monotonic() > min(until, mirror.moved_at + SILENT_S):
                 result.reason = f"The mirror does not run, or is slow: it lacks {behind:,} records."
                 return result
-            self.on_progress(VerifyProgress(f"waiting for {mirror.name}"))
+            await self.report(VerifyProgress(f"waiting for {mirror.name}"))
             await asyncio.sleep(MIRROR_LOOK_S)
         return None
 

@@ -38,7 +38,7 @@ async def repair(
         wrong = [result for result in results[table.number] if result.wrong]
         if not wrong:
             continue
-        comparison.on_progress(VerifyProgress(f"repairing {table.live.source.full_name}"))
+        await comparison.report(VerifyProgress(f"repairing {table.live.source.full_name}"))
         try:
             await _mend(comparison, table, [comparison.copy_of(result) for result in wrong])
             mended.append(table)

@@ -42,7 +42,7 @@ class WorkerProgram(Program):
         from aegis_cluster import sync
         from aegis_cluster.background.parts import flattened
         from aegis_cluster.client.portal import Blocking
-        from aegis_cluster.client.subscriptions.handlers import is_async
+        from aegis_cluster.client.user_functions import is_async
         from aegis_cluster.sync.engine import parts
 
         blocking = [given for given in flattened([self._loaded]) if isinstance(given, Blocking)]

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client import tracing
+from aegis_cluster.client.fixed_messages import in_step
 from aegis_cluster.client.message import BatchReceipt, Message, Receipt, now_ms, to_row
 from aegis_cluster.client.publish.columns import Columns
 from aegis_cluster.errors import AegisError, Misuse, OutcomeUnknown, PartlyPublished
@@ -267,8 +268,7 @@ def _chunks(
             yield start, chunk, None
             start += len(chunk)
         return
-    values = list(messages)
-    names = list(keys)
+    values, names = in_step(messages, keys)
     if len(values) != len(names):
         raise Misuse(f"{len(values)} messages came with {len(names)} keys; give one for each.")
     for start in range(0, len(values), CHUNK):

@@ -29,6 +29,7 @@ from aegis_cluster.basics.options import (
     size,
     text,
 )
+from aegis_cluster.client.fixed_arguments import fixes_message
 from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed
@@ -223,6 +224,7 @@ class Producer(LoopPosting, LegacyMethods):
         finally:
             await self.close(timeout=leaving_s(kind))
 
+    @fixes_message
     async def send(
         self,
         topic: str,

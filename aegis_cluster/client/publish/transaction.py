@@ -25,6 +25,7 @@ from aegis_cluster.basics.concurrency.waiting import held
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.connection import coordinators
+from aegis_cluster.client.fixed_arguments import fixes_message, fixes_messages
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed, transaction_calls
@@ -261,6 +262,7 @@ class Transaction(LoopPosting, LegacyMethods):
 
     # ---- its messages and positions
 
+    @fixes_message
     async def send(
         self,
         topic: str,
@@ -304,6 +306,7 @@ class Transaction(LoopPosting, LegacyMethods):
             await asyncio.sleep(0)  # sends the request of `_before_message`
         return pending
 
+    @fixes_messages
     async def send_many(
         self,
         topic: str,

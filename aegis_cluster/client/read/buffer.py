@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.client.message import from_record
 from aegis_cluster.client.read.checkpoint import Point, Span, point_in
 from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.client.read.subscribe_config import DeliveryMode
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.subscribe_config import SubscribeConfig
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
+    from aegis_cluster.wire.records import Record
 
 REGISTRY_WAIT_S_MIN: Final = 1.0
 """The shortest wait for the registry, so that polls without a timeout get schemas too."""
@@ -298,6 +300,13 @@ class ReadBuffer:
             self.delayed[partition] = max(until, self.delayed.get(partition, until))
         if partition in self.delayed or partition in self.paused:
             self._hold(partition)
+
+    def decoded_again(self, message: ReceivedMessage, record: Record | None) -> ReceivedMessage:
+        """Return a message without the changes that the application has made to it."""
+        if record is None:
+            return message
+        decode = from_record if self._typed is None else self._typed.message
+        return decode(message.topic, message.partition, record, message.source)
 
     def _hold(self, partition: TopicPartition) -> None:
         self.reader().hold(partition, held=True)

@@ -60,6 +60,9 @@ class Checkpoint:
 
     points: Mapping[int, Point] = field(default_factory=dict)
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "points", dict(self.points))
+
     @classmethod
     def of(cls, given: Checkpoint | str | Mapping[int, int]) -> Checkpoint:
         """A checkpoint from its text, from that of a `Position`, or from offsets by partition.

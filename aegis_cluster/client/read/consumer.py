@@ -40,6 +40,7 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.read.topic_watch import TopicWatch
 from aegis_cluster.client.read.transactional import TransactionalPositions
 from aegis_cluster.client.session import IS_FAILING, caller
+from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.errors import AegisError, MemberFenced, Misuse
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.security.acl.model import Operation
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.transactional import Committer
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
+    from aegis_cluster.wire.records import Record
 
 _CALLBACK: Final[ContextVar[object]] = ContextVar("callback")
 """Set while `on_assigned` or `on_revoked` runs, to recognise calls from these functions."""
@@ -230,10 +232,15 @@ class TopicConsumer:
             self.batch_in_hand(batch)
         return batch
 
-    def hand_out_again(self, message: ReceivedMessage, delay: float | None) -> None:
-        """Deliver a message again; `message.nack(delay)` calls this."""
+    def hand_out_again(
+        self, message: ReceivedMessage, delay: float | None, record: Record | None = None
+    ) -> None:
+        """Deliver a message again; `message.nack(delay)` calls this.
+
+        record: its stored form, which is decoded again.
+        """
         if not self.is_closed:
-            self.buffer.give_back(message, delay)
+            self.buffer.give_back(self.buffer.decoded_again(message, record), delay)
 
     def handled(self, message: ReceivedMessage) -> None:
         """Mark a message as handled; `message.ack()` calls this. In transactions it has no effect:
@@ -544,9 +551,7 @@ class TopicConsumer:
         self._callback = object()
         before = _CALLBACK.set(self._callback)
         try:
-            result = callback(partitions)
-            if asyncio.iscoroutine(result):
-                await result
+            await call(as_nothing, callback, list(partitions))
         finally:
             self._callback = None
             _CALLBACK.reset(before)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.admin.survey import Bounds
 from aegis_cluster.client.connection import coordinators as coordinator
+from aegis_cluster.client.fixed_arguments import fixed_items, fixes
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.group_description import GroupDescription as GroupDescription
 from aegis_cluster.client.read.group_description import MemberDescription as MemberDescription
@@ -91,6 +92,7 @@ class ConsumerGroup:
         lags = group_lag(group, queues, bounds).partitions
         return {p: row.lag for p, row in lags.items() if row.offset >= 0 and row.lag is not None}
 
+    @fixes(topics=fixed_items)
     async def reset(
         self,
         to: StartAt,

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
-from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import header_from
+from aegis_cluster.client.user_functions import as_condition, call_plain, is_async
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
@@ -49,12 +49,14 @@ class EventFilter:
         object.__setattr__(self, "headers", arriving)
         if self.where is not None and not callable(self.where):
             raise Misuse(f"where is {self.where!r}; give a function of a message.")
-        if iscoroutinefunction(self.where):  # its coroutine would count as true
+        if is_async(self.where):  # its coroutine would count as true
             raise Misuse("where is an async function; give a plain one, without 'async'.")
 
     def matches(self, message: ReceivedMessage) -> bool:
         """Whether the message meets all conditions. Raises the errors of `where`."""
-        return self._matches_envelope(message) and (self.where is None or bool(self.where(message)))
+        if not self._matches_envelope(message):
+            return False
+        return self.where is None or bool(call_plain(as_condition, self.where, message))
 
     def _matches_envelope(self, message: ReceivedMessage) -> bool:
         if self.keys is not None and message.key not in self.keys:

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 Ranges: TypeAlias = "Mapping[int, range]"
 """Offsets by partition."""
-OnProgress: TypeAlias = "Callable[[int, int], None]"
+OnProgress: TypeAlias = "Callable[[int, int], object]"
 """Gets the number of offsets that were read, and of all that are to be read."""
 NEAR: Final = 256
 """Reading so many offsets costs about as much as another fetch."""

@@ -34,6 +34,7 @@ from aegis_cluster.client.read.conditions import as_json
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import settled_offsets
 from aegis_cluster.client.read.scan import scan
+from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire import exact_json
 
@@ -246,7 +247,7 @@ class Searcher:
                     await self._after_batch()
                 self._read += len(offsets)
                 if self._on_progress is not None:
-                    self._on_progress(self._read, total)
+                    await call(as_nothing, self._on_progress, self._read, total)
 
     async def _after_batch(self) -> None:
         """A server lets its other requests run here."""

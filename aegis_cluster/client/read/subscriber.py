@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, ClassVar, Generic, Self
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.payload_types import ModelT
+from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.consumer import OnPartitions, Steps, TopicConsumer
 from aegis_cluster.client.read.message_batch import (
@@ -26,6 +27,7 @@ from aegis_cluster.client.read.message_batch import (
 )
 from aegis_cluster.client.read.offsets import lag_of
 from aegis_cluster.errors import Misuse
+from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -242,6 +244,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         """
         await self.consumer.seek(partition, offset, timeout)
 
+    @fixes(checkpoint=copy_value)
     async def seek_checkpoint(
         self, checkpoint: Checkpoint | str | Mapping[int, int] | None, *, timeout: Timeout = None
     ) -> None:

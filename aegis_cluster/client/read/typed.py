@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.basics.text.suggestions import is_series
+from aegis_cluster.client.fixed_messages import fixed_message, in_step
 from aegis_cluster.client.message import Message, ReceivedMessage, from_record
 from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
 
@@ -71,9 +72,15 @@ class Typed:
         if "message" in given:
             self._check(given["message"])
         if is_series(given.get("messages")):
-            given["messages"] = list(given["messages"])
-            for message in given["messages"]:
-                self._check(message)
+            messages = map(self._checked, given["messages"])
+            if is_series(given.get("keys")) and not isinstance(given["keys"], Collection):
+                given["messages"], given["keys"] = in_step(messages, given["keys"])
+            else:
+                given["messages"] = list(messages)
+
+    def _checked(self, message: Any) -> Any:
+        self._check(message)
+        return fixed_message(message)
 
     def _check(self, message: Any) -> None:
         try:

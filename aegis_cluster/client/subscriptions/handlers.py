@@ -18,6 +18,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar
 
+from aegis_cluster.client.user_functions import is_generator
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import greenlets, python_internals, system
 
@@ -34,7 +35,7 @@ def check_handler(
     """Raise `Misuse` for what would fail every job, or would acknowledge it without any work."""
     if not callable(handler):
         raise Misuse(f"{what} is {handler!r:.60}; {hint}.")
-    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+    if is_generator(handler):
         raise Misuse(f"The {what} is a generator, so calling it does nothing; {hint}.")
     try:
         inspect.signature(handler, follow_wrapped=False).bind(None)
@@ -42,10 +43,6 @@ def check_handler(
         raise Misuse(f"The {what} cannot be called with a message ({error}); {hint}.") from None
     except ValueError:  # some functions of C have no signature
         return
-
-
-def is_async(handler: object) -> bool:
-    return any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__)))
 
 
 class ThreadCall:

@@ -16,8 +16,8 @@ from contextlib import (
 )
 from typing import Any, Final, TypeAlias, TypeVar
 
-from aegis_cluster.client.subscriptions.handlers import check_handler, is_async
-from aegis_cluster.client.subscriptions.job import check_awaited
+from aegis_cluster.client.subscriptions.handlers import check_handler
+from aegis_cluster.client.user_functions import as_is, as_outcome, begin, call, call_plain, is_async
 from aegis_cluster.errors import Misuse
 
 Hook: TypeAlias = "Callable[[Any], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]"
@@ -60,10 +60,8 @@ def call_in_hooks(handler: Callable[[Any], object], message: object) -> object:
     """Call a plain handler within all hooks."""
     with ExitStack() as stack:
         for hook in tuple(HOOKS):
-            stack.enter_context(_plain_manager(hook, hook(message)))
-        result = handler(message)
-        check_awaited()
-        return result
+            stack.enter_context(_plain_manager(hook, call_plain(as_is, hook, message)))
+        return as_outcome(begin(handler, message), handler)
     return None  # a hook has suppressed the exception
 
 
@@ -71,14 +69,12 @@ async def await_in_hooks(handler: Callable[[Any], Awaitable[object]], message: o
     """Await an async handler within all hooks."""
     async with AsyncExitStack() as stack:
         for hook in tuple(HOOKS):
-            manager = hook(message)
+            manager = call_plain(as_is, hook, message)
             if isinstance(manager, AbstractAsyncContextManager):
                 await stack.enter_async_context(manager)
             else:
                 stack.enter_context(_plain_manager(hook, manager))
-        result = await handler(message)
-        check_awaited()
-        return result
+        return await call(as_outcome, handler, message)
     return None  # a hook has suppressed the exception
 
 

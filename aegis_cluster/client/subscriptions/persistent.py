@@ -20,6 +20,8 @@ from aegis_cluster.basics.options import check_names, given, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.coordinators import deletion
+from aegis_cluster.client.fixed_arguments import fixed_items, fixes
+from aegis_cluster.client.fixed_messages import fixed_payload
 from aegis_cluster.client.health import Health, health_of
 from aegis_cluster.client.message import Offset, ReceivedMessage, from_record, offset_in
 from aegis_cluster.client.read.consumer_group import resolved
@@ -43,7 +45,7 @@ from aegis_cluster.client.subscriptions.descriptions import (
     listed,
 )
 from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, texts_of
-from aegis_cluster.client.subscriptions.handlers import check_handler, is_async
+from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
 from aegis_cluster.client.subscriptions.parked import each_parked
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
@@ -53,6 +55,7 @@ from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, R
 from aegis_cluster.client.tasks.ledger import require_tasks
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
+from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -144,6 +147,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         most = (self.task and self.task.header.max_deliveries) or most
         return bool(most) and self.delivery_count % most == 0
 
+    @fixes(result=fixed_payload)
     async def ack(self, *, result: object = None, timeout: Timeout = None) -> None:
         """Mark the message as handled, so that it is never delivered again.
 
@@ -179,6 +183,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         """Extend the lock, so that it ends one `ack_timeout` from now."""
         await self.subscription.extend(self, timeout=timeout)
 
+    @fixes(value=fixed_payload)
     async def progress(self, value: object, *, timeout: Timeout = None) -> None:
         """Store how far a task has come, as any payload of up to 256 KiB. For another message, this
         does nothing. Raises `LockLost`, `UnsupportedPayload`, `MessageTooLarge`."""
@@ -527,12 +532,14 @@ class PersistentSubscription(Generic[ModelT]):
 
     # ---- settling
 
+    @fixes(messages=fixed_items)
     async def ack(self, messages: Several, *, timeout: Timeout = None) -> None:
         """Mark messages as handled, so that they are never delivered again. Many messages together
         cost little more than one. Raises `LockLost` if the lock of any message has ended; the
         others are acknowledged."""
         await self._settle(ACK, messages, timeout)
 
+    @fixes(messages=fixed_items)
     async def nack(
         self,
         messages: Several,
@@ -561,11 +568,13 @@ class PersistentSubscription(Generic[ModelT]):
             Decision("nack", delay_ms, error, trace, not retry, class_of(reason)), messages, timeout
         )
 
+    @fixes(messages=fixed_items)
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.park`. Raises `Throttled` when too many are parked."""
         self._report(reason)
         await self._settle(Decision("park", reason=texts_of(reason)[0]), messages, timeout)
 
+    @fixes(messages=fixed_items)
     async def extend(self, messages: Several, *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.extend`."""
         await self._settle(EXTEND, messages, timeout)
@@ -642,6 +651,7 @@ class PersistentSubscription(Generic[ModelT]):
         deadline = self._session.deadline(timeout)
         return [message async for message in each_parked(self.calls, count, lambda: deadline)]
 
+    @fixes(messages=fixed_items)
     async def replay_parked(
         self, messages: Sequence[ParkedMessage] | None = None, *, timeout: Timeout = None
     ) -> int:

@@ -21,6 +21,7 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.settling_transaction import transact
+from aegis_cluster.client.user_functions import as_condition, call
 from aegis_cluster.errors import Forbidden, RequestTimeout
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB, SUBSCRIPTION_DEAD_LETTERS_MAX
@@ -206,7 +207,12 @@ class DeadLetters:
         async with aclosing(self._pages()) as pages:
             async for page in pages:
                 fresh = await self._fresh(page)
-                if chosen := [stored for stored in fresh if where is None or where(stored.letter)]:
+                chosen = [
+                    stored
+                    for stored in fresh
+                    if where is None or await call(as_condition, where, stored.letter)
+                ]
+                if chosen:
                     await self._replay(page._replace(letters=chosen), replayed)
         return replayed
 

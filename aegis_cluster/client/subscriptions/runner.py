@@ -30,16 +30,18 @@ from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions.failures import in_one_line
-from aegis_cluster.client.subscriptions.handlers import ThreadCall, Threads, is_async
+from aegis_cluster.client.subscriptions.handlers import ThreadCall, Threads
 from aegis_cluster.client.subscriptions.hooks import HOOKS, await_in_hooks, call_in_hooks
 from aegis_cluster.client.subscriptions.isolation import Isolation
-from aegis_cluster.client.subscriptions.job import JOB, Job, check_awaited, watch_unawaited_calls
+from aegis_cluster.client.subscriptions.job import JOB, Job
 from aegis_cluster.client.subscriptions.leftovers import Leftovers, frames_of, kill_awaited_programs
 from aegis_cluster.client.subscriptions.lock_keeper import keep_locks
 from aegis_cluster.client.subscriptions.settling import ACK, EXPIRE, EXTEND, RESULTS_BYTES, Result
 from aegis_cluster.client.tasks.results import encode_value
+from aegis_cluster.client.user_functions import as_is, as_outcome, begin, call, is_async
 from aegis_cluster.errors import AegisError, ConfigError, LockLost, Unavailable
 from aegis_cluster.limits import NACK_DELAY_MS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     import psutil
@@ -229,7 +231,6 @@ class Runner:
         consumer.owes_letters = True
         consumer.on_undecodable = self._engine.job_failed
         consumer.on_cancelled = self._cancel
-        watch_unawaited_calls()
         if self._watcher is not None:
             self._watcher.started(self, subscription)
         background = self._engine.background
@@ -432,11 +433,9 @@ class Runner:
             if self._threads is not None:
                 error = await self._in_thread(job, self._threads)
             elif HOOKS:
-                job.result = await await_in_hooks(self._handler, job.message)
+                job.result = await call(as_is, await_in_hooks, self._handler, job.message)
             else:
-                job.result = await self._handler(job.message)
-            if job.unawaited and error is None:
-                check_awaited()
+                job.result = await call(as_outcome, self._handler, job.message)
         except KeyboardInterrupt:
             raise
         except BaseException as raised:
@@ -473,7 +472,7 @@ class Runner:
 
     async def _in_thread(self, job: Job, threads: Threads) -> BaseException | None:
         """Returns the handler's exception, because a coroutine cannot raise `StopIteration`."""
-        handler = partial(call_in_hooks, self._handler) if HOOKS else self._handler
+        handler = partial(self._call_plain, job.message.task is not None)
         job.call = ThreadCall(handler, self._for_thread(job.message))
         result, error = await threads.submit(job.call.run)
         job.call = None
@@ -482,6 +481,13 @@ class Runner:
             result = await await_in_hooks(lambda _: awaited, job.message)
         job.result = result
         return error
+
+    def _call_plain(self, keeps_result: bool, message: Any) -> object:
+        """Call the handler in its thread. The event loop encodes the result some time later."""
+        handler = self._handler
+        result = begin(call_in_hooks, handler, message) if HOOKS else begin(handler, message)
+        as_outcome(result, handler)
+        return copy_value(result) if keeps_result else result
 
     def _terms(self, job: Job) -> JobTerms:
         rules = self.opened.rules

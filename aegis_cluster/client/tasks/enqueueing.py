@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import given, refusal, text
+from aegis_cluster.client.fixed_messages import in_step
 from aegis_cluster.client.message import now_ms, to_ms, to_row
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish.columns import check_message, row_bytes
@@ -86,13 +87,13 @@ class Naming(NamedTuple):
 
 def paired(messages: Iterable[Any], keys: Iterable[Key] | None) -> list[tuple[Any, Key]]:
     """Return each message with its key. Raises `Misuse`."""
-    listed = list(arguments.many(messages, "messages", "give a list; enqueue() takes one"))
-    its = (
-        [None] * len(listed) if keys is None else list(arguments.many(keys, "keys", "give a list"))
-    )
-    if len(its) != len(listed):
-        raise Misuse(f"There are {len(listed)} messages and {len(its)} keys; give one for each.")
-    return list(zip(listed, its, strict=True))
+    messages = arguments.many(messages, "messages", "give a list; enqueue() takes one")
+    if keys is None:
+        return [(message, None) for message in messages]
+    messages, keys = in_step(messages, arguments.many(keys, "keys", "give a list"))
+    if len(keys) != len(messages):
+        raise Misuse(f"There are {len(messages)} messages and {len(keys)} keys; give one for each.")
+    return list(zip(messages, keys, strict=True))
 
 
 async def enqueue(

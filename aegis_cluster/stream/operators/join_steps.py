@@ -7,15 +7,16 @@ which they were stored; see `stored_order`.
 
 from __future__ import annotations
 
-from inspect import isawaitable
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.client.user_functions import as_value, call
 from aegis_cluster.stream.errors import WindowTooLarge
+from aegis_cluster.stream.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import GatheringStep, Step
 from aegis_cluster.stream.operators.terms import folding_of
 from aegis_cluster.stream.operators.window_steps import Values
-from aegis_cluster.stream.runtime.columns import Columns, own_copy
+from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import (
     TIME_BYTES,
     Agenda,
@@ -27,6 +28,7 @@ from aegis_cluster.stream.stores.state import (
     split_key,
     time_of,
 )
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.types import UNCHANGED
 
 if TYPE_CHECKING:
@@ -176,6 +178,7 @@ class RunningAggregateStep(Step):
         self._states = Cached(context.state, node.number, b"a")
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
         self.kept = [self._states, self._expiry]
+        self._aggregate = guarded(node.spec.aggregate)
         self._folding = None if node.spec.ttl_ms else folding_of(node.spec.aggregate)
 
     async def process(self, batch: Columns, index: int) -> None:
@@ -184,7 +187,7 @@ class RunningAggregateStep(Step):
     def _added_together(self, batch: Columns) -> Columns | None:
         """Read and write each key's state once. Returns None, and changes nothing, if any record
         may fail."""
-        aggregate = self.node.spec.aggregate
+        aggregate = self._aggregate
         folding = self._folding
         if folding is None or None in folding.terms(batch.values):
             return None
@@ -203,7 +206,7 @@ class RunningAggregateStep(Step):
         return batch.with_values(results)
 
     def _added_singly(self, batch: Columns) -> Columns:
-        aggregate = self.node.spec.aggregate
+        aggregate = self._aggregate
         states = self._states
         results: list[Any] = []
         indexes: list[int] = []
@@ -233,14 +236,14 @@ class RunningAggregateStep(Step):
 
     def between(self, low: Any, high: Any) -> dict[Any, Any]:
         """Return the current aggregates of keys from `low` to `high`, in order."""
-        result = self.node.spec.aggregate.result
+        result = self._aggregate.result
         entries = _between(self._states, low, high)
         return {key: result(state[0]) for key, state in entries.items()}
 
     def query(self, key: Any) -> Any:
         """Return the current aggregate of a key."""
         state = self._states.get(key_bytes(key))
-        return None if state is None else self.node.spec.aggregate.result(state[0])
+        return None if state is None else self._aggregate.result(state[0])
 
 
 class _PairingStep(GatheringStep):
@@ -282,8 +285,7 @@ class _PairingStep(GatheringStep):
         self._out.add(batch.keys[index], result, time, mark, origin, *self.metadata(batch, index))
 
     async def _paired(self, left: Any, right: Any) -> Any:
-        joined = self.node.spec.function(left, right)
-        return await joined if isawaitable(joined) else joined
+        return await call(as_value, self.node.spec.function, left, right)
 
 
 class TableLookupStep(_PairingStep):
@@ -330,7 +332,7 @@ class TableJoinStep(_PairingStep):
         name = key_bytes(key)
         before = [table.get(name) for table in self._sides]
         now = list(before)
-        now[side] = own_copy(value)
+        now[side] = copy_value(value)
         result = await self._paired(*now) if self._has_row(now) else None
         self._sides[side].put(name, value)
         if self._has_row(now) or self._has_row(before):
@@ -422,7 +424,7 @@ class StreamJoinStep(_PairingStep):
         for _, (theirs, _has_met) in partners:
             pair = (value, theirs) if side == _LEFT else (theirs, value)
             # The function gets copies, because both values are kept for other pairs.
-            results.append(await self._paired(*map(own_copy, pair)))
+            results.append(await self._paired(*map(copy_value, pair)))
         own = self._sides[side].position(time, origin)
         self._sides[side].put(name, own, [value, bool(partners)])
         self._ends.put(due, bytes([side]) + name + own, True)

@@ -7,16 +7,16 @@ on the records alone, and not on where batches end.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from inspect import isawaitable
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.client.user_functions import call, collect
 from aegis_cluster.errors import Misuse
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.keyed_state import State, Timer
 from aegis_cluster.stream.operators.join_steps import _between
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.record import Record
-from aegis_cluster.stream.runtime.columns import Columns, own_copy
+from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME, Agenda, Cached, key_bytes, split_key
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class ProcessStep(Step):
         value, before = self._get(key)
         dues = dict(before)
         state = State(value, dues, time)
-        results = await _results(function(event, state))
+        results: list[Any] = await call(_as_results, function, event, state)
         new = [(due, key + name.encode()) for name, due in dues.items() if before.get(name) != due]
         if new and spec.on_timer is None:
             raise Misuse(_NO_FUNCTION)
@@ -138,12 +138,8 @@ class ProcessStep(Step):
         return {key: value for key, (value, _) in states if value is not None}
 
 
-async def _results(returned: Any) -> list[Any]:
+async def _as_results(returned: Any, _: object) -> list[Any]:
     """Return copies of a function's results, since it may yield its state and then change it."""
-    if isawaitable(returned):
-        returned = await returned
-    if isinstance(returned, AsyncIterator):
-        return [own_copy(result) async for result in returned]
-    if not isinstance(returned, list | Iterator | None):
+    if not isinstance(returned, list | Iterator | AsyncIterator | None):
         raise Misuse(f"The function returned {returned!r:.80}. Yield results, or return a list.")
-    return list(map(own_copy, returned or ()))
+    return [] if returned is None else await collect(returned)

@@ -8,16 +8,27 @@ of the topology.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from inspect import isawaitable, iscoroutinefunction
 from itertools import compress, groupby
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from aegis_cluster.client.user_functions import (
+    Use,
+    as_condition,
+    as_is,
+    as_nothing,
+    as_value,
+    as_values,
+    call,
+    call_each,
+    collect,
+)
 from aegis_cluster.databases.errors import described
 from aegis_cluster.errors import AegisError, Misuse, SourceError
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.record import Record
 from aegis_cluster.stream.runtime.columns import Columns, as_columns, from_columns, joined
 from aegis_cluster.stream.runtime.pool import mapped
+from aegis_cluster.stream.topology import FlatMap
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -106,14 +117,14 @@ class Step:
 class Caller:
     """Calls a user's function, plain or async, for each record, and handles its errors."""
 
-    def __init__(self, step: Step, function: Callable[..., Any], *, with_key: bool = False) -> None:
+    def __init__(
+        self, step: Step, function: Callable[..., Any], use: Use, *, with_key: bool = False
+    ) -> None:
         self._step = step
-        self._function: Callable[[Any], Any] = function
+        self._function = function
+        self._use = use
         self._with_key = with_key
         self._with_record = getattr(step.node.spec, "with_record", False)
-        self._is_async: bool | None = True if iscoroutinefunction(function) else None
-        if with_key:
-            self._function = lambda pair: function(*pair)
 
     async def over(self, batch: Columns) -> tuple[Columns, list[Any]]:
         """Call the function for each record. Returns the records for which it succeeded, and its
@@ -122,13 +133,13 @@ class Caller:
         if self._with_record:
             items = [Record(batch, index) for index in range(len(batch))]
             batch = batch.with_headers([record.headers for record in items])
-        elif self._with_key:
-            items = list(zip(batch.keys, items, strict=True))
         results: list[Any] = []
         has_failed = False
         while len(results) < len(items):
             try:
-                await self._go_on(items, results)
+                first = len(results)
+                keys = batch.keys[first:] if self._with_key else None
+                await call_each(self._use, self._function, keys, items[first:], results)
             except Exception as error:  # noqa: BLE001 - whatever the user's function raises
                 at = len(results)
                 window = batch.window_at(at)
@@ -140,23 +151,14 @@ class Caller:
         good = [result is not _FAILED for result in results]
         return batch.chosen(good), list(compress(results, good))
 
-    async def _go_on(self, items: Sequence[Any], results: list[Any]) -> None:
-        """Add results until the last record, or until the function raises an error."""
-        add = results.append
-        function = self._function
-        at = len(results)
-        if self._is_async is None:
-            first = function(items[at])
-            self._is_async = isawaitable(first)
-            add(await first if self._is_async else first)
-            at += 1
-        rest = items[at:] if at else items
-        if self._is_async:
-            for item in rest:
-                add(await function(item))
-        else:
-            for item in rest:
-                add(function(item))
+
+def _use_in(spec: Any) -> Use:
+    """Return what a step does with the results of its function."""
+    if isinstance(spec, FlatMap):
+        return as_values
+    if spec.apply is Columns.chosen:
+        return as_condition
+    return as_value if spec.apply in (Columns.with_values, Columns.with_keys) else as_nothing
 
 
 class CallStep(Step):
@@ -165,7 +167,7 @@ class CallStep(Step):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         with_key = getattr(node.spec, "with_key", False)
-        self._caller = Caller(self, node.spec.function, with_key=with_key)
+        self._caller = Caller(self, node.spec.function, _use_in(node.spec), with_key=with_key)
 
     async def process(self, batch: Columns, index: int) -> None:
         batch, results = await self._caller.over(batch)
@@ -181,12 +183,7 @@ class FlatMapStep(CallStep):
         batch, results = await self._caller.over(batch)
         indexes: list[int] = []
         values: list[Any] = []
-        for row, some in enumerate(results):
-            try:
-                new = list(some)
-            except Exception as error:  # noqa: BLE001 - a user's generator runs here
-                self.context.failed(self.node, batch.origins[row], error)
-                continue
+        for row, new in enumerate(results):
             values += new
             indexes += [row] * len(new)
         await self.emit(batch.taken(indexes).with_values(values))
@@ -199,9 +196,8 @@ class MapBatchesStep(Step):
         """Process records of input `index`. They succeed or fail together."""
         spec = self.node.spec
         try:
-            made = spec.function(as_columns(batch.values, spec.columns))
-            mapped = from_columns(await made if isawaitable(made) else made, spec.columns)
-            values = list(mapped)
+            result = await call(as_is, spec.function, as_columns(batch.values, spec.columns))
+            values = await collect(from_columns(result, spec.columns))
             if len(values) != len(batch):
                 raise Misuse(f"map_batches() got {len(values)} values for {len(batch)} records.")
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises
@@ -216,7 +212,9 @@ class WriteRowsStep(Step):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._caller = Caller(self, node.spec.target.row, with_key=not node.spec.with_record)
+        self._caller = Caller(
+            self, node.spec.target.row, as_value, with_key=not node.spec.with_record
+        )
 
     async def process(self, batch: Columns, index: int) -> None:
         """Process records of input `index`. Raises `ProcessingFailed` if the database rejects all
@@ -257,7 +255,9 @@ class BranchStep(Step):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._callers = [Caller(self, condition) for condition in node.spec.conditions]
+        self._callers = [
+            Caller(self, condition, as_condition) for condition in node.spec.conditions
+        ]
 
     async def process(self, batch: Columns, index: int) -> None:
         for output, caller in enumerate(self._callers):

@@ -15,16 +15,18 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
-from inspect import isawaitable, iscoroutinefunction
+from inspect import isawaitable
 from math import gcd
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.client.user_functions import abandon, as_value, begin, call
 from aegis_cluster.limits import STREAM_BATCH_TERMS_MAX, STREAM_TERMS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.errors import WindowTooLarge
+from aegis_cluster.stream.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.terms import Collected, folding_of
-from aegis_cluster.stream.runtime.columns import Columns, own_copy
+from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import (
     NEVER,
     NO_TIME,
@@ -47,6 +49,7 @@ from aegis_cluster.stream.windows import (
     Window,
     span_ms,
 )
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import pack_record, unpack
 
 if TYPE_CHECKING:
@@ -117,7 +120,7 @@ class WindowingStep(Step):
         self.adds_delay = spec.grace_ms
         self._grace: int = spec.grace_ms
         self._limit: int = spec.limit
-        self._aggregate = spec.aggregate
+        self._aggregate = guarded(spec.aggregate)
         self._mark = context.state.closed_until(node.number, context.time.watermark)
         self._values = Values(context, node.number, b"v")
         self._out = Columns.empty()
@@ -141,7 +144,7 @@ class WindowingStep(Step):
                 else:
                     self._mark = mark
             if self._touched is not None and mark >= self._early_at:
-                self._add_early(mark, origin)
+                await self._add_early(mark, origin)
             try:
                 is_late = not self._add(key, value, time, origin)
             except Exception as error:  # noqa: BLE001 - aggregates and keys are the user's
@@ -161,7 +164,7 @@ class WindowingStep(Step):
         if mark > self._mark:
             await self._advance(mark, self.context.origin)
             if self._touched is not None and mark >= self._early_at:
-                self._add_early(mark, self.context.origin)
+                await self._add_early(mark, self.context.origin)
             await self._hand_on()
 
     async def _close_all(self, dues: list[int], length_ms: int) -> None:
@@ -171,14 +174,17 @@ class WindowingStep(Step):
             self._mark = mark
             await self._hand_on()
 
-    def _add_early(self, mark: int, origin: int) -> None:
+    async def _add_early(self, mark: int, origin: int) -> None:
         """Add preliminary results of all changed keys, at multiples of the interval."""
         every = self._early_ms or 1
         touched = self._touched or {}
         self._early_at = mark - mark % every + every
         for _, key in sorted(touched.items()):
             try:
-                open_windows = self._open_of(key)
+                open_windows = [
+                    (start, end, await self._early_result(contents))
+                    for start, end, contents in self._open_of(key)
+                ]
             except Exception as error:  # noqa: BLE001 - aggregates are the user's
                 self.context.failed(self.node, origin, error)
                 continue
@@ -187,12 +193,27 @@ class WindowingStep(Step):
         touched.clear()
 
     def _open_of(self, key: Any) -> list[tuple[int, int, Any]]:
-        """Return (start, end, preliminary result) of each open window of a key."""
+        """Return (start, end, contents) of each open window of a key. The contents are the
+        preliminary result of an `Aggregator`, or the `Window` for a function."""
         raise NotImplementedError
+
+    async def _early_result(self, contents: Any) -> Any:
+        if isinstance(self._aggregate, Aggregator):
+            return contents
+        return await call(as_value, self._aggregate, contents)
+
+    def _queried_result(self, contents: Any) -> Any:
+        """A query cannot wait, so it gets the number of values if the function is async."""
+        if isinstance(self._aggregate, Aggregator):
+            return contents
+        count = len(contents)
+        result = begin(self._aggregate, contents)
+        abandon(result)
+        return count if isawaitable(result) else copy_value(result)
 
     def query(self, key: Any) -> dict[int, Any]:
         """Return the preliminary result of each open window, by its start in milliseconds."""
-        return {start: result for start, _, result in self._open_of(key)}
+        return {start: self._queried_result(contents) for start, _, contents in self._open_of(key)}
 
     async def _hand_on(self) -> None:
         out = self._out
@@ -228,24 +249,19 @@ class WindowingStep(Step):
             if isinstance(aggregate, Aggregator):
                 result = aggregate._over(values)
             else:
-                result = aggregate(Window(values, key, start, end))
-                if isawaitable(result):
-                    result = await result
+                result = await call(as_value, aggregate, Window(values, key, start, end))
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises
             self.context.failed(self.node, origin, error, (key, start, end))
             return
         self._send(key, result, start, end, origin)
 
     def _so_far(self, key: Any, name: bytes, first: int, last: int, end: int) -> Any:
-        """Return the preliminary result of a window that stores its values; the number of values if
-        the function is async."""
+        """Return the contents of an open window that stores its values; see `_open_of`."""
         values = [value for _, value in self._values.between(name, first, last)]
         aggregate = self._aggregate
         if isinstance(aggregate, Aggregator):
             return aggregate._over(values)
-        if iscoroutinefunction(aggregate):
-            return len(values)
-        return aggregate(Window(values, key, first, end))
+        return Window(values, key, first, end)
 
     def _send(self, key: Any, result: Any, start: int, end: int, origin: int) -> None:
         self._out.add(key, result, end - 1, self._mark - self._grace, origin, (start, end))
@@ -423,7 +439,7 @@ class AlignedStep(WindowingStep):
             # Each window gets its own copy, because aggregates may change it. All states are
             # computed first, so that a record for which one fails is in no window.
             slots = [(due, self._open.at(due)) for due in dues if not self._failed.get(due, name)]
-            states = [self._grown(slot, due, name, own_copy(value)) for due, slot in slots]
+            states = [self._grown(slot, due, name, copy_value(value)) for due, slot in slots]
             for (_, slot), state in zip(slots, states, strict=True):
                 slot.fresh[name] = state
             return True
@@ -497,7 +513,7 @@ class AlignedStep(WindowingStep):
                 end = due - self._grace
                 start = self._start_of(end)
                 if self._incremental is not None:
-                    result = self._incremental.result(own_copy(state))
+                    result = self._incremental.result(copy_value(state))
                 else:
                     result = self._so_far(key, name, start, end - 1, end)
                 open_windows.append((start, end, result))

@@ -10,13 +10,12 @@ from __future__ import annotations
 import importlib
 import importlib.util
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from copy import deepcopy
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.wire.copies import copy_for_reader
 from aegis_cluster.wire.json_batches import Fields
 from aegis_cluster.wire.models.kinds import fields_of, is_model
 
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
 
 FORMS: Final = ("list", "dict", "arrow")
 UNKNOWN: Final = object()
-_UNCHANGEABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def column_of(values: list[Any], name: str) -> list[Any]:
@@ -38,23 +36,6 @@ def column_of(values: list[Any], name: str) -> list[Any]:
     if is_model(kind) and not hasattr(kind, "__getitem__") and name in fields_of(values[0]):
         return [getattr(v, name, UNKNOWN) if type(v) is kind else UNKNOWN for v in values]
     return [value.get(name, UNKNOWN) if type(value) is dict else UNKNOWN for value in values]
-
-
-def own_copy(value: Any) -> Any:
-    """Return a copy of a value, so that later changes do not affect the original. A value that
-    cannot be copied is returned itself."""
-    kind = type(value)
-    if kind in _UNCHANGEABLE:
-        return value
-    if kind is dict:
-        return {key: own_copy(item) for key, item in value.items()}
-    if kind is list:
-        return [own_copy(item) for item in value]
-    if isinstance(value, Fields):
-        return {name: own_copy(value[name]) for name in value.getters}
-    with suppress(Exception):  # a socket, for example
-        return deepcopy(value)
-    return value
 
 
 class Columns:
@@ -153,7 +134,7 @@ class Columns:
 
     def copied(self) -> Columns:
         """Return the same records with copied values."""
-        return self.with_values([own_copy(value) for value in self.values])
+        return self.with_values(list(map(copy_for_reader, self.values)))
 
     def _each(self, change: Callable[[list[Any]], list[Any]]) -> Columns:
         """Return records whose lists are made from these."""

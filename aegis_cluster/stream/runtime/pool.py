@@ -20,11 +20,13 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures.process import BrokenProcessPool
 from functools import cache, partial
+from inspect import isawaitable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.text.user_traceback import keep_line
+from aegis_cluster.client.user_functions import as_value, begin, call
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import children, python_internals, system
 
@@ -130,10 +132,17 @@ def _each(function: Callable[[Any], Any], values: Sequence[Any]) -> list[Outcome
     outcomes: list[Outcome] = []
     for value in values:
         try:
-            outcomes.append((function(value), None))
+            outcomes.append((_result_of(function, value), None))
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises
             outcomes.append((None, _sendable(error)))
     return outcomes
+
+
+def _result_of(function: Callable[[Any], Any], value: Any) -> Any:
+    result = begin(function, value)
+    if isawaitable(result):
+        return asyncio.run(call(as_value, lambda: result))
+    return as_value(result, function)
 
 
 def _sendable(error: Exception) -> Exception:

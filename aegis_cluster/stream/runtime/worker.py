@@ -91,7 +91,7 @@ class StreamWorker(Work):
         settings: ProcessorSettings,
         *,
         folder: StateFolder,
-        on_restore: Callable[[str, Progress], None] | None = None,
+        on_restore: Callable[[str, Progress], object] | None = None,
     ) -> None:
         self._tasks = tasks = ActiveTasks(StateFiles(engine, layout, folder, on_restore), settings)
         self._committer = Committer(tasks)

@@ -68,6 +68,7 @@ class TableSink:
                 raise refusal("columns", kind, "an SQL type, such as 'numeric(12, 2)'")
         key = tuple(self.key) if isinstance(self.key, list | tuple) else (self.key,)
         object.__setattr__(self, "key", key)
+        object.__setattr__(self, "columns", dict(self.columns))
         named = [("table", self.table), ("value", self.value), ("schema", self.schema)]
         for option, name in [*named, *(("key", name) for name in key)]:
             check_name(option, name)

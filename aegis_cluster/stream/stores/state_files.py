@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.names import made
+from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BEHIND_BYTES
@@ -38,7 +39,7 @@ class StateFiles:
     engine: StreamingEngine
     layout: Layout
     folder: StateFolder
-    on_restore: Callable[[str, Progress], None] | None
+    on_restore: Callable[[str, Progress], object] | None
     in_use: set[TopicPartition] = field(default_factory=set)
     restoring: dict[str, Progress] = field(default_factory=dict)
     standbys: set[str] = field(default_factory=set)
@@ -76,14 +77,14 @@ class StateFiles:
         store = SqliteStore(path, identity, STREAM_VIEW_BEHIND_BYTES if topology.views else 0)
         name = str(partition)
 
-        def tell(progress: Progress) -> None:
+        async def report(progress: Progress) -> None:
             self.restoring[name] = progress
             if self.on_restore is not None:
-                self.on_restore(name, progress)
+                await call(as_nothing, self.on_restore, name, progress)
 
         try:
             await adopt(self.engine, changelog, store)
-            await restore(cluster, changelog, store, tell, timeout)
+            await restore(cluster, changelog, store, report, timeout)
         except BaseException:
             store.close()
             raise

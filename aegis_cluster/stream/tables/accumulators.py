@@ -183,6 +183,8 @@ def accumulator_for(aggregator: Any, store: TaskState, prefix: bytes) -> Accumul
     """
     kind = type(aggregator)
     if kind in (Min, Max):
-        return _Extreme(aggregator._read, ascending if kind is Min else descending, store, prefix)
+        return _Extreme(
+            aggregator._term_of, ascending if kind is Min else descending, store, prefix
+        )
     made = {Count: Accumulator, Sum: _Total, Avg: _Mean}.get(kind)
-    return None if made is None else made(aggregator._read)
+    return None if made is None else made(aggregator._term_of)

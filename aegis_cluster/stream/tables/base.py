@@ -8,13 +8,13 @@ again at the next consistent point.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.client.user_functions import as_condition, as_value, call
 from aegis_cluster.errors import StorageFailed, UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.runtime.columns import Columns, own_copy
+from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import (
     after,
     key_bytes,
@@ -24,6 +24,7 @@ from aegis_cluster.stream.stores.state import (
     split_key,
 )
 from aegis_cluster.stream.tables.ordering import canonical
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import pack_record, pack_rows, unpack
 
 if TYPE_CHECKING:
@@ -126,7 +127,7 @@ class LiveStep(Step):
             self._forget_failure(side, key_bytes(key))
         try:
             if value is not None and transforms:
-                value = await self._transformed(side, key, own_copy(value))
+                value = await self._transformed(side, key, copy_value(value))
             if value is not None and is_routed:
                 route, value = value
             elif value is not None and route_of is not None:
@@ -140,10 +141,11 @@ class LiveStep(Step):
 
     async def _transformed(self, side: int, key: Any, row: Any) -> Any:
         for function, is_filter, with_key in self._inputs[side].transforms:
-            made = function(key, row) if with_key else function(row)
-            if type(made) not in (dict, bool) and isawaitable(made):
-                made = await made
-            row = (row if made else None) if is_filter else made
+            arguments = (key, row) if with_key else (row,)
+            if not is_filter:
+                row = await call(as_value, function, *arguments)
+            elif not await call(as_condition, function, *arguments):
+                row = None
             if row is None:
                 break
         return row

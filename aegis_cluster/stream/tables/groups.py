@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.stream.aggregates import Together
+from aegis_cluster.stream.guarded_aggregates import guarded
 from aegis_cluster.stream.stores.state import key_bytes, split_key
 from aegis_cluster.stream.tables.accumulators import accumulator_for
 from aegis_cluster.stream.tables.base import QueriedStep, entries
@@ -43,7 +44,7 @@ class GroupStep(QueriedStep):
         }
         self._names = [*parts]
         self._built_in = {name: each for name, each in made.items() if each is not None}
-        self._custom = {name: part for name, part in parts.items() if made[name] is None}
+        self._custom = {name: guarded(part) for name, part in parts.items() if made[name] is None}
         self._terms = self._prefix(b"r")
         self._members = self._prefix(b"m")
         self._open: dict[bytes, _Group] = {}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 from decimal import Decimal
-from inspect import isawaitable
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.client.user_functions import as_value, call
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.stores.state import after, key_bytes, split_key
 from aegis_cluster.stream.tables.base import LiveStep, entries
@@ -84,8 +84,7 @@ class JoinStep(LiveStep):
             self._compare(split_key(partner)[0])
         if right is None and (how == "inner" or not left):
             return None
-        row = self.node.spec.function(unpack(left) if left else None, right)
-        return await row if type(row) is not dict and isawaitable(row) else row
+        return await call(as_value, self.node.spec.function, unpack(left) if left else None, right)
 
     def _compare(self, foreign_key: Any) -> None:
         """Warn if the first key that finds no row has another form than the other table's keys."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.client.user_functions import as_is, call_plain, is_async
 from aegis_cluster.stream.runtime.message_keys import message_key
 from aegis_cluster.stream.tables.ordering import canonical, has_null
 from aegis_cluster.wire.models.kinds import field_getter
@@ -19,6 +20,8 @@ def fields_in(what: str, given: Any) -> tuple[By, ...]:
     fields = tuple(given) if isinstance(given, list | tuple) else (given,)
     if not fields or not all(isinstance(by, str) or callable(by) for by in fields):
         raise refusal(what, given, "the name of a field, a function of the row, or several of them")
+    if any(map(is_async, fields)):
+        raise refusal(what, given, "functions that are not async")
     return fields
 
 
@@ -55,7 +58,9 @@ def route_reader(
 
 def _reader(by: By, key_names: Sequence[str], with_key: bool) -> Callable[[Any, Any], Any]:
     if not isinstance(by, str):
-        return by if with_key else lambda _, row: by(row)
+        if with_key:
+            return lambda key, row: call_plain(as_is, by, key, row)
+        return lambda _, row: call_plain(as_is, by, row)
     get = field_getter(by)
 
     def read(key: Any, row: Any) -> Any:

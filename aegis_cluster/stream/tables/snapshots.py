@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.runtime.columns import Columns, own_copy
+from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import NEVER, after, key_bytes, time_bytes
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
@@ -92,5 +93,5 @@ class SeenKeysStep(Step):
             old = state.replace(table + key_bytes(key), new)
             # A feed that was created again may also repeat the insert itself.
             if old is not None and (change["is_snapshot"] or old == new):
-                before = own_copy(change["after"]) if old == truncates else None
+                before = copy_value(change["after"]) if old == truncates else None
                 change.update(op="update", before=before)

@@ -10,7 +10,7 @@ import pytest
 
 from aegis_cluster import StreamingEngine, sync
 from aegis_cluster.client.subscriptions import leftovers, runner
-from aegis_cluster.client.subscriptions.job import watch_unawaited_calls
+from aegis_cluster.client.user_functions import watch_unawaited_calls
 from aegis_cluster.host.process_tree import runs
 from tests.background.worker.helpers import running, until, until_done, with_jobs, work_off
 from tests.waiting import PATIENCE_S, wait_until

@@ -14,8 +14,9 @@ import pytest
 
 from aegis_cluster import ConfigError, Misuse, PersistentSubscription, Worker
 from aegis_cluster.client.subscriptions import failures, lock_keeper
-from aegis_cluster.client.subscriptions.handlers import Interrupted, ThreadCall, Threads, is_async
+from aegis_cluster.client.subscriptions.handlers import Interrupted, ThreadCall, Threads
 from aegis_cluster.client.subscriptions.runner import RunConfig
+from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import Unavailable
 from tests.background.worker.helpers import with_jobs
 from tests.places import run_simulated

@@ -1,0 +1,85 @@
+"""Fixes the arguments of an async call at the moment of the call.
+
+The body of an `async def` begins only when the coroutine is awaited. By then a program may have
+changed the arguments, as one does that reuses a dict for the calls that it gives to
+`asyncio.gather`. So a payload is encoded at the call, and other values are copied. Errors are still
+raised by the `await`.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections import deque
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, Final, TypeVar, cast
+
+from aegis_cluster.host import python_internals
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+Fix = Callable[[Any], Any]
+
+_CONSTANT: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+
+def fixes(**fix_by_name: Fix) -> Callable[[Method], Method]:
+    """Decorate an async method, so that calling it passes these arguments through a function."""
+
+    def decorate(method: Method) -> Method:
+        parameters = inspect.signature(method).parameters
+        positional = [
+            name
+            for name, parameter in parameters.items()
+            if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+        ]
+        fix_by_index = [
+            (positional.index(name), fix) for name, fix in fix_by_name.items() if name in positional
+        ]
+        assert fix_by_name.keys() <= parameters.keys()
+
+        @functools.wraps(method)
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            for index, fix in fix_by_index:
+                if index < len(arguments) and type(value := arguments[index]) not in _CONSTANT:
+                    arguments = (*arguments[:index], fix(value), *arguments[index + 1 :])
+            for name, value in keywords.items():
+                if type(value) not in _CONSTANT and name in fix_by_name:
+                    keywords[name] = fix_by_name[name](value)
+            return method(*arguments, **keywords)
+
+        return cast("Method", python_internals.mark_coroutine_function(call))
+
+    return decorate
+
+
+def fixed_items(items: Any) -> Any:
+    """Copy a list or a deque, but not its items, which keep their identity."""
+    return list(items) if isinstance(items, list | deque) else items
+
+
+def _on_first_use(module: str, name: str) -> Fix:
+    """Importing the engine loads no codec."""
+    load = functools.cache(lambda: getattr(import_module(f"aegis_cluster.{module}"), name))
+    return lambda value: load()(value)
+
+
+as_copy: Final = _on_first_use("wire.copies", "copy_value")
+as_message: Final = _on_first_use("client.fixed_messages", "fixed_message")
+as_messages: Final = _on_first_use("client.fixed_messages", "fixed_messages")
+
+fixes_messages: Final = fixes(messages=as_messages, keys=fixed_items)
+
+
+def fixes_message(method: Method) -> Method:
+    """Do what `fixes` does for `(topic, message, *, headers)`, in half the time."""
+
+    @functools.wraps(method)
+    def call(self: Any, topic: Any, message: Any, **keywords: Any) -> Any:
+        if type(message) not in _CONSTANT:
+            message = as_message(message)
+        if keywords.get("headers") is not None:
+            keywords["headers"] = as_copy(keywords["headers"])
+        return method(self, topic, message, **keywords)
+
+    return cast("Method", python_internals.mark_coroutine_function(call))
