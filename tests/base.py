@@ -36,6 +36,7 @@ FEATURES = {
     "delayed messages": "engine/test_later",
     "transactions": "broker/transactions/test_decisions broker/test_transactions_in_a_partition",
     "leases": "client/test_leases",
+    "the application's objects and functions": "user_code/test_copies user_code/test_calls",
     "models": "engine/test_models",
     "event store": "event/test_store event/test_consumers event/test_lifecycle event/test_states",
     "checkpoints": "client/checkpoints/test_model",

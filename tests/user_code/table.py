@@ -1,0 +1,69 @@
+"""The table of public calls that take an object or a function of the application.
+
+`objects.py` and `functions.py` add its rows. A row names the calls that it covers, and has a *case*
+that makes such a call and returns what came of it. `test_table.py` tries each row in every way.
+"""
+
+from collections import defaultdict
+from typing import NamedTuple
+
+
+class Row(NamedTuple):
+    calls: list
+    case: object
+    options: dict
+
+
+ROWS = defaultdict(list)
+"""By kind."""
+
+
+def row(kind, calls, **options):
+    def add(case):
+        ROWS[kind].append(Row(calls.split(), case, options))
+        return case
+
+    return add
+
+
+EXEMPT = {
+    "It only holds a value, as a list does. The call that takes it fixes the value.": """
+        Event Event.caused_by Event.take_place_of LeasedEvent.caused_by LeasedEvent.take_place_of
+        Message Outgoing
+    """,
+    "This package creates it, as a result or as the argument of a function.": """
+        ChangeEvent ChangeSubscription ChangeTransaction Channel ConnectorState ConsumerGroup
+        DeadLetter DebeziumPublisher Delete Difference EventConsumer EventSubscription FoundMessage
+        Freshness GroupDescription GroupedTable Insert Lease LeasedEvent LeasedEvent.of
+        LeasedEvent.on LeasedMessage MemberDescription MessageBatch Mirror Offset Operation
+        OutboxRouter ParkedMessage Pending PersistentSubscription Plan Producer ReceivedMessage
+        Record Reset Running State Stream StreamingEngine Subscriber SubscriptionDescription
+        TableComparison
+        Task TaskStatus TopicDescription Topology Transaction TransactionDescription Truncate Update
+        VerifyReport WaitingMessage Window World
+    """,
+    "Only this package calls it.": """
+        *.check_together *.is_idle *Source.confirm *Source.open *Source.probe *Source.room_after
+        *Target.ask *Target.begin *Target.bound *Target.delete_equal *Target.empty *Target.execute
+        *Target.pieces *Target.prepare *Target.present *Target.query *Target.rehearse *Target.row
+        *Target.stored *Target.switch *Target.unfit_column *Target.write Target
+        Avg.add Avg.remove Avg.result Count.add Count.remove Count.result Max.add Max.remove
+        Max.result Min.add Min.remove Min.result Reduce.add Reduce.remove Reduce.result Sum.add
+        Sum.remove Sum.result CDCConfig.masked CDCConfig.seen DatabaseSink.write EventStore.decode
+        EventStore.decode_all OutboxConfig.is_of OutboxConfig.message
+        PersistentSubscription.is_cancelled PersistentSubscription.note_progress
+        ProcessorSettings.of Producer.send_row Schedule.enqueue Topology.behind
+        Topology.carries_rows Topology.fed_by Topology.repartition_topic Topology.view_topic
+    """,
+    "It is not async, uses its argument before it returns, and keeps nothing of it.": """
+        Background.running Checkpoint.only KafkaHeaders.get ProjectionRunner.query Sandbox.advance
+        Sandbox.run_until_idle Scheduler.running Subscriber.pause Subscriber.resume
+        TopologyTestDriver.query TopologyTestDriver.range process_span remove_job_hook simulated
+    """,
+    "Its argument is a class, a coroutine, a service, or a message that stands for a position.": """
+        ChangeSubscription.ack Sandbox.advance_async Sandbox.run_until_idle_async
+        StreamingEngine.register_schema Subscriber.ack Subscriber.nack World.run World.start
+        instrument
+    """,
+}
+"""The calls that need no row, by the reason. `*` stands for any class."""
