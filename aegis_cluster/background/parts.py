@@ -81,9 +81,15 @@ def checked_parts(parts: Iterable[object]) -> list[OnePart]:
 
 async def parts_after(setup: Setup, engine: StreamingEngine) -> list[OnePart]:
     """Run the function, and return its parts. Raises `Misuse` for other results."""
-    function = setup.function
-    result = await (function() if takes(function) else function(engine))
+    result = await _run(setup.function, engine)
     return [] if result is None else checked_parts([result])
+
+
+async def _run(work: Any, engine: StreamingEngine) -> Any:
+    """Run a coroutine, or an async function that takes the engine or nothing."""
+    if inspect.iscoroutine(work):
+        return await call(as_outcome, lambda: work)
+    return await call(as_outcome, work, *(() if takes(work) else (engine,)))
 
 
 def takes(function: Any, *arguments: object) -> bool:
@@ -113,11 +119,7 @@ class Function(Service):
     async def wait(self) -> None:
         FUNCTION.set(self.name)
         IN_FLIGHT.set(self._requests)
-        work = self._work
-        if inspect.iscoroutine(work):
-            result = await call(as_outcome, lambda: work)
-        else:
-            result = await call(as_outcome, work, *(() if takes(work) else (self._engine,)))
+        result = await _run(self._work, self._engine)
         if any(isinstance(given, Part | Setup) for given in flattened([result])):
             await self._adopt(checked_parts([result]))
 

@@ -269,6 +269,17 @@ def background_function(form, shape):
     return seen
 
 
+@row("function", "Setup", awaits=True, result="nothing")
+def setup(form, shape):
+    seen = []
+
+    async def function():
+        return shape(noting(seen))()
+
+    form.enter(form.Background(form.engine, form.Setup(function)))
+    return seen
+
+
 @row("function", "EventFilter EventFilter.matches", awaits=False, result="condition")
 def where(form, shape):
     chosen = EventFilter(where=shape(lambda message: is_even(message.payload)))
