@@ -209,7 +209,7 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         """A mapping, or the record's list until they are asked for."""
         self._time_ms = time_ms if timestamp is None else to_ms(timestamp)
         self._stored_value = stored_value
-        self._stored_headers = headers if type(self._headers) is list else None
+        self._stored_headers: Any = headers if isinstance(headers, list) else None
         self._offset = offset
         self._place = topic, partition, source
 
@@ -337,7 +337,7 @@ class ReceivedMessage(Message, Generic[PayloadT]):
 
     def _record(self) -> Record | None:
         """The message as it is stored, whatever the application has done to its payload."""
-        headers: Any = self._stored_headers
+        headers = self._stored_headers
         if headers is None:
             return None
         key, _ = encode_key(self._key)

@@ -23,6 +23,7 @@ Any other word makes a call count, so a new alias cannot hide one."""
 
 NOT_FOR_APPLICATIONS = (
     "cli.", "node.", "wire.", "errors.", "cdc.mirror.", "client.", "integrations.eventsourcing.",
+    "integrations.celery.", "integrations.django.",
     "testing.plan.", "testing.pytest_plugin.", "testing.simulation.", "testing.streams.",
     "testing.transactions.", "testing.verdicts.", "testing.kafka_",
 )  # fmt: skip

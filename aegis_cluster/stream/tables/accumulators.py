@@ -182,9 +182,9 @@ def accumulator_for(aggregator: Any, store: TaskState, prefix: bytes) -> Accumul
     prefix: for the keys of an index.
     """
     kind = type(aggregator)
+    if kind not in (Avg, Count, Max, Min, Sum):
+        return None
+    read = aggregator._term_of
     if kind in (Min, Max):
-        return _Extreme(
-            aggregator._term_of, ascending if kind is Min else descending, store, prefix
-        )
-    made = {Count: Accumulator, Sum: _Total, Avg: _Mean}.get(kind)
-    return None if made is None else made(aggregator._term_of)
+        return _Extreme(read, ascending if kind is Min else descending, store, prefix)
+    return {Count: Accumulator, Sum: _Total, Avg: _Mean}[kind](read)
