@@ -40,8 +40,10 @@ def fixed_message(message: Any) -> Any:
 
 def fixed_messages(messages: Any) -> Any:
     """Fix a collection of messages now, and those of an iterator as they are yielded."""
+    if type(messages) is not list and not is_series(messages):
+        return messages  # the call refuses it
     if not isinstance(messages, _COLLECTIONS):
-        return map(fixed_message, messages) if is_series(messages) else messages
+        return map(fixed_message, messages)
     listed = list(messages)
     kinds = set(map(type, listed))
     if kinds <= SCALARS:
