@@ -23,6 +23,7 @@ from aegis_cluster.bench import (
     scale,
     stream,
     topologies,
+    unused,
 )
 from aegis_cluster.bench.figures import (
     BEHIND_S,
@@ -71,6 +72,10 @@ GROWTH: Final = (
     Scenario("new_topics", "a new topic beside 10,000 partitions", metadata.new_topics, {
         FSYNC: (Goal(metadata.GROWTH, None, 2.0), Goal(FAILED_TOPICS, None, 0.0)),
     }, apart=True, kafka=True),
+    Scenario("unused", "beside 100,000 unused transactional ids, producers and groups",
+             unused.beside_unused, {
+        FSYNC: (Goal(unused.LATENCY, None, 1.2), Goal(unused.IDLE, None, 1.2)),
+    }, apart=True),
     Scenario("rules", "a record under 10,000 ACLs", rules.many_rules, {
         FSYNC: (Goal(rules.SINGLE, None, 1.05), Goal(rules.BATCHES, None, 1.05)),
     }, apart=True, secure=True),
