@@ -6,19 +6,22 @@ Changes are selected in the subscriber's process.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import check_reader
+from aegis_cluster.client.read.delivery import AsyncItemIterator, Delivery
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.errors import AegisError, Misuse
+from aegis_cluster.host import python_internals
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -112,6 +115,9 @@ class ChangeSubscription:
         # time.
         self._ahead = POLL_RECORDS if config.name is None else 1
         self._subscriber: Subscriber = engine.subscribe(feed, reading, timeout=timeout)
+        self.delivery: Delivery[Any] = self._subscriber.consumer.delivery
+        """The records of the change or transaction that was returned last. The subscriber does not
+        acknowledge them while they are unfinished. It is for this package."""
 
     async def __aenter__(self) -> Self:
         await self._check_names()
@@ -127,21 +133,36 @@ class ChangeSubscription:
         self._fetched.clear()
         await self._subscriber.close()
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncIterator[ChangeEvent]:
+        return AsyncItemIterator(self.delivery, self.__anext__, python_internals.calling_frame())
 
     async def __anext__(self) -> ChangeEvent:
         """Return the next change. Raises the errors of a topic's subscriber and, after the last
         change, the error that stopped the connector."""
+        await self._take_back()
         while await self._fetch():
-            change = await self._wanted(self._fetched.popleft())
+            message = self._fetched.popleft()
+            try:
+                change = await self._wanted(message)
+            except BaseException:
+                self.delivery.hand_over((message,))
+                self.delivery.fail()
+                raise
             if change is not None:
+                self.delivery.hand_over((message,))
                 return change
         raise StopAsyncIteration
 
     async def _check_names(self) -> None:
         if self._check_tables is not None and await self._check_tables():
             self._check_tables = None
+
+    async def _take_back(self) -> None:
+        """Return the last change or transaction again if the work on it was interrupted."""
+        if self.delivery.is_interrupted:
+            await asyncio.sleep(0)  # raises a cancellation that is still pending
+        if not self._subscriber.is_closed:
+            self._fetched.extendleft(reversed(self.delivery.take_back()))
 
     async def _fetch(self) -> bool:
         """Wait until `_fetched` has a message. Returns False if the subscription is closed."""
@@ -158,6 +179,7 @@ class ChangeSubscription:
                 return False
             failure = self._failure()
             self._fetched.extend(await self._subscriber.poll(self._ahead, timeout=LOOK_S))
+            self.delivery.clear()  # the program has none of them yet
             if failure is not None and not self._fetched:
                 self._on_raised()
                 raise failure
@@ -172,11 +194,13 @@ class ChangeSubscription:
         partitions, which do not keep the source's order, and for a named subscription without
         `AckMode.MANUAL`.
         """
-        return _Transactions(self._next_transaction)
+        return AsyncItemIterator(self.delivery, self._next_transaction, None)
 
-    async def _next_transaction(self) -> ChangeTransaction | None:
-        """Return the next transaction, or None if the subscription is closed."""
+    async def _next_transaction(self) -> ChangeTransaction:
+        """Return the next transaction. After a cancellation, the next call continues the same one.
+        Raises `StopAsyncIteration` if the subscription is closed."""
         await self._check_transactions()
+        await self._take_back()
         changes = self._changes
         messages = self._messages
         while await self._fetch():
@@ -195,10 +219,11 @@ class ChangeSubscription:
             if change.is_last:
                 await ChangeTransaction((), tuple(messages)).ack()  # the caller never sees it
                 messages.clear()
-        return None
+        raise StopAsyncIteration
 
     def _taken(self) -> ChangeTransaction:
         transaction = ChangeTransaction(tuple(self._changes), tuple(self._messages))
+        self.delivery.hand_over(tuple(self._messages))
         self._changes.clear()
         self._messages.clear()
         return transaction
@@ -224,23 +249,3 @@ class ChangeSubscription:
         if seen is None and self._ack_mode is AckMode.MANUAL:
             await message.ack()  # the caller never sees it
         return seen
-
-
-class _Transactions:
-    """Iterates over transactions. A step may be cancelled, by a timeout for instance, and the next
-    step continues the same transaction. An async generator would end instead.
-
-    step: returns the next transaction, or None at the end.
-    """
-
-    def __init__(self, step: Callable[[], Awaitable[ChangeTransaction | None]]) -> None:
-        self._step = step
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> ChangeTransaction:
-        transaction = await self._step()
-        if transaction is None:
-            raise StopAsyncIteration
-        return transaction

@@ -15,7 +15,7 @@ import gc
 import sys
 import threading
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError
 from contextvars import copy_context
 from typing import (
@@ -31,12 +31,14 @@ from typing import (
 )
 
 from aegis_cluster.client.portal_loop import PortalLoop, Repair
+from aegis_cluster.client.read.delivery import Delivery, ItemIterator
 from aegis_cluster.client.session import CALLER, IS_FAILING
 from aegis_cluster.errors import Misuse
-from aegis_cluster.host import greenlets, system
+from aegis_cluster.host import greenlets, interruptions, system
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
+    from contextlib import AbstractContextManager
 
     from aegis_cluster.client.health import Health
 
@@ -186,8 +188,11 @@ class Portal:
         self.release()
         if self.is_inherited:
             work.close()
-        else:
+            return
+        try:
             self.run(work)
+        finally:
+            interruptions.restore_handlers()  # the loop's thread cannot
 
     def end_engine(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes the engine, and end the thread."""
@@ -446,47 +451,43 @@ class OneReader:
         """Forget the reading thread, which a forked process does not have."""
         self._lock = threading.Lock()
 
-    def stepped(self, portal: Portal, steps: AsyncIterator[T]) -> Iterator[T]:
-        """Iterate in the thread of the caller. Other threads may read while it handles an item."""
-        while True:
-            with self:
-                item: T | None = portal.run(next_of(steps))
-            if item is None:
-                return
-            yield item
 
-
-class Steps(Entered[Inner]):
-    """A subscription whose items cannot be given back."""
+class Reader(Entered[Inner]):
+    """The blocking form of a subscription. If Ctrl-C interrupts a read, the next one returns its
+    items."""
 
     def __init__(self, portal: Portal, inner: Inner) -> None:
         super().__init__(portal, inner)
-        self._one_reader = OneReader()
-        self._unseen: list[Any] = []
-        """Items of a call that Ctrl-C has interrupted. The next call returns them."""
+        self._one_reader: AbstractContextManager[None] = OneReader()
+        self._delivery.is_blocking = True
 
-    def _become(self, twin: Blocking[Inner]) -> None:
-        self._unseen = []
-        super()._become(twin)
+    @property
+    def _delivery(self) -> Delivery[Any]:
+        inner: Any = self._inner
+        delivery: Delivery[Any] = inner.delivery
+        return delivery
 
-    def _taken(self, count: int, take: Callable[[], Awaitable[Sequence[Any]]]) -> list[Any]:
-        async def work() -> list[Any]:
-            if not self._unseen:
-                self._unseen += await take()
-            return self._unseen[:count]
-
+    def _read(self, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        portal = self._portal
         with self._one_reader:
-            items = self._portal.run(work())
-            del self._unseen[: len(items)]
-        return items
+            result = portal.run(read())
+            self._delivery.receive()
+        return result
 
-    def __iter__(self) -> Self:
-        return self
+    def _step(self, steps: Callable[[], AsyncIterator[T] | Inner]) -> Any:
+        """Return the next item of an async iterator. Raises `StopIteration` at its end."""
+        item = self._read(lambda: next_of(steps()))
+        if item is None:
+            raise StopIteration
+        return item
 
-    def __next__(self) -> Any:
-        if items := self._taken(1, lambda: one_of(self._inner)):
-            return items[0]
-        raise StopIteration
+    def _stepped(self, steps: AsyncIterator[T]) -> Iterator[T]:
+        """Iterate in the thread of the caller. Other threads may read while it handles an item."""
+        return self._iterator(lambda: self._step(lambda: steps))
+
+    def _iterator(self, step: Callable[[], T]) -> Iterator[T]:
+        _ = self._portal  # a forked process has another delivery
+        return ItemIterator(self._delivery, step)
 
 
 def health_through(owner: Blocking[Any], ask: Callable[[], Coroutine[Any, Any, Health]]) -> Health:
@@ -519,12 +520,6 @@ async def result_of(work: Callable[[], Any]) -> Any:
 
 async def next_of(steps: Any) -> Any:
     return await anext(steps, None)
-
-
-async def one_of(steps: Any) -> Sequence[Any]:
-    """The next item of an async iterator, in a tuple that is empty at the end."""
-    item = await next_of(steps)
-    return () if item is None else (item,)
 
 
 class _NoPortal(Portal):

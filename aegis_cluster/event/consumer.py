@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
@@ -21,9 +21,11 @@ from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.fixed_arguments import fixed_items, fixes
+from aegis_cluster.client.read.delivery import AsyncItemIterator
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig, lose, put_back
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.event.model import Event
+from aegis_cluster.host import python_internals
 from aegis_cluster.wire.event_frames import decode_annotation
 
 if TYPE_CHECKING:
@@ -108,7 +110,9 @@ class EventConsumer:
         self.subscription: PersistentSubscription = store.engine.persistent_subscription(
             store.topic, name, config
         )
-        self.subscription._default = PersistentConfig(ordered=True)
+        self.subscription.default_config = PersistentConfig(ordered=True)
+        self.delivery = self.subscription.delivery
+        """The messages of the last read. It is for this package."""
         self._store = store
         self._filter = chosen
         self._read: defaultdict[int, deque[dict[int, _Stored]]]
@@ -125,13 +129,14 @@ class EventConsumer:
         await self.close()
         end_block(kind, self.subscription._failure)
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncIterator[LeasedEvent]:
+        return AsyncItemIterator(self.delivery, self.__anext__, python_internals.calling_frame())
 
     async def __anext__(self) -> LeasedEvent:
         """Wait for the next event. The iteration ends when the consumer or the engine is closed."""
         while True:
             if events := await self._wanted([await anext(self.subscription)]):
+                self.delivery.hand_over(_messages(events))
                 return events[0]
 
     async def poll(self, max_events: int = 500, timeout: Timeout = 1.0) -> list[LeasedEvent]:
@@ -144,7 +149,8 @@ class EventConsumer:
             messages = await self.subscription.poll(max_events, left)
             events = await self._wanted(messages)
             if events or not messages or left == 0:
-                return events
+                self.delivery.hand_over(_messages(events))
+                return events if self.delivery.is_blocking else self.delivery.tracked(events)
 
     @fixes(events=fixed_items)
     async def ack(self, events: Sequence[LeasedEvent], *, timeout: Timeout = None) -> None:
@@ -183,6 +189,7 @@ class EventConsumer:
         """The events of these messages that pass the filter. The other messages are acknowledged,
         and so are those whose events were deleted from their streams. In an outage there are none,
         and the messages come again."""
+        self.delivery.clear()  # the program has none of them yet
         events: list[LeasedEvent] = []
         others = []
         lost = []

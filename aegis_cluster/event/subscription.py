@@ -9,8 +9,9 @@ events.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from itertools import islice
@@ -22,15 +23,19 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span, point_in
 from aegis_cluster.client.read.continuity import check
+from aegis_cluster.client.read.delivery import AsyncLoopIterator, Delivery
 from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, RETRY
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.client.session import Work
+from aegis_cluster.client.session import IS_FAILING, Work
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
 from aegis_cluster.event.present import Present, present_of
 from aegis_cluster.event.reader import Bounds, MergingReader, Piece, Reader
+from aegis_cluster.host import python_internals
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.event.log import EventLog
     from aegis_cluster.event.model import Event
@@ -102,6 +107,12 @@ class EventSubscription(Work):
         self._ready: Iterator[Event] = iter(())
         self._ahead: deque[Piece] = deque()
         """Pieces that were read already and come after `_ready`."""
+        self.delivery: Delivery[Event] = Delivery()
+        """The events of the last read. It is for this package."""
+        self._again: deque[Event] = deque()
+        """Events that the program has not finished, and gets before those in `_ready`."""
+        self._earlier: dict[int, list[Span]] = {}
+        """The batches before `_spans` that may have unfinished events."""
         self._closed = False
         self._is_at_end = self._is_waiting = False
         self.buffer_bytes_max = BUFFER_BYTES_MAX
@@ -110,11 +121,30 @@ class EventSubscription(Work):
     @property
     def position(self) -> Position:
         """The position after the event that was returned last: the offsets of `checkpoint`."""
-        return Position.of(self._offsets)
+        return Position.of(self._offsets | self._unfinished())
 
     @property
     def checkpoint(self) -> Checkpoint:
-        """The same with fingerprints, by which a restore or a recovery of the store is noticed."""
+        """The same with fingerprints, by which a restore or a recovery of the store is noticed.
+        It stays before events that a loop has not reached, or whose work was interrupted."""
+        points = dict(self._read_so_far().points)
+        for partition, offset in self._unfinished().items():
+            points[partition] = point_in(self._batches_of(partition), offset)._replace(
+                offset=offset
+            )
+        return Checkpoint(points)
+
+    def _unfinished(self) -> dict[int, int]:
+        """By partition, the offset of the first event that the program has not finished."""
+        events = [*self.delivery.unfinished(), *self._again]
+        return {event.partition or 0: event.offset or 0 for event in reversed(events)}
+
+    def _batches_of(self, partition: int) -> list[Span]:
+        before = [Span.before(self._points[partition])] if partition in self._points else []
+        return [*self._earlier.get(partition, before), *self._spans.get(partition, ())]
+
+    def _read_so_far(self) -> Checkpoint:
+        """The checkpoint after all events that were returned."""
         points = dict(self._points)
         for partition, spans in self._spans.items():
             if (offset := self._offsets.get(partition, 0)) > spans[0].first:
@@ -124,35 +154,70 @@ class EventSubscription(Work):
     @property
     def has_ended(self) -> bool:
         """Whether it is closed or, with `live=False`, has returned all events."""
-        return self._closed or (self._is_at_end and not (self._ahead or length_hint(self._ready)))
+        has_more = self._ahead or self._again or length_hint(self._ready)
+        is_unfinished = self.delivery.is_interrupted or self.delivery.unreached()
+        return self._closed or (self._is_at_end and not has_more and not is_unfinished)
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncIterator[Event]:
+        return _Steps(self, python_internals.calling_frame())
 
     async def __anext__(self) -> Event:
         """Wait for the next event. The iteration ends when the subscription or the engine is
         closed; with `live=False`, also at the end that the log had at the start."""
-        while True:
-            for event in self._ready:
-                self._offsets[event.partition] = event.offset + 1  # type: ignore[index, operator]
-                return event
-            if not await self._more(None):
-                raise StopAsyncIteration
+        event = await self.next()
+        if event is None:
+            raise StopAsyncIteration
+        return event
 
     async def next(self, timeout: Timeout = None) -> Event | None:
         """Wait for the next event; None after `timeout` seconds without one, or at the end."""
         until = _until(timeout)
-        while True:
-            for event in self._ready:
-                self._offsets[event.partition] = event.offset + 1  # type: ignore[index, operator]
-                return event
-            if not await self._more(until):
-                return None
+        await self._take_back()
+        if self._closed:
+            return None
+        event = self._again.popleft() if self._again else self._next_ready()
+        while event is None and await self._more(until):
+            event = self._next_ready()
+        if event is not None:
+            self.delivery.hand_over((event,))
+        return event
+
+    def _next_ready(self) -> Event | None:
+        for event in self._ready:
+            self._offsets[event.partition] = event.offset + 1  # type: ignore[index, operator]
+            return event
+        return None
+
+    def next_without_waiting(self) -> Event | None:
+        """Return the next event of a running loop if it is ready and nothing comes before it."""
+        if self._again or not self.delivery.is_plain:
+            return None
+        event = self._next_ready()
+        if event is not None:
+            self.delivery.items = (event,)
+        return event
+
+    async def _take_back(self) -> None:
+        """Return again what the program has not finished of its last read."""
+        if self.delivery.is_interrupted:
+            await asyncio.sleep(0)  # raises a cancellation that is still pending
+        if not self._closed:
+            self._again.extendleft(reversed(self.delivery.take_back()))
+            if not self._again:
+                self._earlier.clear()
 
     async def poll(self, max_events: int = 500, timeout: Timeout = None) -> list[Event]:
         """Wait for the next event, and return it with those that are available, at most
-        `max_events`; an empty list after `timeout` seconds without one, or at the end."""
+        `max_events`; an empty list after `timeout` seconds without one, or at the end. If a loop
+        over the list is left midway, the next call returns the events that it has not reached."""
         until = _until(timeout)
+        await self._take_back()
+        if self._closed:
+            return []
+        events = [self._again.popleft() for _ in range(min(max_events, len(self._again)))]
+        return self.delivery.hand_over_list(events or await self._poll(max_events, until))
+
+    async def _poll(self, max_events: int, until: float | None) -> list[Event]:
         while not length_hint(self._ready):
             if not await self._more(until):
                 return []
@@ -164,9 +229,10 @@ class EventSubscription(Work):
 
     async def _poll_whole(self, about: int, timeout: float) -> list[Event]:
         """The same as `poll`, but never only a part of an append."""
-        events = await self.poll(about, timeout)
+        events = await self._poll(about, _until(timeout))
         events += self._take(length_hint(self._ready))
         self._all_handed_out()
+        self._earlier.clear()
         return events
 
     def _take(self, count: int) -> list[Event]:
@@ -182,6 +248,7 @@ class EventSubscription(Work):
     async def _more(self, until: float | None) -> bool:
         """Make the next piece ready; False at the end, or if none comes before the time `until`."""
         self._all_handed_out()
+        self._earlier.clear()
         if not self._ahead and not await self._read_on(until):
             return False
         self._go_on()
@@ -233,6 +300,7 @@ class EventSubscription(Work):
         return await anext(pieces, None)
 
     def _all_handed_out(self) -> None:
+        self._earlier |= {partition: self._batches_of(partition) for partition in self._spans}
         self._points |= (ends := _ends_of(self._spans))
         self._offsets |= {partition: point.offset for partition, point in ends.items()}
         self._spans = {}
@@ -249,7 +317,11 @@ class EventSubscription(Work):
     async def close(self) -> None:
         """Stop reading, and end calls that wait for an event."""
         self._closed = True
-        self._points = dict(self.checkpoint.points)
+        if sys.exception() is not None or IS_FAILING.get():
+            self.delivery.fail()
+        self.delivery.close()
+        self._earlier |= {partition: self._batches_of(partition) for partition in self._spans}
+        self._points = dict(self._read_so_far().points)
         self._ready = iter(())
         self._spans = {}
         self._ahead.clear()
@@ -280,7 +352,7 @@ class EventSubscription(Work):
             partitions = range(partition, partition + 1)
         is_bounded = self._from_now or not self._live
         await (self._find_bounds() if is_bounded else outlast(self._find_bounds))
-        begin = dict(self.checkpoint.points)
+        begin = dict(self._read_so_far().points)
         if name is not None and self._start is None and not self._from_now:
             after = self._offsets.get(partitions[0], 0)  # more than 0 after an error
             async for piece in self._stream_so_far(name, partitions[0]):
@@ -385,6 +457,23 @@ class EventSubscription(Work):
         kind = MergingReader if self._is_global and len(info.partitions) > 1 else Reader
         bounds = self._bounds or Bounds()
         return kind(self._store, info, self._filter, bounds, self.buffer_bytes_max).pieces(begin)
+
+
+class _Steps(AsyncLoopIterator):
+    """The iterator of `async for`. It can be used again after an error or a timeout."""
+
+    __slots__ = ("_has_begun", "_subscription")
+
+    def __init__(self, subscription: EventSubscription, frame: FrameType | None) -> None:
+        super().__init__(subscription.delivery, frame)
+        self._subscription = subscription
+        self._has_begun = False
+
+    async def __anext__(self) -> Event:
+        if self._has_begun and (event := self._subscription.next_without_waiting()) is not None:
+            return event
+        self._has_begun = True
+        return await anext(self._subscription)
 
 
 def _ends_of(spans: Mapping[int, Sequence[Span]]) -> dict[int, Point]:

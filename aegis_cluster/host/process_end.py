@@ -14,17 +14,35 @@ import logging
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.host import greenlets, python_internals, system
+from aegis_cluster.host.signalled_loop import SignalledLoop
 
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+    from types import FrameType
+
+LAST_S: Final = 5.0
+"""Seconds that a process which ends waits for its last work."""
 _SIGNALS: Final = system.signals("SIGTERM", "SIGHUP")
 _AFTER_ALL_OTHERS: Final = -1_000
 """The priority of our finalizer among those of `multiprocessing`."""
 
 log = logging.getLogger("aegis_cluster.basics.process_end")
+
+
+class LastWork(Protocol):
+    """Work on event loops that a process does before it ends."""
+
+    def start(self) -> Sequence[Future[Any]]:
+        """Start the work, without waiting."""
+
+    def end(self) -> None:
+        """Give up what is not done."""
 
 
 class _Ends:
@@ -33,11 +51,13 @@ class _Ends:
     def __init__(self) -> None:
         self.at_exit: dict[Callable[[], object], None] = {}
         self.postponed: dict[Callable[[], object], None] = {}
-        self.at_signal: list[Callable[[], object]] = []
+        self.at_signal: list[LastWork] = []
         self.stops: list[Callable[[], object]] = []
         self.watchers: set[int] = set()
         self.finalizer: Any = None
         self.is_signalled = False
+        self.loop: SignalledLoop | None = None
+        """The event loop that a signal has interrupted."""
 
 
 _ENDS: Final = _Ends()
@@ -62,10 +82,17 @@ def cancel(step: Callable[[], object]) -> None:
     atexit.unregister(step)
 
 
-def at_signal(step: Callable[[], object]) -> None:
-    """Have the main thread call a function before a signal ends the process, while anything
-    `watch`es. The signal may have interrupted any code, so the function must not wait for long."""
-    _ENDS.at_signal.append(step)
+def at_signal(work: LastWork) -> None:
+    """Have work done before a signal ends the process, while anything `watch`es."""
+    _ENDS.at_signal.append(work)
+
+
+def wait_for(futures: Iterable[Future[Any]]) -> None:
+    """Wait for the last work of other threads, whatever its outcome."""
+    until = time.monotonic() + LAST_S
+    for future in futures:
+        with suppress(Exception):
+            future.result(max(0.0, until - time.monotonic()))
 
 
 @contextmanager
@@ -101,7 +128,7 @@ def unwatch(watcher: object) -> None:
     """Undo `watch`. After the last watcher, signals end the process at once again."""
     if id(watcher) in _ENDS.watchers:
         _ENDS.watchers.discard(id(watcher))
-        if not _ENDS.watchers:
+        if not _ENDS.watchers and _ENDS.loop is None:
             _replace_handlers(_signalled, signal.SIG_DFL)
 
 
@@ -112,28 +139,47 @@ def _replace_handlers(old: Any, new: Any) -> None:
                 signal.signal(number, new)
 
 
-def _signalled(number: int, _frame: object) -> None:
+def _signalled(number: int, frame: FrameType | None) -> None:
     # A program's own handler may call the one that it has replaced, and expects to go on.
-    if signal.getsignal(number) is not _signalled or _ENDS.is_signalled:
+    if signal.getsignal(number) is not _signalled:
         return
-    if number == signal.SIGTERM and _ENDS.stops:
+    if _ENDS.loop is not None:
+        _ENDS.loop.signalled(frame)
+    elif _ENDS.is_signalled:
+        return
+    elif number == signal.SIGTERM and _ENDS.stops:
         for stop in tuple(_ENDS.stops):
             stop()
-        return
-    _ENDS.is_signalled = True
-    greenlets.from_signal(lambda: _end_by(number))
+    elif python_internals.running_loop() is None or greenlets.current() is not None:
+        _ENDS.is_signalled = True
+        greenlets.from_signal(lambda: _finish_and_end_by(number))
+    else:
+        _ENDS.loop = SignalledLoop(number, LAST_S, _start_last_work, lambda: _end_by(number))
+        _ENDS.loop.begin(frame)
+
+
+def _start_last_work() -> list[Future[Any]]:
+    return [future for work in _ENDS.at_signal for future in work.start()]
+
+
+def _finish_and_end_by(number: int) -> None:
+    try:
+        wait_for(_start_last_work())
+    finally:
+        _end_by(number)
 
 
 def _end_by(number: int) -> None:
     try:
-        for step in _ENDS.at_signal:
-            step()
+        for work in _ENDS.at_signal:
+            work.end()
     finally:
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
         # The first process of a container ignores signals for which it has no handler.
         signal.signal(number, _signalled)
         _ENDS.is_signalled = False
+        _ENDS.loop = None
 
 
 def _finalize_worker(ends: _Ends) -> None:
@@ -150,6 +196,12 @@ def _worker_ends() -> None:
     _run_steps(_ENDS.postponed)
 
 
+def _end_if_signalled() -> None:
+    """Keep the signal's exit code if the program ends before the last work."""
+    if _ENDS.loop is not None:
+        _ENDS.loop.finish()
+
+
 def _run_steps(steps: Iterable[Callable[[], object]]) -> None:
     for step in reversed(list(steps)):
         cancel(step)
@@ -163,9 +215,11 @@ def _forked() -> None:
     """The watchers belong to the parent."""
     _ENDS.watchers.clear()
     _ENDS.stops = []
+    _ENDS.loop = None
     _ENDS.is_signalled = False
     _replace_handlers(_signalled, signal.SIG_DFL)
 
 
 system.after_fork(_forked)
 atexit.register(_run_steps, _ENDS.postponed)
+atexit.register(_end_if_signalled)

@@ -6,15 +6,17 @@ no other module, and each has a test in `tests/host/test_python_internals.py`.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import asyncio
 import inspect
 import logging
+import opcode
 import random
 import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
@@ -43,6 +45,63 @@ def abandon(task: asyncio.Task[Any]) -> None:
 def unseen_error(task: asyncio.Task[Any]) -> BaseException | None:
     """Return the error of a task if nobody has asked for it. The task no longer logs it."""
     return task.exception() if task._log_traceback else None
+
+
+def must_cancel(task: asyncio.Task[Any]) -> bool:
+    """Whether a task will get a cancellation when it next waits."""
+    return getattr(task, "_must_cancel", False)
+
+
+def can_run_nested(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether `run_nested` works with this kind of loop."""
+    return hasattr(loop, "_run_once") and hasattr(loop, "_ready")
+
+
+def run_nested(
+    loop: Any, is_done: Callable[[], bool], may_run: Callable[[asyncio.Task[Any]], bool]
+) -> None:
+    """Run this thread's loop from within one of its callbacks or tasks, until `is_done`. The other
+    tasks are suspended meanwhile."""
+    ready = loop._ready
+    count = len(ready)
+    suspended = []
+    caller = asyncio.current_task(loop)
+    if caller is not None:
+        leave_task(loop, caller)
+    try:
+        while not is_done():
+            for handle in list(ready):
+                task = getattr(handle._callback, "__self__", None)
+                if isinstance(task, asyncio.Task) and not may_run(task):
+                    ready.remove(handle)
+                    suspended.append(handle)
+            loop._run_once()
+    finally:
+        ready.extendleft(reversed(suspended))
+        while len(ready) < count:  # the interrupted turn has counted its callbacks
+            loop.call_soon(int)
+        if caller is not None:
+            enter_task(loop, caller)
+
+
+def module_of_task(task: asyncio.Task[Any]) -> str:
+    """Return the name of the module that defines a task's coroutine; "" if it is not known."""
+    frame = getattr(task.get_coro(), "cr_frame", None)
+    return "" if frame is None else str(_module(frame))
+
+
+def modules_in_task(frame: FrameType | None) -> list[str] | None:
+    """Return the modules of the frames of the running task, from this frame outwards; None if it
+    belongs to no task."""
+    task = asyncio.current_task()
+    outermost = None if task is None else getattr(task.get_coro(), "cr_frame", None)
+    modules = []
+    while frame is not None:
+        modules.append(str(_module(frame)))
+        if frame is outermost:
+            return modules
+        frame = frame.f_back
+    return None
 
 
 def is_closing_generators(loop: asyncio.AbstractEventLoop) -> bool:
@@ -153,7 +212,69 @@ def context_of_call(call: FrameType) -> Context | None:
     return None
 
 
+# ---- loop statements
+
+_LOOP_STEPS: Final = ("FOR_ITER", "GET_AITER")
+_YIELDS: Final = ("YIELD_VALUE", "RESUME")
+_ORDERLY_ENDS: Final = (
+    *("POP_", "END_", "FOR_ITER", "RETURN_"),
+    *("STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF", "DELETE_"),
+    *_YIELDS,
+)
+"""How the names of the instructions begin that drop an iterator without an exception."""
+
+
+def calling_frame() -> FrameType | None:
+    """Return the frame that has called, resumed or dropped the one that asks."""
+    frame = inspect.currentframe()
+    asker = frame and frame.f_back
+    del frame  # it would refer to itself
+    return asker and asker.f_back
+
+
+def loop_statements(frame: FrameType | None) -> list[int]:
+    """Return the ids of the frames whose `for` or `async for` statement takes a step now.
+
+    frame: the one that calls the iterator. A generator takes the step for its own caller.
+    """
+    statements = []
+    while frame is not None:
+        code = frame.f_code
+        if _instruction(frame).startswith(_LOOP_STEPS) and code.co_name != "<genexpr>":
+            statements.append(id(frame))
+        frame = frame.f_back if code.co_flags & inspect.CO_GENERATOR else None
+    return statements
+
+
+def is_left_by_exception(statements: Collection[int], frame: FrameType | None) -> bool:
+    """Whether an exception ends a loop, and not `break`, `return` or its last item. The loop drops
+    its iterator before anything can see the exception, so only the instruction shows it.
+
+    statements: what `loop_statements` has returned at the first step.
+    frame: the one that drops the iterator now.
+    """
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        if not _instruction(frame).startswith(_YIELDS):
+            break
+        frame = frame.f_back  # it closes the generator
+    if frame is None or id(frame) not in statements:
+        return False
+    return not _instruction(frame).startswith(_ORDERLY_ENDS)
+
+
+def _instruction(frame: FrameType) -> str:
+    """The name of the instruction that a frame executes."""
+    code = frame.f_code.co_code
+    index = max(frame.f_lasti, 0)
+    while index and opcode.opname[code[index]] == "CACHE":
+        index -= 2
+    return opcode.opname[code[index]]
+
+
 # ---- others
+
+signal_handler: Final[Callable[[int], Any]] = _signal.getsignal
+"""Like `signal.getsignal` and thirty times as fast, but `SIG_DFL` and `SIG_IGN` are numbers."""
 
 SYSTEM_RANDOMNESS: Final = (random, "_urandom")
 """The module and the name of the function from which `secrets` and `SystemRandom` draw."""

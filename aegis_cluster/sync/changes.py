@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import cdc
-from aegis_cluster.client.portal import Job, Steps, blocking, closing, probing, returning_fork_safe
+from aegis_cluster.client.portal import Job, Reader, blocking, closing, probing, returning_fork_safe
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 if TYPE_CHECKING:
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.topics import TopicConfig
 
 
-class ChangeSubscription(Steps[cdc.ChangeSubscription]):
+class ChangeSubscription(Reader[cdc.ChangeSubscription]):
     """See `aegis_cluster.cdc.ChangeSubscription`; a step blocks until there is a change."""
 
     close = closing(cdc.ChangeSubscription.close)
@@ -26,7 +26,13 @@ class ChangeSubscription(Steps[cdc.ChangeSubscription]):
 
     def transactions(self) -> Iterator[cdc.ChangeTransaction]:
         """See `aegis_cluster.cdc.ChangeSubscription.transactions`."""
-        return self._one_reader.stepped(self._portal, self._inner.transactions())
+        return self._stepped(self._own.transactions())
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterator(self.__next__)
+
+    def __next__(self) -> Any:
+        return self._step(lambda: self._inner)
 
 
 class Mirror(Job[cdc.Mirror]):

@@ -2,40 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from aegis_cluster import event
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.portal import (
     Blocking,
-    Entered,
     Job,
     Portal,
-    Steps,
+    Reader,
     blocking,
     closing,
     inner_of,
-    one_of,
     plain,
     portal_of,
     probing,
     reads,
     renew_after_fork,
     returning_fork_safe,
-    returning_list,
     stepping,
 )
 from aegis_cluster.event.log import PARTITIONS
 from aegis_cluster.sync.engine import StreamingEngine, parts
-from aegis_cluster.sync.queues import PersistentSubscription, Settled
+from aegis_cluster.sync.queues import PersistentSubscription, QueueReader, Settled
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.databases.address import Place
 
 
-class EventSubscription(Steps[event.EventSubscription]):
+class EventSubscription(Reader[event.EventSubscription]):
     """See `aegis_cluster.event.EventSubscription`; a step blocks until there is an event."""
 
     close = closing(event.EventSubscription.close)
@@ -45,11 +42,18 @@ class EventSubscription(Steps[event.EventSubscription]):
 
     def next(self, timeout: Timeout = None) -> event.Event | None:
         """See `aegis_cluster.event.EventSubscription.next`."""
-        return next(iter(self.poll(1, timeout)), None)
+        return self._read(lambda: self._inner.next(timeout))
 
     def poll(self, max_events: int = 500, timeout: Timeout = None) -> list[event.Event]:
         """See `aegis_cluster.event.EventSubscription.poll`."""
-        return self._taken(max_events, lambda: self._inner.poll(max_events, timeout))
+        polled = self._read(lambda: self._inner.poll(max_events, timeout))
+        return self._delivery.tracked(polled)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterator(self.__next__)
+
+    def __next__(self) -> Any:
+        return self._step(lambda: self._inner)
 
 
 class LeasedEvent(Settled, event.LeasedEvent):  # type: ignore[misc]  # these do not block
@@ -66,11 +70,10 @@ class LeasedEvent(Settled, event.LeasedEvent):  # type: ignore[misc]  # these do
         return leased
 
 
-class EventConsumer(Entered[event.EventConsumer]):
+class EventConsumer(QueueReader[event.EventConsumer]):
     """See `aegis_cluster.event.EventConsumer`; a step of the iterator blocks until there is an
     event."""
 
-    poll = returning_list(LeasedEvent.on, event.EventConsumer.poll)
     ack = blocking(event.EventConsumer.ack)
     nack = blocking(event.EventConsumer.nack)
     park = blocking(event.EventConsumer.park)
@@ -85,13 +88,17 @@ class EventConsumer(Entered[event.EventConsumer]):
         renew_after_fork(subscription, lambda: self.subscription)
         return subscription
 
-    def __iter__(self) -> Self:
-        return self
+    def poll(self, max_events: int = 500, timeout: Timeout = 1.0) -> list[LeasedEvent]:
+        """See `aegis_cluster.event.EventConsumer.poll`."""
+        polled = self._read(lambda: self._inner.poll(max_events, timeout))
+        return self._delivery.tracked([LeasedEvent.on(self._portal, inner) for inner in polled])
+
+    def __iter__(self) -> Iterator[LeasedEvent]:
+        return self._iterator(self.__next__)
 
     def __next__(self) -> LeasedEvent:
-        if taken := self._portal.run(one_of(self._inner)):
-            return LeasedEvent.on(self._portal, taken[0])
-        raise StopIteration
+        inner = self._step(lambda: self._inner)
+        return LeasedEvent.on(self._portal, inner)
 
 
 class EventStore(Blocking[event.EventStore]):

@@ -10,6 +10,8 @@ from aegis_cluster.client.portal import (
     Portal,
     blocking,
     closing,
+    inner_of,
+    portal_of,
     reads,
     result_of,
     returning,
@@ -87,4 +89,6 @@ class Producer(ThreadPosting[producer.Producer]):
 
     def transaction(self, *subscribers: Subscriber) -> Transaction:
         """See `aegis_cluster.Producer.transaction`."""
-        return self._transaction(*(subscriber._own for subscriber in subscribers))
+        for subscriber in subscribers:
+            portal_of(subscriber)  # renews it in a forked process
+        return self._transaction(*map(inner_of, subscribers))

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic, Self
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Generic
 
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.portal import (
-    Entered,
+    Inner,
     Portal,
+    Reader,
     blocking,
     closing,
     health_through,
-    one_of,
 )
 from aegis_cluster.client.subscriptions import persistent
 from aegis_cluster.client.subscriptions.runner import RunConfig
@@ -76,7 +77,15 @@ class LeasedMessage(Settled, persistent.LeasedMessage[PayloadT]):  # type: ignor
         self._portal.run(self._inner.progress(value, timeout=timeout))
 
 
-class PersistentSubscription(Entered[persistent.PersistentSubscription], Generic[ModelT]):
+class QueueReader(Reader[Inner]):
+    """A reader that threads may share, because its messages are acknowledged singly."""
+
+    def __init__(self, portal: Portal, inner: Inner) -> None:
+        super().__init__(portal, inner)
+        self._one_reader = nullcontext()
+
+
+class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Generic[ModelT]):
     """See `aegis_cluster.PersistentSubscription`; a step of the iterator blocks until there is a
     message."""
 
@@ -130,13 +139,12 @@ class PersistentSubscription(Entered[persistent.PersistentSubscription], Generic
 
     def poll(self, max_records: int = 500, timeout: Timeout = 1.0) -> list[LeasedMessage[ModelT]]:
         """See `aegis_cluster.PersistentSubscription.poll`."""
-        taken = self._portal.run(self._inner.poll(max_records, timeout))
-        return [LeasedMessage(self._portal, inner) for inner in taken]
+        polled = self._read(lambda: self._inner.poll(max_records, timeout))
+        return self._delivery.tracked([LeasedMessage(self._portal, inner) for inner in polled])
 
-    def __iter__(self) -> Self:
-        return self
+    def __iter__(self) -> Iterator[LeasedMessage[ModelT]]:
+        return self._iterator(self.__next__)
 
     def __next__(self) -> LeasedMessage[ModelT]:
-        if taken := self._portal.run(one_of(self._inner)):
-            return LeasedMessage(self._portal, taken[0])
-        raise StopIteration
+        inner = self._step(lambda: self._inner)
+        return LeasedMessage(self._portal, inner)

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, Generic
 
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.portal import (
     Blocking,
-    Entered,
-    OneReader,
     Portal,
+    Reader,
     blocking,
     inner_of,
-    one_of,
     plain,
     probing,
     reads,
@@ -26,12 +24,11 @@ from aegis_cluster.sync.messages import ReceivedMessage
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
-    from aegis_cluster.client import message
+    from aegis_cluster.client.read.delivery import Delivery
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.ids import TopicPartition
 
 
-T = TypeVar("T")
 OnPartitions = Callable[[list["TopicPartition"]], object]
 """A callback that gets a list of partitions."""
 
@@ -47,7 +44,7 @@ def _in_thread(callback: OnPartitions | None) -> OnPartitions | None:
     return lambda partitions: asyncio.to_thread(begin, callback, partitions)
 
 
-class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
+class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
     """See `aegis_cluster.Subscriber`; a step of the iterator blocks until there is a message.
 
     `on_assigned` and `on_revoked` are called on a thread of their own.
@@ -55,15 +52,12 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
 
     _on_assigned: OnPartitions | None = None
     _on_revoked: OnPartitions | None = None
-    _unseen: Sequence[message.ReceivedMessage] = ()
-    """Messages of a call that Ctrl-C has interrupted. The next call returns them first."""
 
-    def __init__(self, portal: Portal, inner: subscriber.Subscriber) -> None:
-        super().__init__(portal, inner)
-        self._one_reader = OneReader()
+    @property
+    def _delivery(self) -> Delivery[Any]:
+        return self._inner.consumer.delivery
 
     def _become(self, twin: Blocking[subscriber.Subscriber]) -> None:
-        self._unseen = ()
         inner_of(twin).on_assigned = _in_thread(self._on_assigned)
         inner_of(twin).on_revoked = _in_thread(self._on_revoked)
         super()._become(twin)
@@ -118,43 +112,23 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
         self, max_records: int | None = None, timeout: Timeout = None
     ) -> list[ReceivedMessage[ModelT]]:
         """See `aegis_cluster.Subscriber.poll`."""
-        return self._taken(lambda: self._inner.poll(max_records, timeout))
-
-    def _taken(
-        self, take: Callable[[], Awaitable[Sequence[message.ReceivedMessage]]]
-    ) -> list[ReceivedMessage]:
-        async def work() -> Sequence[message.ReceivedMessage]:
-            self._unseen = await take()
-            return self._unseen
-
         self._succeed_dropped()
-        with self._one_reader:
-            taken = self._portal.run(self._after_giving_back(work))
-            messages = [ReceivedMessage(self._portal, message) for message in taken]
-            self._unseen = ()
-        return messages
+        polled = self._read(lambda: self._inner.poll(max_records, timeout))
+        portal = self._portal
+        return self._delivery.tracked([ReceivedMessage(portal, inner) for inner in polled])
 
     def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """See `aegis_cluster.Subscriber.poll_batch`."""
         self._succeed_dropped()
-        with self._one_reader:
-            return self._portal.run(self._inner.poll_batch(timeout))
-
-    async def _after_giving_back(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Give back the messages that the program has not seen, so that they do not count as
-        handled, and then do the work."""
-        for unseen in reversed(self._unseen):
-            self._inner.consumer.hand_out_again(unseen, None)
-        self._unseen = ()
-        return await work()
+        return self._read(lambda: self._inner.poll_batch(timeout))
 
     def commit(self, *, timeout: Timeout = None) -> None:
         """See `aegis_cluster.Subscriber.commit`."""
-        self._portal.run(self._after_giving_back(lambda: self._inner.commit(timeout=timeout)))
+        self._portal.run(self._inner.commit(timeout=timeout))
 
     def close(self) -> None:
         """See `aegis_cluster.Subscriber.close`."""
-        self._end(self._after_giving_back(self._inner.close))
+        self._end(self._inner.close())
 
     def ack(self, message: ReceivedMessage) -> None:
         """Call `message.ack()`."""
@@ -167,18 +141,15 @@ class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
     def batches(self) -> Iterator[MessageBatch[ModelT]]:
         """See `aegis_cluster.Subscriber.batches`."""
         self._succeed_dropped()
-        yield from self._one_reader.stepped(self._portal, self._inner.batches())
+        return self._stepped(self._own.batches())
 
-    def __iter__(self) -> Self:
-        return self
+    def __iter__(self) -> Iterator[ReceivedMessage[ModelT]]:
+        return self._iterator(self.__next__)
 
     def __next__(self) -> ReceivedMessage[ModelT]:
-        if taken := self._taken(lambda: one_of(self._inner)):
-            return taken[0]
-        raise StopIteration
-
-    def __exit__(self, *raised: Any) -> None:
-        self._end(self._after_giving_back(lambda: self._inner.__aexit__(*raised)))
+        self._succeed_dropped()
+        inner = self._step(lambda: self._inner)
+        return ReceivedMessage(self._portal, inner)
 
 
 class ConsumerGroup(Blocking[consumer_group.ConsumerGroup]):

@@ -8,6 +8,7 @@ import random
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -32,6 +33,7 @@ from aegis_cluster.cdc import (
 from aegis_cluster.cdc.envelope import RowChange, encode_row_key
 from aegis_cluster.cdc.mirror.mirror import Mirror
 from aegis_cluster.client.message import ReceivedMessage
+from aegis_cluster.client.read.delivery import Delivery
 from aegis_cluster.client.read.subscribe_config import AckMode
 from aegis_cluster.client.service import Part
 from aegis_cluster.client.session import Work
@@ -93,6 +95,7 @@ def test_a_cancelled_read_keeps_the_transaction_whole() -> None:
         settings = StreamingConfig()
 
         def __init__(self) -> None:
+            self.consumer = SimpleNamespace(delivery=Delivery())
             self.batches: asyncio.Queue[list[ReceivedMessage]] = asyncio.Queue()
 
         def subscribe(self, *_: Any, **__: Any) -> Feed:

@@ -122,10 +122,10 @@ PROGRAM = """
 import asyncio, multiprocessing, os, signal, sys, threading
 from concurrent.futures import ProcessPoolExecutor
 import aegis_cluster
-from aegis_cluster.client.publish import losses
+from aegis_cluster.host import process_end
 from aegis_cluster.sync import StreamingEngine
 
-losses.LAST_S = 100  # for a busy machine
+process_end.LAST_S = 100  # for a busy machine
 ADDRESS, TOPIC, END = sys.argv[1:]
 kept = []
 
@@ -149,6 +149,22 @@ async def post_and(end):
     post((await aegis_cluster.StreamingEngine.connect(ADDRESS).start()).producer())
     await asyncio.sleep(0)
     end()
+
+async def post_and_wait(wait):
+    post((await aegis_cluster.StreamingEngine.connect(ADDRESS).start()).producer(linger="1m"))
+    threading.Thread(target=os.kill, args=(os.getpid(), signal.SIGTERM)).start()
+    while True:
+        await wait()
+
+async def spin():
+    pass
+
+async def block():
+    threading.Event().wait()
+
+async def keep_and_terminate():
+    keep()
+    terminate()
 
 def stop_loop():
     asyncio.new_event_loop().run_until_complete(post_and(int))
@@ -199,7 +215,11 @@ ALL, COUNTED = list(range(100)), "100 messages that were sent are not known to b
         ("chain()", 0, ""),
         ("keep(), terminate()", -signal.SIGTERM, ""),
         ("asyncio.run(post_and(int))", 0, ""),
-        ("asyncio.run(post_and(terminate))", -signal.SIGTERM, COUNTED),
+        ("asyncio.run(post_and(terminate))", -signal.SIGTERM, ""),
+        ("asyncio.run(post_and_wait(asyncio.Event().wait))", -signal.SIGTERM, ""),
+        ("asyncio.run(post_and_wait(spin))", -signal.SIGTERM, ""),
+        ("asyncio.run(post_and_wait(block))", -signal.SIGTERM, ""),
+        ("asyncio.run(keep_and_terminate())", -signal.SIGTERM, ""),
         ("worker('fork', stop_loop)", 0, COUNTED),
     ],
 )

@@ -6,12 +6,15 @@ import gc
 import inspect
 import logging
 import secrets
+import signal
 import subprocess
 import sys
 import threading
 import traceback
 import warnings
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import suppress
+from itertools import islice
 from multiprocessing import get_context
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
@@ -261,6 +264,20 @@ def test_an_error_is_unseen_until_somebody_asks_for_it():
         assert isinstance(internals.unseen_error(task), TypeError)
         assert internals.unseen_error(task) is None
 
+
+def test_signal_handler_is_the_installed_one():
+    assert internals.signal_handler(signal.SIGINT) == signal.getsignal(signal.SIGINT)
+
+
+def test_a_cancellation_is_pending_until_the_task_waits():
+    async def main():
+        task = asyncio.current_task()
+        task.cancel()
+        assert internals.must_cancel(task)
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        assert not internals.must_cancel(task)
+
     asyncio.run(main())
 
 
@@ -278,3 +295,106 @@ def test_a_plain_function_can_pass_for_an_async_one():
         assert len(started) == count
         work.close()
     assert asyncio.run(marked()) == "slept"
+
+
+def test_a_nested_run_suspends_the_other_tasks():
+    async def note(name):
+        await asyncio.sleep(0)
+        order.append(name)
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        suspended = asyncio.create_task(note("suspended"))
+        chosen = asyncio.create_task(note("chosen"))
+        assert internals.can_run_nested(loop)
+        assert internals.module_of_task(chosen) == __name__
+        assert (lambda: internals.modules_in_task(internals.calling_frame()))() == [__name__]
+        internals.run_nested(loop, chosen.done, lambda task: task is chosen)
+        order.append("caller")
+        await suspended
+
+    order = []
+    asyncio.run(main())
+    assert order == ["chosen", "caller", "suspended"]
+
+
+class Endless:
+    """An iterator that notes whether an exception has ended the loop over it."""
+
+    def __init__(self, ends):
+        self._ends = ends
+        self._statements = []
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        self._statements = internals.loop_statements(internals.calling_frame())
+
+    def __aiter__(self):
+        self._statements = internals.loop_statements(internals.calling_frame())
+        return self
+
+    async def __anext__(self):
+        return None
+
+    def __del__(self):
+        frame = internals.calling_frame()
+        self._ends.append(internals.is_left_by_exception(self._statements, frame))
+
+
+async def fail_later():
+    future = asyncio.get_running_loop().create_future()
+    future.get_loop().call_soon(future.set_exception, ZeroDivisionError())
+    await future
+
+
+LOOP = """
+async def loop(ends):
+    {head}:
+        {body}
+"""
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        "for _ in Endless(ends)",
+        "for _ in enumerate(Endless(ends))",
+        "for _ in (item for _ in [0] for item in Endless(ends))",
+        "async for _ in Endless(ends)",
+    ],
+)
+@pytest.mark.parametrize(
+    ("body", "is_exception"),
+    [
+        ("break", False),
+        ("return len(ends)", False),
+        ("with suppress(ZeroDivisionError): 1 / 0\n        break", False),
+        ("try: break\n        finally: len(ends)", False),
+        ("1 / 0", True),
+        ("raise ZeroDivisionError", True),
+        ("(lambda: 1 / 0)()", True),
+        ("with suppress(KeyError): divmod(1, 0)", True),
+        ("await fail_later()", True),
+    ],
+)
+def test_an_exception_differs_from_the_other_ends_of_a_loop(head, body, is_exception):
+    async def main():
+        for _ in range(100):  # Python specializes the instructions meanwhile
+            with suppress(ZeroDivisionError):
+                await names["loop"](ends)
+
+    names = dict(globals())
+    exec(LOOP.format(head=head, body=body), names)
+    ends = []
+    asyncio.run(main())
+    assert ends == [is_exception] * 100
+
+
+def test_a_function_or_a_slice_that_stops_early_is_no_exception():
+    ends = []
+    list(islice(Endless(ends), 2))
+    for _ in islice(Endless(ends), 2):
+        pass
+    assert ends == [False, False]

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import OutcomeUnknown
-from aegis_cluster.host import process_end, python_internals, system
+from aegis_cluster.host import process_end, system
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -25,8 +24,6 @@ FIRST_S: Final = 0.5
 """Seconds from a loss to its warning, in which the sender may still await the error."""
 AGAIN_S: Final = 60.0
 """The least time between the warnings of a producer that goes on."""
-LAST_S: Final = 5.0
-"""Seconds that a process which ends waits for the producers in its other threads."""
 
 log = logging.getLogger("aegis_cluster.client.publish.producer")
 
@@ -94,9 +91,9 @@ class LossLog:
         self.warn(unfinished, why)
 
     def hurry(self) -> Future[None] | None:
-        """Send all messages now, if the event loop can do so while this thread waits."""
+        """Send all messages now, if the event loop still runs."""
         loop = self._loop
-        if not loop.is_running() or loop is python_internals.running_loop():
+        if not loop.is_running():
             return None
         return asyncio.run_coroutine_threadsafe(self._send_all(), loop)
 
@@ -105,19 +102,29 @@ class LossLog:
         await self._accumulator.emptied()
 
 
-def _store_or_tell(why: str) -> None:
-    logs = tuple(_SENDING)
-    try:
-        until = time.monotonic() + LAST_S
-        for sent in [losses.hurry() for losses in logs]:
-            if sent is not None:
-                with suppress(Exception):  # its messages are counted below
-                    sent.result(max(0.0, until - time.monotonic()))
-    finally:
-        for losses in logs:
-            losses.abandon(why)
+class _LastFlush:
+    """Stores the messages of all open producers, and logs the number of the others.
+
+    why: the reason for the log.
+    """
+
+    def __init__(self, why: str) -> None:
+        self._why = why
+
+    def start(self) -> list[Future[None]]:
+        return [sent for losses in tuple(_SENDING) if (sent := losses.hurry()) is not None]
+
+    def end(self) -> None:
+        for losses in tuple(_SENDING):
+            losses.abandon(self._why)
+
+    def run(self) -> None:
+        try:
+            process_end.wait_for(self.start())
+        finally:
+            self.end()
 
 
-process_end.at_exit(lambda: _store_or_tell("The process ends, and the producer was not closed."))
-process_end.at_signal(lambda: _store_or_tell("A signal ends the process."))
+process_end.at_exit(_LastFlush("The process ends, and the producer was not closed.").run)
+process_end.at_signal(_LastFlush("A signal ends the process."))
 system.after_fork(_SENDING.clear)  # they belong to the parent process

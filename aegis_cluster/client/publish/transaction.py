@@ -33,7 +33,7 @@ from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction
 from aegis_cluster.client.publish.many import Publication, partition_in
 from aegis_cluster.client.publish.posting import LoopPosting
-from aegis_cluster.client.read.consumer import go_back_for
+from aegis_cluster.client.read.consumer import begin_transaction, go_back_for
 from aegis_cluster.client.read.subscriber import Subscriber
 from aegis_cluster.errors import (
     AegisError,
@@ -231,6 +231,7 @@ class Transaction(LoopPosting, LegacyMethods):
             raise Misuse("A transaction is used once; ask the producer for another one.")
         owner.begun(self)
         try:
+            begin_transaction(owner.session)
             for subscriber in self._subscribers:
                 subscriber.consumer.transactional.is_committed_by(owner)
             deadline = owner.cluster.deadline(owner.request_timeout)
@@ -351,15 +352,17 @@ class Transaction(LoopPosting, LegacyMethods):
         self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
     ) -> None:
         """Add the group's positions to the transaction. If it commits, all messages that the
-        subscriber has delivered so far count as handled; if not, they are delivered again.
+        subscriber has delivered so far count as handled; if not, they are delivered again. Those
+        that a loop over the last poll has not reached are left out.
 
         unmoved: add positions that have not moved, too. The commit is then rejected if this member
             has lost one of its partitions, even if it has read nothing from them.
 
         Raises `MemberFenced` if the group has given a partition to another member meanwhile,
         `ProducerFenced` or `TransactionAborted` if the transaction has failed already, and `Misuse`
-        for a subscriber that is not in a group with `DeliveryMode.EXACTLY_ONCE`. After an error the
-        transaction aborts at its end, unless another call of this method succeeds.
+        for a subscriber that is not in a group with `DeliveryMode.EXACTLY_ONCE`, or whose work
+        Ctrl-C or a cancellation has interrupted. After an error the transaction aborts at its end,
+        unless another call of this method succeeds.
         """
         hint = "give what engine.subscribe() returned"
         arguments.instance(subscriber, Subscriber, "subscriber", hint)

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, islice, takewhile
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.message import from_record
 from aegis_cluster.client.read.checkpoint import Point, Span, point_in
-from aegis_cluster.client.read.message_batch import Block
+from aegis_cluster.client.read.delivery import Delivery
+from aegis_cluster.client.read.message_batch import Block, MessageBatch
 from aegis_cluster.client.read.subscribe_config import DeliveryMode
 from aegis_cluster.errors import Misuse, OutcomeUnknown, RequestTimeout, Unavailable
 from aegis_cluster.ids import TopicPartition
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.fetcher import Fetcher
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.membership import Membership
-    from aegis_cluster.client.read.message_batch import MessageBatch
     from aegis_cluster.client.read.subscribe_config import SubscribeConfig
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
@@ -33,6 +33,25 @@ if TYPE_CHECKING:
 
 REGISTRY_WAIT_S_MIN: Final = 1.0
 """The shortest wait for the registry, so that polls without a timeout get schemas too."""
+
+
+class Place(NamedTuple):
+    """Stands for the last message of a run."""
+
+    topic: str
+    partition: int
+    offset: int
+
+
+def offsets_of(
+    items: Iterable[ReceivedMessage | MessageBatch | Place],
+) -> dict[TopicPartition, list[int]]:
+    """The offsets of delivered messages and batches, by partition."""
+    offsets: dict[TopicPartition, list[int]] = {}
+    for item in items:
+        more = item.offsets if isinstance(item, MessageBatch) else (item.offset,)
+        offsets.setdefault(TopicPartition(item.topic, item.partition), []).extend(more)
+    return offsets
 
 
 class Run:
@@ -67,6 +86,10 @@ class ReadBuffer:
         self.is_waiting = False
         self.asked_by: object = None
         """The task, or `CALLER`, that asked for messages last."""
+        self.delivery: Delivery[ReceivedMessage | MessageBatch | Place] = Delivery(self._halt_run)
+        self.delivery.is_watched = not self.claims  # those are never delivered again
+        self._taken: dict[Block, None] = {}
+        """The blocks from which the items of `delivery` are."""
         self._run: tuple[Run, Block, int] | None = None
         """The present run, its block, and where it has begun."""
         self._session = session
@@ -117,6 +140,19 @@ class ReadBuffer:
             if block.partition == partition and not block.is_empty:
                 position = min(position, block.next_offset)
         return position
+
+    def unfinished(self) -> dict[TopicPartition, list[int]]:
+        """The offsets of the last read that do not count as handled; see `Delivery`."""
+        self.end_run()
+        return offsets_of(self.delivery.unfinished())
+
+    def finished_positions(self) -> dict[TopicPartition, int]:
+        """The positions before the messages that the program has not finished."""
+        positions = self.positions()
+        for partition, offsets in self.unfinished().items():
+            if any(block.partition == partition for block in self._taken):  # else it has moved
+                positions[partition] = min(offsets[0], positions.get(partition, offsets[0]))
+        return positions
 
     def point(self, partition: TopicPartition, offset: int) -> Point:
         """The checkpoint of one partition after the messages below an offset."""
@@ -169,6 +205,7 @@ class ReadBuffer:
             if self.membership is not None:
                 self.membership.positions.handed_out(block.partition, message.offset, wanted=wanted)
             if wanted:
+                self._taken[block] = None
                 return message
         return None
 
@@ -205,6 +242,7 @@ class ReadBuffer:
             block = self._blocks[0]
             below = self._claimed.get(block.partition, 0) if self.claims else None
             batch = block.take_rest(below, self.fields.get(block.partition.topic))
+            self._taken[block] = None
             if not block.is_empty:
                 return batch
             self._blocks.popleft()
@@ -218,6 +256,8 @@ class ReadBuffer:
         block = self._blocks[0] if self._blocks else None
         if block is None or block.messages is None or block.is_empty:
             return False
+        if not self.delivery.is_plain:
+            return False
         if self.membership is not None:
             if self.membership.has_failed:
                 return False
@@ -225,7 +265,13 @@ class ReadBuffer:
             self.membership.positions.all_handled()
         run.messages = block.messages
         self._run = (run, block, block.at)
+        self._taken = {block: None}
         return True
+
+    def _halt_run(self) -> None:
+        """Let the next message take a whole step. A signal's handler may call this."""
+        if (run := self._run) is not None:
+            run[0].messages = ()
 
     def fail_run(self) -> None:
         """End a run at a record that does not decode. The next step raises the error."""
@@ -241,8 +287,11 @@ class ReadBuffer:
         (run, block, start) = self._run
         self._run = None
         run.messages = ()
-        if self.membership is not None and block.at > start:
-            offsets = block.columns.offsets[start : block.at]
+        offsets = block.columns.offsets[start : block.at]
+        if not offsets:
+            return
+        self.delivery.items = (Place(*block.partition, offsets[-1]),)
+        if self.membership is not None:
             self.membership.positions.run_handed_out(block.partition, offsets)
 
     def _is_claimed(self, block: Block) -> bool:
@@ -308,6 +357,27 @@ class ReadBuffer:
         decode = from_record if self._typed is None else self._typed.message
         return decode(message.topic, message.partition, record, message.source)
 
+    def take_back(self) -> None:
+        """Deliver again what the program has not finished, because it reads on."""
+        self.end_run()
+        if items := self.delivery.take_back():
+            for partition, offsets in reversed(offsets_of(items).items()):
+                self._deliver_again(partition, offsets)
+        self._taken = {}
+
+    def _deliver_again(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
+        if self.membership is not None:
+            offsets = self.membership.positions.taken_back(partition, offsets)
+        taken = [block for block in self._taken if block.partition == partition]
+        if not taken:  # after a seek, or it is being revoked
+            return
+        waiting = [*self._take_out(partition), *self._held.pop(partition, [])]
+        nacked = {b.next_offset for b in waiting if b.given_back is not None and not b.is_empty}
+        wanted = set(offsets) - nacked
+        self._put_first([*(new for block in taken for new in block.again(wanted)), *waiting])
+        if partition in self.delayed or partition in self.paused:
+            self._hold(partition)
+
     def _hold(self, partition: TopicPartition) -> None:
         self.reader().hold(partition, held=True)
         # Of two blocks with the same next offset, the last one stays. A message that was given back
@@ -341,6 +411,7 @@ class ReadBuffer:
         """Forget the fetched messages of a partition."""
         waiting = [*self._take_out(partition), *self._held.pop(partition, [])]
         self._claimed.pop(partition, None)
+        self._taken = {block: None for block in self._taken if block.partition != partition}
         new = [
             block.next_offset
             for block in waiting

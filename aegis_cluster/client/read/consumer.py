@@ -19,7 +19,7 @@ from collections.abc import (
 )
 from contextvars import ContextVar
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import Failure, end_block
@@ -32,6 +32,7 @@ from aegis_cluster.client.read import forgotten
 from aegis_cluster.client.read.buffer import ReadBuffer, Run
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
+from aegis_cluster.client.read.delivery import AsyncLoopIterator
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.heartbeats import MemberConfig
 from aegis_cluster.client.read.membership import Membership
@@ -47,6 +48,8 @@ from aegis_cluster.security.acl.model import Operation
 from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.message import ReceivedMessage, Redelivery, StartAt
     from aegis_cluster.client.outputs import Outputs
@@ -59,6 +62,7 @@ if TYPE_CHECKING:
 
 _CALLBACK: Final[ContextVar[object]] = ContextVar("callback")
 """Set while `on_assigned` or `on_revoked` runs, to recognise calls from these functions."""
+_SIGNALLED: Final = (KeyboardInterrupt, SystemExit)
 
 log = logging.getLogger("aegis_cluster.client.read.subscriber")
 
@@ -91,13 +95,14 @@ class TopicConsumer:
         self.filter = event_filter
         self.buffer = ReadBuffer(session, config, event_filter, typed)
         self.buffer.keeps_spans = self.topics.only is not None
+        self.delivery = self.buffer.delivery
         self.transactional = TransactionalPositions(self.buffer, config)
         self.membership: Membership | None = None
         self._starting = asyncio.Lock()
         self.is_closed = False
         self.acks_by_asking = False
-        self._polled: MessageBatch | None = None
-        """The last result of `poll_batch`."""
+        self._polled: list[MessageBatch] = []
+        """The last result of `poll_batch`, if there is one."""
         self._callback: object = None
         """Identifies the running call of `on_assigned` or `on_revoked`."""
         self._has_warned = False
@@ -121,7 +126,7 @@ class TopicConsumer:
     @property
     def checkpoint(self) -> Checkpoint:
         self._only_topic()
-        positions = self.buffer.positions().items()
+        positions = self.buffer.finished_positions().items()
         return Checkpoint({p.partition: self.buffer.point(p, at) for p, at in positions})
 
     def _only_topic(self) -> str:
@@ -162,12 +167,14 @@ class TopicConsumer:
         has_begun: whether the block was entered.
         is_well: whether the block ends without an exception.
         """
-        if is_well:
-            self._end_well()
-        else:
-            self.failure.dismiss()
-        self.is_closed = True
         self.buffer.end_run()
+        if not is_well:
+            self.failure.dismiss()
+            self.delivery.fail()
+        self.delivery.close()
+        if is_well and not self.is_closed:
+            self._end_well()
+        self.is_closed = True
         self.session.users.discard(self)
         if self._member is not None:
             self._member.close()
@@ -187,16 +194,54 @@ class TopicConsumer:
 
     async def next_message(self, source: Redelivery) -> ReceivedMessage:
         """Wait for the next message. Raises `StopAsyncIteration` after `close`."""
+        if self.transactional.is_on or self.is_closed or self.delivery.is_interrupted:
+            await self._read_on()
+        else:  # the same, without a coroutine for each message
+            self.buffer.take_back()
         while not self.is_closed:
             if self.membership is not None and not await self._asked(self.membership):
                 continue
-            message = self.buffer.next_message(source)
-            if message is not None:
-                return message
+            try:
+                message = self.buffer.next_message(source)
+                if message is not None:
+                    self.delivery.hand_over((message,))
+                    return message
+            except _SIGNALLED:
+                self._rewind()
+                raise
             await self._fill(None)
         raise StopAsyncIteration
 
-    async def wait_for(self, take: Callable[[], T | None], deadline: float | None) -> T | None:
+    async def _read_on(self) -> None:
+        """Take back what the program has not finished of its last read."""
+        if self.delivery.is_interrupted:
+            await asyncio.sleep(0)  # raises a cancellation that is still pending
+        if not self.is_closed:
+            self.transactional.note_interruption()
+            self.buffer.take_back()
+
+    async def poll(self, source: Redelivery, limit: int, timeout: Timeout) -> list[ReceivedMessage]:
+        def take() -> list[Any]:
+            messages: list[Any] = self.buffer.take_messages(source, limit)
+            return messages and self.delivery.hand_over_list(messages)
+
+        deadline = self.until(timeout)
+        await self._read_on()
+        return await self._wait_for(take, deadline) or []
+
+    def _rewind(self) -> None:
+        """Continue at the first unhandled messages, because a signal's handler has raised an
+        exception while messages were taken."""
+        if self.membership is None or self.buffer.claims:
+            return
+        positions = self.membership.positions
+        self.transactional.must_go_back |= self.transactional.is_on
+        for partition, handled in positions.current.items() if positions.commits_itself else ():
+            if self.buffer.reader().reads(partition):
+                self.buffer.seek(partition, handled.position)
+            positions.restart(partition, handled.position)
+
+    async def _wait_for(self, take: Callable[[], T | None], deadline: float | None) -> T | None:
         """Call `take` until its result is not empty, and return that; None at the deadline, or
         after `close`."""
         is_late = False
@@ -205,7 +250,11 @@ class TopicConsumer:
                 if deadline is not None and self._now() >= deadline:
                     break
                 continue
-            taken = take()
+            try:
+                taken = take()
+            except _SIGNALLED:
+                self._rewind()
+                raise
             if taken or is_late:
                 return taken or None
             is_late = deadline is not None and self._now() >= deadline
@@ -221,16 +270,30 @@ class TopicConsumer:
         return self._now() + (self.timeout if timeout is None else arguments.seconds(timeout))
 
     async def poll_batch(self, timeout: Timeout) -> MessageBatch | None:
-        def take() -> MessageBatch | None:
-            if self._polled is not None:
-                self.batch_done(self._polled)
-                self._polled = None
-            return self.buffer.take_batch()
+        return await self.next_batch(self._polled, self.until(timeout))
 
-        batch = self._polled = await self.wait_for(take, self.until(timeout))
-        if batch is not None:
-            self.batch_in_hand(batch)
-        return batch
+    async def next_batch(
+        self, previous: list[MessageBatch], deadline: float | None
+    ) -> MessageBatch | None:
+        """Wait for the next batch; None at the deadline, or after `close`.
+
+        previous: has the caller's last batch, which counts as handled now, and gets the new one.
+        """
+
+        def take() -> MessageBatch | None:
+            batch = self.buffer.take_batch()
+            if batch is not None:
+                self._batch_in_hand(batch)
+                self.delivery.hand_over((batch,))
+                previous.append(batch)
+            return batch
+
+        if self.delivery.is_interrupted:
+            previous[:] = [batch for batch in previous if batch not in self.delivery.items]
+        await self._read_on()
+        if previous and not self.is_closed:
+            self._batch_done(previous.pop())
+        return await self._wait_for(take, deadline)
 
     def hand_out_again(
         self, message: ReceivedMessage, delay: float | None, record: Record | None = None
@@ -368,6 +431,8 @@ class TopicConsumer:
         try:
             if self.transactional.is_on:
                 self.buffer.asked_by = caller()
+                if self.transactional.is_overdue(self._now()):
+                    self._warn_of_missing_transactions()
                 if self.transactional.must_go_back:
                     await self.transactional.go_back(membership, self._now() + self.timeout)
             if self.acks_by_asking:
@@ -384,30 +449,34 @@ class TopicConsumer:
             return False
         return True
 
-    def batch_in_hand(self, batch: MessageBatch) -> None:
+    def _batch_in_hand(self, batch: MessageBatch) -> None:
         if self.membership is not None:
             self.buffer.asked_by = caller()
             partition = TopicPartition(batch.topic, batch.partition)
             self.membership.positions.batch_handed_out(partition, batch.offsets)
 
-    def batch_done(self, batch: MessageBatch) -> None:
+    def _batch_done(self, batch: MessageBatch) -> None:
         partition = TopicPartition(batch.topic, batch.partition)
         if self.membership is not None and not self.transactional.is_on:
             self.membership.positions.batch_handled(partition, batch.offsets)
 
     def _all_done(self, membership: Membership) -> None:
-        """Mark as handled the messages and batches that the program does not acknowledge."""
+        """Mark as handled the finished messages and batches that the program does not
+        acknowledge."""
+        unfinished = self.buffer.unfinished()
         if self.acks_by_asking:
-            membership.positions.all_handled()
+            membership.positions.all_handled(except_for=unfinished)
         else:
-            membership.positions.batches_handled()
+            membership.positions.batches_handled(except_for=unfinished)
 
     def _end_well(self) -> None:
-        """Mark the delivered messages as handled, because the program ends without an exception."""
+        """Mark the finished messages as handled, because the program ends without an exception."""
         membership = self.membership
-        if membership is None or self.transactional.is_on or not membership.positions.has_in_hand:
+        if membership is None or not membership.positions.has_in_hand:
             return
-        if self._is_reader_done():
+        if self.transactional.is_on:
+            self._warn_of_missing_transactions()
+        elif self._is_reader_done():
             self._all_done(membership)
 
     def _is_reader_done(self) -> bool:
@@ -426,7 +495,22 @@ class TopicConsumer:
                 self.config.group_id,
                 exc_info=error,
             )
-        return error is None
+            return False
+        # With a result, it may have read for the caller, as in `asyncio.wait_for`.
+        closer = caller()
+        is_cancelled = isinstance(closer, asyncio.Task) and closer.cancelling() > 0
+        return reader.result() is None or not is_cancelled
+
+    def _warn_of_missing_transactions(self) -> None:
+        """Log a warning if no transaction commits the positions, because the program then gets the
+        same messages after every start."""
+        if self.transactional.is_unused and not self.delivery.unfinished():
+            self._warn(
+                'With "exactly_once", only a transaction commits positions, and none has done so'
+                " here. These messages are delivered again at each start. Call"
+                " tx.send_offsets(subscriber) in producer.transaction(), or leave out"
+                " delivery_mode."
+            )
 
     def _warn_of_missing_acks(self) -> None:
         """Log a warning if the program never calls `ack()`, because it then gets the same messages
@@ -557,34 +641,41 @@ class TopicConsumer:
             _CALLBACK.reset(before)
 
 
-class Steps(Run):
+class Steps(AsyncLoopIterator):
     """The iterator of `async for`. It can be used again after an error or a timeout. After the
     first message of a block, the others are a run."""
 
-    __slots__ = ("_consumer", "_may_run", "_source")
+    __slots__ = ("_consumer", "_may_run", "_run", "_source")
 
-    def __init__(self, consumer: TopicConsumer, source: Redelivery) -> None:
-        super().__init__()
+    def __init__(
+        self, consumer: TopicConsumer, source: Redelivery, frame: FrameType | None
+    ) -> None:
+        super().__init__(consumer.delivery, frame)
         self._consumer = consumer
         self._source = source
+        self._run = Run()
         self._may_run = False
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> ReceivedMessage:
         try:
-            for message in self.messages:  # one step, which is faster than a call of `next`
+            for message in self._run.messages:  # one step, which is faster than a call of `next`
                 return message
         except Exception:  # noqa: BLE001 - it comes again below
             self._consumer.buffer.fail_run()
         if self._may_run and not self._consumer.is_closed:
             self._may_run = False
-            if self._consumer.buffer.begin_run(self):
+            if self._consumer.buffer.begin_run(self._run):
                 return await self.__anext__()
         message = await self._consumer.next_message(self._source)
         self._may_run = self._consumer.has_runs
         return message
+
+
+def begin_transaction(session: Session) -> None:
+    """Tell subscribers that a transaction begins, which earlier interruptions do not concern."""
+    for user in session.users:
+        if isinstance(user, TopicConsumer):
+            user.transactional.transaction_begins()
 
 
 def go_back_for(session: Session, owner: Committer) -> None:

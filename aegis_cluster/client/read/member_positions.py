@@ -6,8 +6,9 @@ The rule it protects: a position never passes a message that was delivered and n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.read.progress import Handled
 
@@ -15,6 +16,9 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, TopicPartition
 
     Callback = Callable[[list[TopicPartition]], Awaitable[None]]
+    Offsets = Mapping[TopicPartition, Sequence[int]]
+
+NO_OFFSETS: Final[Offsets] = MappingProxyType({})
 
 
 class MemberPositions:
@@ -142,10 +146,10 @@ class MemberPositions:
             handled.many_handled(offsets)
             self.note_move()
 
-    def batches_handled(self) -> None:
-        """Mark all delivered batches as handled."""
-        for handled in self.in_use().values():
-            handled.batches_handled()
+    def batches_handled(self, except_for: Offsets = NO_OFFSETS) -> None:
+        """Mark all delivered batches as handled, except the one with these offsets."""
+        for partition, handled in self.in_use().items():
+            handled.batches_handled(except_for.get(partition, ()))
         self.note_move()
 
     def passed(self, partition: TopicPartition, offset: int) -> None:
@@ -172,11 +176,23 @@ class MemberPositions:
         handled = self.current.get(partition)
         return handled is None or handled.given_back(offset) or not self._keeps_positions
 
-    def all_handled(self) -> None:
-        """Mark all delivered messages as handled."""
+    def taken_back(self, partition: TopicPartition, offsets: Sequence[int]) -> Sequence[int]:
+        """Note that the program has not finished delivered messages. Returns those that have to be
+        delivered again, because it has neither acknowledged them nor given them back."""
+        handled = self.current.get(partition)
+        if handled is None or not self._keeps_positions:
+            return offsets
+        unfinished = handled.unfinished(offsets)
+        for offset in unfinished:
+            handled.given_back(offset)
+        self.note_move()
+        return unfinished
+
+    def all_handled(self, except_for: Offsets = NO_OFFSETS) -> None:
+        """Mark all delivered messages as handled, except those with these offsets."""
         self.acknowledges = True
-        for handled in self.in_use().values():
-            handled.all_handled()
+        for partition, handled in self.in_use().items():
+            handled.all_handled(except_for.get(partition, ()))
         self.note_move()
 
     def moved_to(self, partition: TopicPartition, offset: int) -> None:

@@ -7,9 +7,9 @@ never turned into messages, and a damaged record is reported with its offset.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from functools import partial
-from itertools import compress, islice, repeat
+from itertools import compress, groupby, islice, repeat
 from operator import length_hint
 from typing import TYPE_CHECKING, Final, Generic
 
@@ -125,6 +125,19 @@ class Block:
         """A block for a message that was given back."""
         columns = RecordColumns([message.offset], [0], [None], [None], None)
         return cls(partition, columns, given_back=message)
+
+    def again(self, offsets: Container[int]) -> list[Block]:
+        """New blocks for the delivered records with these offsets. They are decoded again, because
+        the program may have changed their payloads."""
+        blocks = []
+        end = 0
+        for is_wanted, row in groupby(self.columns.offsets[: self.at], offsets.__contains__):
+            start = end
+            end += len(list(row))
+            if is_wanted:
+                columns = self.columns.part(start, end)
+                blocks.append(Block(self.partition, columns, self.typed, self.given_back))
+        return blocks
 
     @property
     def next_offset(self) -> int:

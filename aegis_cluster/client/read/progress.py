@@ -6,7 +6,7 @@ messages before it are handled, so a committed position never skips an unhandled
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 
 class Handled:
@@ -102,11 +102,11 @@ class Handled:
             self._batches.discard(offset)
             self.handled(offset)
 
-    def batches_handled(self) -> None:
-        """Mark all delivered batches as handled."""
-        for offset in self._batches - self._back:
+    def batches_handled(self, except_for: Collection[int] = ()) -> None:
+        """Mark all delivered batches as handled, except the one with these offsets."""
+        for offset in self._batches.difference(self._back, except_for):
             self.handled(offset)
-        self._batches.clear()
+        self._batches.intersection_update(except_for)
 
     def given_back(self, offset: int) -> bool:
         """Note that a message will be delivered again. Returns False if it was not delivered since
@@ -115,6 +115,14 @@ class Handled:
             self._open[offset] = False
             self._back.add(offset)
         return offset < self._next
+
+    def unfinished(self, offsets: Sequence[int]) -> list[int]:
+        """Those of these delivered offsets that are neither handled nor given back. The first
+        offset of a batch stands for all of them."""
+        if offsets[0] in self._batches and self._open.get(offsets[0]) is False:
+            self._batches.discard(offsets[0])
+            self._open = dict(sorted((dict.fromkeys(offsets, False) | self._open).items()))
+        return [at for at in offsets if self._open.get(at) is False and at not in self._back]
 
     def passed(self, offset: int) -> None:
         """Skip a message."""
@@ -148,11 +156,12 @@ class Handled:
         self._next = max(self._next, offset)
         self._has_jumped &= offset < self.start
 
-    def all_handled(self) -> None:
-        """Mark all delivered messages as handled, except those that were given back."""
-        if not self._back:
+    def all_handled(self, except_for: Collection[int] = ()) -> None:
+        """Mark all delivered messages as handled, except these and those that were given back."""
+        if not self._back and not except_for:
             self._open.clear()
             return
-        for offset in self._open:
-            self._open[offset] = offset not in self._back
+        left = self._back.union(except_for)
+        for offset in self._open.keys() - left:
+            self._open[offset] = True
         self._settle()

@@ -64,6 +64,11 @@ class AckMode(StrEnum):
         `poll`. So are messages that another task still handles when the subscriber is closed.
     NONE: never. No positions are stored.
 
+    Messages that a loop over the list of `poll` has not reached are delivered again. After Ctrl-C,
+    SIGTERM or a cancellation, so is all that the last read has returned, even if the program
+    catches the exception and reads on. A program that catches an ordinary error and reads on skips
+    the failed message.
+
     Whole batches (`batches`, `poll_batch`) have no `ack()`, so MANUAL treats them as AUTO does.
     """
 

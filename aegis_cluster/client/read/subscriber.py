@@ -13,7 +13,6 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Generic, Self
 
 from aegis_cluster.basics import arguments
@@ -22,11 +21,13 @@ from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.consumer import OnPartitions, Steps, TopicConsumer
+from aegis_cluster.client.read.delivery import AsyncItemIterator
 from aegis_cluster.client.read.message_batch import (
     MessageBatch as MessageBatch,  # noqa: TC001 - programs import it from here
 )
 from aegis_cluster.client.read.offsets import lag_of
 from aegis_cluster.errors import Misuse
+from aegis_cluster.host import python_internals
 from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
@@ -134,7 +135,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     # ---- messages
 
     def __aiter__(self) -> AsyncIterator[ReceivedMessage[ModelT]]:
-        return Steps(self.consumer, self)
+        return Steps(self.consumer, self, python_internals.calling_frame())
 
     async def __anext__(self) -> ReceivedMessage[ModelT]:
         """Wait for the next message. Raises `OffsetOutOfRange` and `TopicNotFound`. A message
@@ -146,14 +147,17 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         self, max_records: int | None = None, timeout: Timeout = None
     ) -> list[ReceivedMessage[ModelT]]:
         """The next messages, at most `max_records` (default: `max_poll_records`); an empty list if
-        there is none within `timeout` seconds. Raises the errors of a step of the iterator."""
+        there is none within `timeout` seconds. Raises the errors of a step of the iterator.
+
+        If a loop over the list is left midway, the next call returns the messages that it has not
+        reached; see `AckMode`.
+        """
         consumer = self.consumer
         limit = consumer.max_poll_records if max_records is None else max_records
         arguments.whole(limit, "max_records", least=1)
-        take = partial(consumer.buffer.take_messages, self, limit)
-        return await consumer.wait_for(take, consumer.until(timeout)) or []
+        return await consumer.poll(self, limit, timeout)
 
-    async def batches(self) -> AsyncIterator[MessageBatch[ModelT]]:
+    def batches(self) -> AsyncIterator[MessageBatch[ModelT]]:
         """Iterate over whole batches as columns, which is faster. Ends when the subscriber is
         closed.
 
@@ -161,12 +165,17 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         mode. Raises `Misuse` for a subscription with a filter, which needs single messages.
         """
         consumer = self.consumer
-        if consumer.filter is not None:
-            raise Misuse("batches() does not work with a filter.")
-        while (batch := await consumer.wait_for(consumer.buffer.take_batch, None)) is not None:
-            consumer.batch_in_hand(batch)
-            yield batch
-            consumer.batch_done(batch)
+        previous: list[MessageBatch[ModelT]] = []
+
+        async def step() -> MessageBatch[ModelT]:
+            if consumer.filter is not None:
+                raise Misuse("batches() does not work with a filter.")
+            batch = await consumer.next_batch(previous, None)
+            if batch is None:
+                raise StopAsyncIteration
+            return batch
+
+        return AsyncItemIterator(consumer.delivery, step, None)
 
     async def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """The next whole batch as columns, which is faster than `poll`; None if there is none
@@ -197,22 +206,24 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
             raise Misuse("This subscription has several topics; use position(partition).")
         return {
             partition.partition: offset
-            for partition, offset in self.consumer.buffer.positions().items()
+            for partition, offset in self.consumer.buffer.finished_positions().items()
         }
 
     def position(self, partition: int | TopicPartition) -> int:
         """The next offset to deliver from one partition. Raises `Misuse` if this subscriber does
         not read it."""
         partition = self.consumer.named(partition)
-        position = self.consumer.buffer.position(partition)
+        buffer = self.consumer.buffer
+        position = buffer.position(partition)
         if position is None:
             raise Misuse(f"{partition} is not read here; see `assignment`.")
-        return position
+        return buffer.finished_positions()[partition] if buffer.unfinished() else position
 
     @property
     def checkpoint(self) -> Checkpoint:
-        """The checkpoint after the messages that were delivered, for `seek_checkpoint`. Raises
-        `Misuse` for several topics."""
+        """The checkpoint after the messages that were delivered, for `seek_checkpoint`. Like
+        `positions`, it stays before those that a loop has not reached, or whose work was
+        interrupted. Raises `Misuse` for several topics."""
         return self.consumer.checkpoint
 
     async def lag(self, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
@@ -297,7 +308,8 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
 
         With `AckMode.AUTO`, all delivered messages count as handled, including the one that the
         body of `async for` is handling: call it at the end of the body. With MANUAL, only
-        acknowledged messages count. Whole batches count as handled in both modes.
+        acknowledged messages count. Whole batches count as handled in both modes. What a loop has
+        not reached or finished never counts; see `AckMode`.
 
         Raises `Misuse` without a group; `MemberFenced` if the group has excluded this member, so
         that uncommitted messages are delivered again; `OffsetOutOfRange` after a `seek` beyond the

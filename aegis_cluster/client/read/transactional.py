@@ -7,8 +7,9 @@ until it is back at the committed positions.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
+from aegis_cluster.client.read.buffer import offsets_of
 from aegis_cluster.client.read.subscribe_config import DeliveryMode
 from aegis_cluster.client.session import caller
 from aegis_cluster.errors import Misuse
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.membership import Membership
     from aegis_cluster.client.read.subscribe_config import SubscribeConfig
     from aegis_cluster.ids import TopicPartition
+
+UNUSED_S: Final = 30.0
+"""Seconds after which a subscriber that has delivered messages expects a transaction."""
 
 
 class Committer(Protocol):
@@ -42,6 +46,37 @@ class TransactionalPositions:
         """The producer whose transactions commit our positions; None: not known yet."""
         self._given_up: set[Committer] = set()
         """Producers with a transaction that was not committed and may have handled our messages."""
+        self._is_spoiled = False
+        """Whether the open transaction may have a part of the results of interrupted work."""
+        self._expected_at: float | None = None
+        """The event loop's time by which a transaction should have named the subscriber."""
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no transaction has named the subscriber yet."""
+        return self._committer is None and self._buffer.delivery.is_watched
+
+    def is_overdue(self, now: float) -> bool:
+        """Whether delivered messages have waited long for the first transaction."""
+        membership = self._buffer.membership
+        if not self.is_unused or membership is None:
+            return False
+        if self._expected_at is None and membership.positions.has_in_hand:
+            self._expected_at = now + UNUSED_S
+        return self._expected_at is not None and now >= self._expected_at
+
+    def note_interruption(self) -> None:
+        """Continue at the committed positions if the work on the last messages was interrupted."""
+        if self.is_on and self._buffer.delivery.is_interrupted:
+            self._buffer.delivery.clear()
+            if self._buffer.membership and self._buffer.membership.positions.has_in_hand:
+                self.must_go_back = True
+                self._is_spoiled = True
+
+    def transaction_begins(self) -> None:
+        """Note that a new transaction has none of the results of interrupted work."""
+        self.note_interruption()
+        self._is_spoiled = False
 
     def is_committed_by(self, owner: Committer) -> None:
         """Note that this producer's transactions commit our positions. Raises `Misuse`."""
@@ -54,12 +89,19 @@ class TransactionalPositions:
         self._committer = owner
 
     def in_hand(self, *, unmoved: bool = False) -> dict[TopicPartition, int]:
-        """The position of each partition after all delivered messages.
+        """The position of each partition after the delivered messages that the program has
+        reached.
 
         unmoved: include positions that are committed already.
 
         Raises `MemberFenced`, `Misuse`.
         """
+        self.note_interruption()
+        if self._is_spoiled:
+            raise Misuse(
+                "The work on the last messages was interrupted, so they are delivered again, and"
+                " this transaction cannot be committed. Catch the interruption outside its block."
+            )
         if self.must_go_back:
             raise Misuse(
                 "The last transaction was not committed, so its messages are delivered again. Read"
@@ -69,14 +111,17 @@ class TransactionalPositions:
         membership = self._buffer.membership
         if membership is None:
             return {}
+        unreached = offsets_of(buffer.delivery.unreached())
         if unmoved:
-            return membership.transactions.moved_since_commit(buffer.positions(), unmoved=True)
+            moved = membership.transactions.moved_since_commit(buffer.positions(), unmoved=True)
+            return _before(unreached, moved, membership)
         read = (
             (partition, buffer.position(partition)) for partition in membership.positions.unsaved()
         )
         moved = membership.transactions.moved_since_commit(
             {p: at for p, at in read if at is not None}
         )
+        moved = _before(unreached, moved, membership)
         return {p: min(at, self.limits.get(p.partition, at)) for p, at in moved.items()}
 
     async def commit_within(
@@ -122,3 +167,15 @@ class TransactionalPositions:
                 self._buffer.drop(partition)
         self.must_go_back = False
         self._given_up.clear()
+
+
+def _before(
+    unreached: Mapping[TopicPartition, Sequence[int]],
+    positions: dict[TopicPartition, int],
+    membership: Membership,
+) -> dict[TopicPartition, int]:
+    """Move positions back to the first messages that a loop has not reached."""
+    for partition in unreached.keys() & positions.keys():
+        if offsets := membership.positions.current[partition].unfinished(unreached[partition]):
+            positions[partition] = min(positions[partition], offsets[0])
+    return positions

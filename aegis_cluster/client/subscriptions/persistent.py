@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import uuid
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
@@ -25,6 +25,7 @@ from aegis_cluster.client.fixed_messages import fixed_payload
 from aegis_cluster.client.health import Health, health_of
 from aegis_cluster.client.message import Offset, ReceivedMessage, from_record, offset_in
 from aegis_cluster.client.read.consumer_group import resolved
+from aegis_cluster.client.read.delivery import AsyncItemIterator, Delivery
 from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -244,7 +245,7 @@ class PersistentSubscription(Generic[ModelT]):
         """The options that were given: by keywords, or all by an object."""
         self._decode = from_record if typed is None else typed.message
         self._typed = typed
-        self._default = PersistentConfig()
+        self.default_config = PersistentConfig()
         """The options if there is no `config`, for this consumer and for a subscription that it
         creates."""
         self._consumer: SubscriptionSession | None = None
@@ -257,6 +258,8 @@ class PersistentSubscription(Generic[ModelT]):
         self._failure = Failure(f"Worker {name} of {topic}", log, engine.failures)
         self._subject = Subject("queue", topic, name)
         self._outputs: Outputs | None = None
+        self.delivery: Delivery[LeasedMessage] = Delivery()
+        """The messages of the last read. It is for this package."""
 
     def __repr__(self) -> str:
         return f"<PersistentSubscription {self.name} of {self.topic}>"
@@ -279,8 +282,8 @@ class PersistentSubscription(Generic[ModelT]):
         if isinstance(error, Exception | str) and error != "":
             self._session.reporter.error(self._subject, error, is_fatal=is_fatal)
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncIterator[LeasedMessage[ModelT]]:
+        return AsyncItemIterator(self.delivery, self.__anext__, python_internals.calling_frame())
 
     async def __anext__(self) -> LeasedMessage[ModelT]:
         if self._closed:
@@ -289,6 +292,7 @@ class PersistentSubscription(Generic[ModelT]):
         if not messages:
             raise StopAsyncIteration
         message: LeasedMessage = messages[0]
+        self.delivery.hand_over(messages)
         return message
 
     async def poll(
@@ -301,16 +305,20 @@ class PersistentSubscription(Generic[ModelT]):
 
         Settle each message as soon as it is handled, which extends the locks of the others. If no
         message is settled for an `ack_timeout`, all locks end. The last delivery of a message comes
-        in a list of its own, as `max_deliveries` says.
+        in a list of its own, as `max_deliveries` says. If a loop over the list is left midway, the
+        next call returns the messages that it has not reached.
         """
         self._check_open()
-        return await self._next(max_records, timeout)
+        return self.delivery.hand_over_list(await self._next(max_records, timeout))
 
     async def close(self) -> None:
         """End this consumer. Other consumers get its unsettled messages at once. A warning is
         logged if the cluster does not confirm the last settled messages in time. The subscription
         itself stays."""
         self._closed = True
+        put_back(self, self.delivery.unreached())  # so that they count as no attempt
+        self.delivery.clear()
+        self.delivery.close()
         try:
             if self.runner is not None:
                 await self.runner.abort()
@@ -321,7 +329,19 @@ class PersistentSubscription(Generic[ModelT]):
             if consumer is not None:
                 await consumer.close()
 
+    async def _take_back(self) -> None:
+        """Deliver again what the program has not finished of its last read. An interrupted message
+        has had an attempt, so that one which always runs into a timeout becomes a dead letter."""
+        if self.delivery.is_interrupted:
+            await asyncio.sleep(0)  # raises a cancellation that is still pending
+        unreached = {message.lock for message in self.delivery.unreached()}
+        again = self.delivery.take_back()
+        if again and self._consumer is not None:
+            put_back(self, [message for message in again if message.lock in unreached])
+            self._consumer.give_up([m.lock for m in again if m.lock not in unreached])
+
     async def _next(self, count: int, timeout: Timeout) -> list[LeasedMessage]:
+        await self._take_back()
         consumer = self._consumer
         if consumer is None:
             try:
@@ -361,7 +381,7 @@ class PersistentSubscription(Generic[ModelT]):
             return self._consumer
 
     async def _begin(self, deadline: float) -> SubscriptionSession:
-        dead = [(self._config or self._default).dead_letter]
+        dead = [(self._config or self.default_config).dead_letter]
         async with advising(
             self._session.cluster,
             "consumer",
@@ -371,7 +391,7 @@ class PersistentSubscription(Generic[ModelT]):
         ):
             opened = await self._open(deadline)
         self._check_open()
-        config = self._config or self._default
+        config = self._config or self.default_config
         consumer = SubscriptionSession(
             self.calls,
             opened,
@@ -390,7 +410,7 @@ class PersistentSubscription(Generic[ModelT]):
     async def _open(self, deadline: float) -> Opened:
         """Create the subscription on the server if it does not exist."""
         cluster = self._session.cluster
-        config = self._config or self._default
+        config = self._config or self.default_config
         await cluster.topic(self.topic, deadline, Operation.READ)
         await cluster.find([self.topic], deadline)  # it may have been altered, or made anew
         info = cluster.metadata.topic(self.topic)
@@ -503,7 +523,7 @@ class PersistentSubscription(Generic[ModelT]):
                 self._is_stopped_early = False
 
     def _check_concurrency(self, config: RunConfig) -> None:
-        most = (self._config or self._default).max_in_flight
+        most = (self._config or self.default_config).max_in_flight
         if config.concurrency > most:
             raise refusal(
                 "concurrency", config.concurrency, f"up to max_in_flight, which is {most}"
@@ -725,7 +745,7 @@ class PersistentSubscription(Generic[ModelT]):
         opened = await self.calls.open("look", deadline)
         await self._prepare(wanted, deadline)
         await self.calls.update(opened, wanted.rules, [RULE_OF[n] for n in named], deadline)
-        self._config = config or replace(self._config or self._default, **changes)
+        self._config = config or replace(self._config or self.default_config, **changes)
         self._named = list(dict.fromkeys(self._named + named))
         by_default = RULE_OF.keys() - differing(wanted.rules, PersistentConfig(), RULE_OF)
         if config is not None and (reset := differing(opened.rules, wanted, sorted(by_default))):

@@ -310,6 +310,13 @@ class SubscriptionSession:
         """Take back messages that the program did not get, and deliver them first next time."""
         self._held.put_back(messages, self._loop.time())
 
+    def give_up(self, locks: Sequence[MessageLock]) -> None:
+        """Have those of these messages delivered again that the program has not settled."""
+        in_hand = set(self._held.in_hand)
+        locks = [lock for lock in locks if lock in in_hand]
+        self._held.settled(locks, self._loop.time())
+        self.settle_soon(Decision("nack"), locks)
+
     def settle_soon(self, decision: Decision, locks: Sequence[MessageLock]) -> None:
         """Settle messages that the program does not settle itself."""
         if locks:

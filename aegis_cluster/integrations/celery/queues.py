@@ -76,7 +76,7 @@ class Queue:
     def subscription(self, ack_timeout: Seconds | None = None) -> PersistentSubscription:
         """Deliveries have no limit: Celery counts retries itself, and prefetching is no attempt."""
         options: dict[str, Any] = {} if ack_timeout is None else {"ack_timeout": ack_timeout}
-        return self._engine.persistent_subscription(
+        subscription = self._engine.persistent_subscription(
             self.topic,
             SUBSCRIPTION,
             max_deliveries=None,
@@ -85,6 +85,8 @@ class Queue:
             on_mismatch="update",
             **options,
         )
+        subscription.delivery.is_watched = False  # Celery keeps its messages across reads
+        return subscription
 
     async def size(self) -> int:
         """The number of messages that are due, and that no consumer has."""

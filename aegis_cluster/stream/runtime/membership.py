@@ -137,6 +137,7 @@ class Membership:
             f"The consumer of {self._group}", LOG
         )  # `run` handles it
         subscriber.consumer.buffer.fields = needed_fields(topology)
+        subscriber.consumer.delivery.is_watched = False
         subscriber.on_assigned = self._assigned
         subscriber.on_revoked = self._revoked
         producer = self._committer.connect(subscriber)

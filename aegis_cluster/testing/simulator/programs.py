@@ -19,7 +19,7 @@ from aegis_cluster.client.connection import background, cluster, link
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.publish import losses
 from aegis_cluster.client.subscriptions import handlers, leftovers
-from aegis_cluster.host import process_end
+from aegis_cluster.host import interruptions, process_end
 from aegis_cluster.host.loop_thread import started_in_thread
 from aegis_cluster.stream import running
 from aegis_cluster.stream.stores.sqlite_store import StateFolder
@@ -81,6 +81,7 @@ class Programs:
             (leftovers, "activities", dict),
             (leftovers, "descendants", list),
             (process_end, "watch", lambda _: None),
+            (interruptions, "watch_signals", lambda _: None),
             (Leases, "ask", ViewLeases(scheduler).ask),
             (sqlite3, "connect", self._open_file),
             (running, "StateFolder", self._lock_folder),
