@@ -7,10 +7,13 @@ import re
 import pytest
 
 from aegis_cluster import limits
+from aegis_cluster.broker.api.table_sizes import TABLES
 from tests.pages.blocks import ROOT
 
 PAGE = (ROOT / "docs/reference/limits.md").read_text("utf-8")
-ROWS = dict(re.findall(r"^\| (?!Limit )(.+?) \| (.+?) \| .+ \|$", PAGE, re.MULTILINE))
+MAXIMA, _, GROWING = PAGE.partition("## What grows with use")
+ROWS = dict(re.findall(r"^\| (?!Limit )(.+?) \| (.+?) \| .+ \|$", MAXIMA, re.MULTILINE))
+BOUNDS = dict(re.findall(r"^\| (.+?) \| (.+?) \|", GROWING, re.MULTILINE))
 
 TOLD = {
     "message size": f"{limits.MESSAGE_BYTES_MAX // limits.MIB} MB",
@@ -57,3 +60,23 @@ def test_each_documented_limit_matches_the_program(what: str) -> None:
     limit = TOLD[what]
     wanted = f"{limit:,}" if isinstance(limit, int) else limit
     assert re.match(rf"{wanted}\b", ROWS[what]), ROWS[what]
+
+
+def test_every_table_with_a_metric_is_listed() -> None:
+    assert [table for table in TABLES if f"`{table}`" not in GROWING] == []
+
+
+@pytest.mark.parametrize(
+    ("what", "bound"),
+    [
+        ("active producers", limits.PRODUCERS_IN_MEMORY_MAX),
+        ("reports of consumers", limits.REPORTS_OF_COORDINATOR_MAX * limits.INTERNAL_PARTITIONS),
+        ("cached frames", limits.TAIL_CACHE_BYTES // limits.MIB),
+        ("connections", limits.CONNECTIONS_MAX),
+        ("fetch sessions between requests", limits.FETCH_ITEMS_IDLE_MAX),
+        ("Kafka groups with members", limits.KAFKA_GROUPS_MAX),
+        ("a client's connections", limits.LINKS_PER_CLIENT_MAX),
+    ],
+)
+def test_a_documented_bound_matches_the_program(what: str, bound: int) -> None:
+    assert BOUNDS[what].startswith(f"{bound:,}")
