@@ -438,7 +438,8 @@ class ProjectionRunner(Part, Work):
     async def run(self) -> None:
         """Apply stored and new events, until the engine is closed or the call is cancelled."""
         session = self._store.engine.session
-        noted = running_code(session, f"Projection {self._subject.name}", [self._projection])
+        methods = [getattr(self._projection, name, None) for name in ("apply", "key", "fold")]
+        noted = running_code(session, f"Projection {self._subject.name}", methods)
         with session.work.having(self), self._failure.reporting(), noted:
             await self._follow(None, {}, live=True)
 
