@@ -21,6 +21,7 @@ from aegis_cluster.bench import (
     rebuilds,
     rules,
     scale,
+    start,
     stream,
     topologies,
     unused,
@@ -79,6 +80,9 @@ GROWTH: Final = (
     Scenario("rules", "a record under 10,000 ACLs", rules.many_rules, {
         FSYNC: (Goal(rules.SINGLE, None, 1.05), Goal(rules.BATCHES, None, 1.05)),
     }, apart=True, secure=True),
+    Scenario("start", "a node with 300 partitions of 5,000 single messages", start.start, {
+        FSYNC: (Goal(start.AFTER_STOP, None, 1.5), Goal(start.AFTER_KILL, None, 3.0)),
+    }, apart=True),
     Scenario("quota", "a user at a quota of 1 MB/s", quota.at_quota, {
         FSYNC: (Goal(quota.WRITTEN, None), Goal(quota.READ, None), Goal(quota.KEPT, None, 95.0)),
     }, apart=True, secure=True),

@@ -52,6 +52,10 @@ LOOK_MS: Final = 20
 """The interval of the checks in `_look_around`."""
 STALL_MS: Final = 600
 """Clients give up a shard after a second of silence, which begins up to a ping before its pause."""
+STOP_MS = 2_000
+"""The longest time for the snapshots and the maintenance of an orderly stop."""
+LAST_PASS_MS: Final = 10_000
+"""The same while an overdue compaction is running, whose work would be lost."""
 _PEERS: Final = Listener.PEERS
 _CONTROL: Final = Listener.CONTROL
 _DATA: Final = Listener.DATA
@@ -129,16 +133,46 @@ class ShardLoop:
         """End the loop after the current turn. A signal handler may call this."""
         self._stopping = True
 
-    def run(self, until: Callable[[], bool] | None = None) -> None:
+    def run(self, until: Callable[[], bool] | None = None, *, maintains: bool = False) -> None:
         """Run until `stop` is called or `until` returns true. Raises `StorageFailed` if the disk
-        can't be trusted."""
+        can't be trusted.
+
+        maintains: do overdue maintenance at the stop, because no run may be long enough for it.
+        """
         while not self._stopping and not (until is not None and until()):
             self._turn()
         if self._stopping:
+            self._prepare_stop(maintains=maintains)
             self.shard.violations.flush()
             self._store.rounds.write_behind()
         if self._stopping and self._unsynced is not None and not self._syncing_behind:
             self._store.rounds.sync(self._unsynced)
+
+    def _prepare_stop(self, *, maintains: bool) -> None:
+        """Go on serving for a limited time, while the parts have work for the next start."""
+        shard = self.shard
+        begun_ms = monotonic_ms()
+        has_worked = False
+        while monotonic_ms() < begun_ms + STOP_MS and shard.prepare_stop(maintains=maintains):
+            has_worked = True
+            self._store.checkpoints.is_urgent = maintains  # compaction and deletion wait for one
+            self._write()
+            self._checkpoint(monotonic_ms())
+            self._turn()
+        while monotonic_ms() < begun_ms + LAST_PASS_MS and (
+            shard.settling.catch_up() or shard.compaction.is_catching_up
+        ):
+            self._turn()
+        if has_worked:
+            self._last_checkpoint()
+
+    def _last_checkpoint(self) -> None:
+        """Delete dropped segments, and spare the next start the journal."""
+        deadline_ms = monotonic_ms() + STOP_MS // 2
+        while self._checkpointing and monotonic_ms() < deadline_ms:
+            self._turn()
+        self._store.checkpoints.is_urgent = True
+        self._checkpoint(monotonic_ms())  # the helper thread finishes it before it ends
 
     def _turn(self) -> None:
         shard = self.shard

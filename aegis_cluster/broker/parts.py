@@ -50,6 +50,8 @@ class Parts:
         self.authorization: Authorizes | None = None
         self.kinds: dict[Api, type[Request[Any]]] = {}
         """The type of each request that clients can send."""
+        self._before_stop: list[Callable[[], bool]] = []
+        self._overdue: list[Callable[[], bool]] = []
         self.on_metadata: list[Callable[[], None]] = []
         self.on_client_gone: list[Callable[..., None]] = []
 
@@ -63,6 +65,8 @@ class Parts:
         report: Callable[[], list[dict[str, Any]]] | None = None,
         on_metadata: Callable[[], None] | None = None,
         on_client_gone: Callable[..., None] | None = None,
+        before_stop: Callable[[], bool] | None = None,
+        overdue: Callable[[], bool] | None = None,
     ) -> None:
         """Register the work of a part.
 
@@ -70,6 +74,8 @@ class Parts:
         jobs: each with its interval in ms.
         report: returns problems for a status answer.
         on_client_gone: see `Coordinators.client_gone`.
+        before_stop: does a step of what shortens the next start, and returns whether more follows.
+        overdue: the same for maintenance that the jobs would have done in a longer run.
         """
         for kind, method in (handlers or {}).items():
             invariant(kind.api not in self.handlers, "one part handles a request", api=kind.api)
@@ -85,6 +91,10 @@ class Parts:
             self.on_metadata.append(on_metadata)
         if on_client_gone is not None:
             self.on_client_gone.append(on_client_gone)
+        if before_stop is not None:
+            self._before_stop.append(before_stop)
+        if overdue is not None:
+            self._overdue.append(overdue)
 
     def _admit(self, kind: Any, method: Callable[..., None], exchange: Exchange) -> None:
         request = convert(kind, exchange.request.fields)
@@ -97,6 +107,15 @@ class Parts:
             if now_ms >= job.due_ms:
                 job.due_ms = now_ms + job.every_ms
                 job.run()
+
+    def prepare_stop(self, *, maintains: bool) -> bool:
+        """Do the next step before an orderly stop. Returns whether more follows.
+
+        maintains: also do overdue maintenance.
+        """
+        steps = [*self._overdue, *self._before_stop] if maintains else self._before_stop
+        results = [step() for step in steps]
+        return any(results)
 
     def report(self) -> list[dict[str, Any]]:
         """Return the shard's problems, those of the last part first. `about` names what has the

@@ -39,6 +39,7 @@ from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.disks import Disks
 from aegis_cluster.broker.maintenance.leadership import Leadership
 from aegis_cluster.broker.maintenance.liveness import Liveness
+from aegis_cluster.broker.maintenance.replay_budget import ReplayBudget
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.maintenance.scrub import Scrub
 from aegis_cluster.broker.maintenance.settling import Settling
@@ -229,6 +230,7 @@ class Shard:
             election_ticks=context.timeouts.election_ms // RAFT_TICK_MS,
         )
         env.parts.register(tick=self._tick)
+        self.replay = ReplayBudget(env)
         self.clients = clients = Clients(transport, context.memory_share)
         self.delays = Delays(env, clients)
         self.client_api = ClientListeners(env, self.violations, clients, self.delays)
@@ -386,6 +388,13 @@ class Shard:
         if self.links.has_queued:
             self.links.flush()
 
+    def prepare_stop(self, *, maintains: bool) -> bool:
+        """Do a step of `Parts.prepare_stop`, between two turns. Returns whether more follows."""
+        self.store.rounds.write_behind()  # the parts look at segments
+        has_more = self.env.parts.prepare_stop(maintains=maintains)
+        self.turn(self.env.now_ms)
+        return has_more or self.manager.snapshots.is_busy
+
     def _tick(self) -> None:
         self.manager.campaigns.is_lossy = self.liveness.is_lossy_alone
         self.manager.tick(self.liveness.needs_patience)
@@ -422,6 +431,7 @@ class Shard:
             metadata_changed()
 
     def _advanced(self, partition: Partition) -> None:
+        self.replay.changed[partition.log_id] = partition
         self.fetches.wake(partition.log_id)
         self.events.advanced(partition)
         if partition.log_id == METADATA_LOG:

@@ -240,6 +240,7 @@ class InProcessNode:
                     raise _belongs_to_others(config.data, identity.node)
                 _lead(loop)
                 _catch_up(loop, str(config.data))
+                loop.shard.retention.prepare_all()
                 self._loop = loop
                 self._started.set()
                 self._serve(loop)
@@ -258,7 +259,7 @@ class InProcessNode:
                     raise StorageFailed(REMOVED)
             return False
 
-        loop.run(check_lock)
+        loop.run(check_lock, maintains=True)
 
     def _broke_down(self, error: BaseException) -> None:
         self._failure = error

@@ -25,7 +25,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.maintenance.ages import age_from, age_of, all_older
-from aegis_cluster.broker.maintenance.scavenging import Closed, hides_events, is_worth_a_pass
+from aegis_cluster.broker.maintenance.scavenging import (
+    RARELY_MS,
+    Closed,
+    hides_events,
+    is_worth_a_pass,
+)
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.broker.replica.settled import NOTHING_SETTLED, Settled
 from aegis_cluster.errors import Corruption, CorruptRecord, OffsetOutOfRange
@@ -72,6 +77,10 @@ ROLLS_PER_RETENTION: Final = 4
 """A segment spans at most the retention time divided by this."""
 UNSETTLED_SHARE: Final = 10
 """Markers and gaps that were kept for other replicas get a pass if they are this part of a log."""
+STOP_NEW_BYTES = 16 * 1024 * 1024
+"""A pass at a stop takes about this much data that was never compacted."""
+STOP_BYTES = 128 * 1024 * 1024
+"""A pass over more could not end in the time that a stop has."""
 
 log = logging.getLogger(__name__)
 
@@ -163,7 +172,11 @@ class Compaction:
         self._count = 0
         self._is_full = False
         self.every_ms = EVERY_MS
-        env.parts.register(jobs=[(EVERY_MS, self.tick)])
+        self._overdue: list[LogId] | None = None
+        """At a stop, the replicas that still need a pass."""
+        self.had_overdue = False
+        """Whether the stop has found any."""
+        env.parts.register(jobs=[(EVERY_MS, self.tick)], overdue=self._catch_up)
 
     def tick(self) -> None:
         """Look at the next share of the replicas, and run the passes that are due."""
@@ -185,7 +198,7 @@ class Compaction:
 
     def _begin_next(self) -> None:
         # During a backup, a record after its cut could replace one that it has yet to copy.
-        if self._busy or self._env.is_pinned:
+        if self._busy or self._env.is_pinned or self._overdue is not None:
             return
         partitions = self._env.partitions
         self._queued = {log_id for log_id in self._queued if log_id in partitions}
@@ -196,6 +209,90 @@ class Compaction:
             settings = self._settings(partition)
             if settings is not None and self._begin(partition, settings):
                 return
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a stop waits for a pass."""
+        return self._busy and bool(self._overdue)
+
+    def _catch_up(self) -> bool:
+        """Run the overdue passes of a stop, one at a time. Returns whether any is left."""
+        env = self._env
+        if self._overdue is None:
+            self._overdue = sorted(filter(self._is_overdue, env.partitions))
+            self.had_overdue = bool(self._overdue)
+        while self._overdue and not self._busy:
+            log_id = self._overdue[0]
+            if self._is_overdue(log_id) and self._begin_overdue(env.partitions[log_id]):
+                break
+            if self._is_settling(log_id):  # its tombstones may need another pass then
+                break
+            del self._overdue[0]
+        return bool(self._overdue)
+
+    def _is_overdue(self, log_id: LogId) -> bool:
+        """Whether a process that had kept running would have made a pass by now."""
+        partition = self._env.partitions.get(log_id)
+        settings = None if partition is None else self._settings(partition)
+        # Without what is settled, every stop would repeat the same pass.
+        if partition is None or settings is None or not self._shrinks or self._env.is_pinned:
+            return False
+        state = self._state(partition)
+        if self._env.now_ms < state.not_before_ms or self._room(partition) <= 0:
+            return False
+        if self._is_complete(partition, state, settings):
+            self._env.store.compactions.roll(log_id)
+        settled = partition.settled
+        if state.last is None and _has_expired(partition, settings):
+            return True
+        if state.last is not None and _frees_tombstones(state.last, settled):
+            return True
+        done_to = max(state.clean_to, settled.clean_to)
+        below = min(partition.last_stable_offset, _aged_to(partition, state, settings))
+        ends = (segment.header.before.offset for segment in partition.log.segments)
+        due_ms = at_most(settings, COMPACTION_LAG_MS, WAITED_MS if settings.compacts else RARELY_MS)
+        return (
+            any(done_to < end <= below for end in ends) and age_from(partition, done_to) >= due_ms
+        )
+
+    def _is_settling(self, log_id: LogId) -> bool:
+        """Whether the log has yet to get the result of the last pass."""
+        partition = self._env.partitions.get(log_id)
+        settings = None if partition is None else self._settings(partition)
+        if partition is None or settings is None or not partition.serving:
+            return False
+        last = self.last_pass(partition)
+        return last is not None and (
+            partition.settled.clean_to < last.clean_to or _has_expired(partition, settings)
+        )
+
+    def _begin_overdue(self, partition: Partition) -> bool:
+        """Begin a pass of a limited size, or what it waits for. Returns False if there is none."""
+        state = self._state(partition)
+        settings = self._settings(partition)
+        assert settings is not None
+        self._watch(partition)
+        below = min(partition.last_stable_offset, _aged_to(partition, state, settings))
+        closed = partition.log.segments[:-1]
+        index, settled = state.awaited = state.awaited or (partition.applied, partition.settled)
+        if partition.snapshot.index < index:
+            partition.want_snapshot()
+            return True
+        if not all(segment.settled for segment in closed):
+            return True  # a checkpoint is urgent
+        state.awaited = None
+        done_to = max(state.clean_to, settled.clean_to)
+        specs = _limited(segments_of(partition.log, partition.snapshot.index, below), done_to)
+        if sum(spec.end for spec in specs) > STOP_BYTES:
+            log.warning(
+                "%s is too large to be compacted while its engine closes. Keep an engine open for"
+                " some minutes now and then.",
+                partition.name,
+            )
+            return False
+        if specs:
+            self._start(partition, state, self._job(partition, settings, specs, settled), settled)
+        return bool(specs)
 
     def _watch(self, partition: Partition) -> None:
         self._watched.add(partition.log_id)
@@ -564,9 +661,29 @@ def _all_hold(partition: Partition, index: LogIndex) -> bool:
 
 def _frees_more(last: Passed, settled: Settled, total: int) -> bool:
     """Whether what was settled since the last pass is worth another one."""
-    if settled.expired_to > last.settled.expired_to and last.last_tombstone is not None:
+    if _frees_tombstones(last, settled):
         return True
     return settled.held > last.settled.held and last.unsettled_bytes * UNSETTLED_SHARE >= total
+
+
+def _frees_tombstones(last: Passed, settled: Settled) -> bool:
+    return settled.expired_to > last.settled.expired_to and last.last_tombstone is not None
+
+
+def _has_expired(partition: Partition, settings: TopicSettings) -> bool:
+    """Whether the time of some tombstones is over, and the log does not say so yet."""
+    settled = partition.settled
+    return settled.timed(None, partition.time, settings.tombstone_retention_ms) != settled
+
+
+def _limited(specs: tuple[SegmentSpec, ...], done_to: RecordOffset) -> tuple[SegmentSpec, ...]:
+    """Return the first segments, up to `STOP_NEW_BYTES` above an offset."""
+    new_bytes = 0
+    for count, spec in enumerate(specs, 1):
+        new_bytes += spec.end if spec.after.offset > done_to else 0
+        if new_bytes >= STOP_NEW_BYTES:
+            return specs[:count]
+    return specs
 
 
 def _aged_to(partition: Partition, state: _State, settings: TopicSettings) -> RecordOffset:

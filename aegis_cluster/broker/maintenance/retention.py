@@ -65,7 +65,9 @@ class Retention:
         self._snapshot_at_ms = 0
         self._large: set[LogId] = set()
         """The logs whose snapshots may need more than the reserve has for them."""
-        env.parts.register(jobs=[(EVERY_MS, self.tick)])
+        self._overdue: list[Partition] | None = None
+        """At a stop, the replicas that still have something to delete."""
+        env.parts.register(jobs=[(EVERY_MS, self.tick)], overdue=self._delete_overdue)
 
     def tick(self) -> None:
         is_full = self._env.store.space.is_full
@@ -80,14 +82,33 @@ class Retention:
             has_changed = changed is None or partition.log_id in urgent
             if not (has_changed or partition.leads or len(partition.log.segments) > 1):
                 continue  # a follower with nothing to delete
-            if partition.replica.damaged or partition.log.resetting:
-                continue
-            try:
-                partition.keep_time()
-                self._look_at(partition)
-            except Corruption as error:
-                partition.integrity.damage_met(error)
+            self._check(partition)
         self._keep_room()
+
+    def _check(self, partition: Partition) -> None:
+        if partition.replica.damaged or partition.log.resetting:
+            return
+        try:
+            partition.keep_time()
+            self._look_at(partition)
+        except Corruption as error:
+            partition.integrity.damage_met(error)
+
+    def _delete_overdue(self) -> bool:
+        env = self._env
+        if env.is_pinned:
+            return False
+        left = []
+        for partition in [*env.partitions.values()] if self._overdue is None else self._overdue:
+            if env.has(partition) and partition.integrity.is_usable:
+                before = partition.replica.log.last_index, len(partition.log.segments)
+                self._check(partition)
+                after = partition.replica.log.last_index, len(partition.log.segments)
+                is_deciding = self._overdue is not None and partition.has_unfinished
+                if before != after or is_deciding or _is_cutting(partition):
+                    left.append(partition)
+        self._overdue = left
+        return bool(left)
 
     def _keep_room(self) -> None:
         """Keep room for the next snapshots. One may be half larger, and needs twice its size."""
@@ -107,6 +128,11 @@ class Retention:
             is_large = last.size_bytes + last.bytes_since > least
             if partition.is_table and is_large and partition.high_watermark > last.offset:
                 partition.want_snapshot()
+
+    def prepare_all(self) -> None:
+        """Set the segment limits of all replicas, for a run that may end before the first check."""
+        for partition in self._env.partitions.values():
+            self.prepare(partition)
 
     def prepare(self, partition: Partition) -> None:
         """Set the segment limits of a replica that was opened, before its first append."""

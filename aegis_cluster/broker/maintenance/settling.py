@@ -56,8 +56,17 @@ class Settling:
         self._asked_ms: dict[LogId, tuple[int, int]] = {}
         """When the members were first and last asked for what is not settled yet."""
         env.parts.register(
-            peer_handlers={AskCompacted: self.handle}, jobs=[(compaction.every_ms, self.tick)]
+            peer_handlers={AskCompacted: self.handle},
+            jobs=[(compaction.every_ms, self.tick)],
+            overdue=self.catch_up,
         )
+
+    def catch_up(self) -> bool:
+        """Settle the passes of a stop, or the next run would repeat them. Returns whether a request
+        or a frame is under way."""
+        if self._compaction.had_overdue:
+            self.tick()
+        return self._compaction.had_overdue and bool(self._busy)
 
     def tick(self) -> None:
         env = self._env

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from aegis_cluster.ids import LogIndex, RecordOffset
-from aegis_cluster.limits import MIB
+from aegis_cluster.limits import KIB, MIB
 
 SNAPSHOT_FRAMES = 100_000
 SNAPSHOT_BYTES: Final = 64 * MIB
@@ -15,7 +15,9 @@ OWN_SNAPSHOT_BYTES: Final = MIB // 2
 restart. As their state may be large, the new data must also reach half its size."""
 TOPIC_SNAPSHOT_FRAMES: Final = 10_000
 """The limit for users' topics. Applying this number of frames again takes a third of a second, and
-no partition is served until all have done so."""
+no partition is served until all have done so. See also `replay_budget`."""
+FRAME_COST_BYTES: Final = 16 * KIB
+"""Reading this many bytes takes about as long as applying one frame."""
 
 
 class LastSnapshot:
@@ -35,17 +37,27 @@ class LastSnapshot:
         """The size of its state."""
         self.bytes_since = 0
         """The size of the frames that were applied after it."""
+        self.is_requested = False
+        """Whether the shard needs the next one, to stay within its budget."""
 
     def move_to(self, index: LogIndex, offset: RecordOffset, folded: LogIndex) -> None:
         self.folded = max(index, folded)
         self.index = index
         self.offset = offset
         self.bytes_since = 0
+        self.is_requested = False
+
+    def replay_cost(self, applied: LogIndex) -> int:
+        """Return the work that a snapshot would save the next start, in frames. It is 0 while that
+        is small beside the state, which would be written again and again."""
+        if self.bytes_since < self.size_bytes // 2:
+            return 0
+        return applied - self.index + self.bytes_since // FRAME_COST_BYTES
 
     def is_due(self, applied: LogIndex) -> bool:
         """Whether there are enough new frames for the next one."""
         frames = applied - self.index
-        if frames >= SNAPSHOT_FRAMES or self.bytes_since >= SNAPSHOT_BYTES:
+        if frames >= SNAPSHOT_FRAMES or self.bytes_since >= SNAPSHOT_BYTES or self.is_requested:
             return True
         if self.bytes_since < self.size_bytes // 2:
             return False

@@ -89,6 +89,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.store import ShardStore
+    from aegis_cluster.storage.types import LogPoint
     from aegis_cluster.wire.batch import BatchHeader
 
 FOLLOWER_APPLIES_FRAMES: Final = 16
@@ -279,16 +280,15 @@ class Partition:
 
     # ---- inputs
 
-    def load_snapshot(self, index: LogIndex, body: Body, slices: Sequence[bytes]) -> None:
-        """Load the state from a snapshot. Raises `Corruption`."""
-        offset = self.log.end_offset_at(index)
+    def load_snapshot(self, point: LogPoint, body: Body, slices: Sequence[bytes]) -> None:
+        """Load the state from the snapshot at a point of the log. Raises `Corruption`."""
         loader = self.state.loader()
         self.snapshot.size_bytes = sum(map(len, slices))
         for number, block in enumerate(slices):
             loader.add(decode_slice(block, self.log_id, number))
         loader.finish()
-        self._begin_after(index, offset, body)
-        self.replica.applied(index)
+        self._begin_after(point.index, point.offset, body)
+        self.replica.applied(point.index)
         self._forget_terms()
 
     def _begin_after(self, index: LogIndex, offset: RecordOffset, body: Body) -> None:

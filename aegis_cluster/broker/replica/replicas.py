@@ -169,7 +169,7 @@ class ReplicaManager:
             partition.integrity.damage = INTERRUPTED if self.me in start.members else LEFT
         elif snapshot is not None and body is not None:
             try:
-                partition.load_snapshot(snapshot.at, body, snapshot.slices)
+                partition.load_snapshot(snapshot.point, body, snapshot.slices)
             except Corruption as error:
                 partition.integrity.damage_met(error)
                 partition.replica.mark_damaged()

@@ -60,6 +60,11 @@ class SnapshotMaker:
             self.wanted[partition.log_id] = partition
 
     @property
+    def is_busy(self) -> bool:
+        """Whether a snapshot is being made, or will be soon."""
+        return self.making is not None or not self._not_before_ms.keys() >= self.wanted.keys()
+
+    @property
     def has_more_to_do(self) -> bool:
         """Whether slices are left. An idle shard would otherwise encode one at each tick."""
         return self.making is not None and not self.making.is_written
@@ -122,8 +127,9 @@ class SnapshotMaker:
             return  # its log was removed or replaced in the meantime
         last.size_bytes = sum(map(len, making.blocks))
         last.folded = max(last.folded, making.folded)
+        last.is_requested = False
         if making.index > last.index:
-            last.move_to(making.index, partition.log.end_offset_at(making.index), last.folded)
+            last.move_to(making.index, making.ticket.snapshot.point.offset, last.folded)
 
 
 def _may_snapshot(partition: Partition) -> bool:

@@ -870,6 +870,11 @@ class PartitionLog:
         self.dirty.files.clear()
         return files, directory
 
+    def save_end(self) -> None:
+        """Let the next recovery begin its scan at the present end of the log."""
+        if self.segments and not self.resetting:
+            self.segments[-1].save_end(self.written, self._limits.index_interval_bytes // 16)
+
     def take_everything(self) -> DirtyFiles:
         """Return all changed files for a checkpoint, after saving the newest index."""
         if self.segments:

@@ -248,6 +248,15 @@ class Segment:
         """Write new index entries without a sync. Returns the file if there were any."""
         return self.index.save(lambda: self.disk.open(self.index_path, create=True))
 
+    def save_end(self, end: LogPoint, least_bytes: int) -> None:
+        """Write a provisional index entry for the next frame, unless the last one is near."""
+        last = self.index.last
+        if last is None or self.sealed or self.end - last.position < least_bytes:
+            return
+        after = LogIndex(end.index + 1)
+        entry = IndexEntry(after, end.offset, self.max_time, self.end, end.term, end.chain)
+        self.index.save_provisional(entry, lambda: self.disk.open(self.index_path, create=True))
+
     def seal(self, end: LogPoint) -> File | None:
         """Close the segment for appends. A footer in its index makes later scans unnecessary."""
         self.index.add(

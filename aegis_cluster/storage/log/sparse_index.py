@@ -192,6 +192,16 @@ class SparseIndex:
         self._persisted = self._file_entries = len(self)
         return file
 
+    def save_provisional(self, entry: IndexEntry, open_file: Callable[[], File]) -> None:
+        """Write an entry only to the end of the file, where the next one replaces it.
+
+        Recovery begins its scan there if the chain fits, and then drops the entry.
+        """
+        file = self.save(open_file) or open_file()
+        data = _ENTRY.pack(*entry)
+        checked = data + _CRC.pack(crc32c_extend(self._crc, data))
+        file.pwrite(checked, HEADER_BYTES + len(self) * ENTRY_BYTES)
+
     def load(self, data: bytes) -> None:
         """Take the valid entries of a file, while this index is still empty."""
         self._file_entries = max(0, len(data) - HEADER_BYTES + ENTRY_BYTES - 1) // ENTRY_BYTES

@@ -36,6 +36,8 @@ class Checkpoints:
     _rounds: Rounds
     _clock_ms: Callable[[], int]
     _interval_ms: int
+    is_urgent: bool = False
+    """Whether changes get their checkpoint without waiting for the interval."""
     _slots: CheckpointSlots | None = None
     _layout: tuple[int, int] = (0, 0)
     """The number of this shard, and the number of shards."""
@@ -76,7 +78,7 @@ class Checkpoints:
             return False
         if rounds.blocked or rounds.journal.is_half_full:
             return True
-        is_old = now_ms - self._ended_ms >= self._interval_ms
+        is_old = self.is_urgent or now_ms - self._ended_ms >= self._interval_ms
         return is_old and bool(logs.changed or rounds.claims or logs.removed)
 
     def begin(self) -> JournalCheckpoint:

@@ -64,6 +64,8 @@ class Snapshots:
         invariant(index <= durable, "a snapshot ahead of its log", at=index, durable=durable)
         with self._health.guard(f"snapshot of log {log_id}"):
             point = log.point_at(index)._replace(term=log.term_at(index))
+            if not self._space.is_full:
+                log.save_end()
         # It may replace an installed snapshot whose log is not yet replaced, and then requires the
         # same.
         snapshot = Snapshot(point, body, installed=log.resetting)
