@@ -45,7 +45,9 @@ SMALLER_IS_BETTER: Final = frozenset(
 
 def less_is_better(unit: str) -> bool:
     """Whether a figure of this unit is a cost."""
-    return unit in SMALLER_IS_BETTER or unit.startswith(("times ", "% of a core", "MB at "))
+    return unit in SMALLER_IS_BETTER or unit.startswith(
+        ("times ", "% of a core", "MB at ", "MB written")
+    )
 
 
 class WrongCount(AegisError):

@@ -13,6 +13,7 @@ from aegis_cluster.bench import (
     data_path,
     events,
     groups,
+    idle,
     machine,
     metadata,
     pipeline,
@@ -64,6 +65,12 @@ GROWTH: Final = (
     Scenario("idle_consumer", "an idle consumer of 1,100 partitions", readers.idle_consumer, {
         FSYNC: (Goal(readers.IDLE, None, 2.0),),
     }, apart=True, kafka=True),
+    Scenario("idle_application", "an idle embedded application", idle.idle_application, {
+        FSYNC: (Goal(idle.CPU, None, 1.5), Goal(idle.WRITTEN, None, 20.0)),
+    }, apart=True),
+    Scenario("slow_writes", "one message a second beside 3,000 partitions", idle.slow_writes, {
+        FSYNC: (Goal(idle.GROWTH, None, 1.2),),
+    }, apart=True),
     Scenario("clients", "1,000 clients that each write once a second", clients.many_clients, {
         FSYNC: (Goal(clients.GROWTH, None, 3.0),),
     }, apart=True),

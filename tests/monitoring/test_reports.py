@@ -108,6 +108,25 @@ def test_the_log_gets_few_summaries_and_its_snapshot_has_the_last():
     assert Reports(copy.reports, time, clients_are_gone=True).row(SUBJECT).report.state == "stopped"
 
 
+def test_an_idle_consumer_is_stored_hourly_and_outlives_its_coordinator():
+    time = Time()
+    known = Reports({}, time, clients_are_gone=False)
+    stored = []
+    for _ in range(1_000):
+        time.ms += 5_000
+        known.hear("a", SUBJECT, Report(offsets=((0, 7),)), None)
+        if kept := known.to_store(SUBJECT):
+            known.stored(kept)
+            stored.append(kept)
+    assert len(stored) == 2
+    successor = Reports({SUBJECT: stored[-1]}, time, clients_are_gone=False)
+    assert successor.row(SUBJECT).report.state == "running"
+    time.ms += reports.SILENT_MS + 1
+    assert successor.row(SUBJECT).report.state == "stopped"
+    known.client_gone("a")
+    assert known.to_store(SUBJECT).times[0] > stored[-1].times[0]
+
+
 def test_the_readers_of_one_topic_cannot_take_all_room(monkeypatch):
     monkeypatch.setattr(reports, "REPORTS_OF_ANCHOR_MAX", 1)
     known = Reports({}, Time(), clients_are_gone=False)

@@ -1,7 +1,7 @@
 """Keeps what consumers report about themselves, and knows which of their processes are alive.
 
 The idea: reports are frequent, so they stay in the coordinator's memory, by connection. The log
-gets one summary of each consumer when its state changes, and otherwise every `STORE_MS`. So a
+gets one summary of each consumer when its state changes, and every `STORE_MS` while it works. So a
 consumer that never returns stays known, and the next coordinator can tell for how long it is away.
 
 The rule it protects: a process counts as running only while it says so.
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 SILENT_MS: Final = round(1_000 * CONNECTOR_SILENT_S)
 STORE_MS: Final = 10_000
+IDLE_STORE_MS: Final = 3_600_000
+"""The interval for a summary in which only the time of the last report has changed."""
 DEAD_MS: Final = 300_000
 """A process that is silent for this long counts as ended, even if its connection is open."""
 LEFTOVER_MS: Final = 7 * 86_400_000
@@ -77,6 +79,7 @@ class Reports:
         self, stored: Mapping[Subject, KeepReport], time: LogTime, *, clients_are_gone: bool
     ) -> None:
         self._time = time
+        self._began_ms = time.now()
         self._consumers: dict[Subject, _Consumer] = {}
         for subject, kept in stored.items():
             last = None if kept.report is None else _Process(kept.report, *kept.times[:2])
@@ -204,7 +207,10 @@ class Reports:
             return None
         is_same = (report and report.state) == (before.report and before.report.state)
         is_same &= (kept.fault is None) == (before.fault is None)
-        is_early = consumer.processes and self._time.age(consumer.stored_ms) < STORE_MS
+        is_idle = kept.report == before.report and times[1:] == before.times[1:]
+        is_idle &= kept.fault == before.fault and kept.outputs == before.outputs
+        interval_ms = IDLE_STORE_MS if is_idle else STORE_MS
+        is_early = consumer.processes and self._time.age(consumer.stored_ms) < interval_ms
         return None if is_same and is_early else kept
 
     def stored(self, kept: KeepReport) -> None:
@@ -236,7 +242,15 @@ class Reports:
             return min(alive, key=lambda process: process.rank)
         if (last := consumer.last) is None or last.report.state in ENDED:
             return last
-        if consumer.is_inherited and self._time.age(last.heard_ms) <= STORE_MS + SILENT_MS:
+        if consumer.is_inherited and self._may_still_run(last):
             return last
         state = SILENT if consumer.processes else "stopped"
         return last._replace(report=replace(last.report, state=state, trouble=""))
+
+    def _may_still_run(self, process: _Process) -> bool:
+        """Whether a process that only the log knows may not have found this coordinator yet. The
+        summary of an idle one is old."""
+        age_ms = self._time.age(process.heard_ms)
+        if age_ms <= STORE_MS + SILENT_MS:
+            return True
+        return age_ms <= IDLE_STORE_MS + SILENT_MS and self._time.age(self._began_ms) <= SILENT_MS

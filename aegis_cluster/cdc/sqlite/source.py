@@ -59,7 +59,11 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import PartitionPoint
 
 POLL_S: Final = 0.02
-"""The interval between checks of an idle database. A check takes some microseconds."""
+"""The interval between checks of a database that has changed recently."""
+POLL_S_MAX: Final = 0.1
+"""The interval after a longer time without changes."""
+BACKOFF: Final = 0.01
+"""Between these two, the interval is this share of the time without changes."""
 IDLE_S: Final = 0.5
 """A `read` without changes returns after this time, in seconds."""
 QUIET_S: Final = 0.3
@@ -102,11 +106,14 @@ class SQLiteSource(SourceThread["_Database"]):
         self._place = self._path.name
         super().__init__(name or self._path.stem)
         self._choice = TableChoice.of(tables, exclude)
+        self._active_at = 0.0
+        """The time of the start, or of the last batch."""
         self._has_read = self._is_current = False
 
     async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
         """See `Source.open`."""
         self._has_read = self._is_current = False
+        self._active_at = system.monotonic()
 
         def start() -> None:
             self._database = _Database(
@@ -120,14 +127,20 @@ class SQLiteSource(SourceThread["_Database"]):
         database = self._opened()
         until = system.monotonic() + IDLE_S
         if self._is_current:
-            await asyncio.sleep(POLL_S)  # changes during this pause are in one batch
+            await self._pause()  # changes during this pause are in one batch
         while True:
             batch = await self._run(database.read)
+            if batch is not None:
+                self._active_at = system.monotonic()
             if batch is not None or not self._has_read or system.monotonic() >= until:
                 self._has_read = True
                 self._is_current = batch is None or not batch.more
                 return batch or SourceBatch(more=False)
-            await asyncio.sleep(POLL_S)
+            await self._pause()
+
+    async def _pause(self) -> None:
+        idle_s = system.monotonic() - self._active_at
+        await asyncio.sleep(max(POLL_S, min(BACKOFF * idle_s, POLL_S_MAX)))
 
     feed_positions: Sequence[tuple[int, int]] = ()
     """The connector sets them before it confirms a batch."""

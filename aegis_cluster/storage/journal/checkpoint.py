@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 CHECKPOINT_VERSION: Final = versions.CHECKPOINTS.newest
 SLOT_NAMES: Final = ("checkpoint-a", "checkpoint-b")
+PAGE_BYTES = 4096
+"""The unit in which a slot is rewritten. Tests change it."""
 _MAGIC: Final = b"AEGISCKP"
 _HEAD: Final = struct.Struct("<8sHHI")
 _NUMBERS: Final = struct.Struct("<QQ")
@@ -137,6 +139,19 @@ def decode_checkpoint(data: bytes) -> CheckpointState:
 def slot_of(sequence: int) -> int:
     """Return the slot for a checkpoint, which is never that of the previous one."""
     return sequence % 2
+
+
+def write_changed_pages(slot: File, data: bytes) -> None:
+    """Write only the pages that differ from the slot's, which must be durable. So the cost follows
+    the number of changed logs, unless the entry of one has changed its length."""
+    if len(data) <= 2 * PAGE_BYTES:  # the heading and one log may take as much
+        slot.pwrite(data, 0)
+        return
+    old = slot.pread(len(data), 0)
+    for start in range(0, len(data), PAGE_BYTES):
+        page = data[start : start + PAGE_BYTES]
+        if page != old[start : start + PAGE_BYTES]:
+            slot.pwrite(page, start)
 
 
 def _read_slot(data: bytes) -> CheckpointState | CorruptLog | None:

@@ -63,6 +63,8 @@ class JournalCheckpoint:
     """Removed logs whose files are to be deleted."""
     data: bytes = b""
     """The bytes of the slot."""
+    is_whole: bool = True
+    """Whether to write the pages that the slot seems to have already, too."""
     files: list[File] = field(default_factory=list)
     directories: set[str] = field(default_factory=set)
     doomed: list[Segment] = field(default_factory=list)

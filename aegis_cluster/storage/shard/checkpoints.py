@@ -8,10 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import Misuse, invariant
-from aegis_cluster.storage.journal.checkpoint import join_checkpoint, pack_log
+from aegis_cluster.storage.journal.checkpoint import (
+    SLOT_NAMES,
+    join_checkpoint,
+    pack_log,
+    write_changed_pages,
+)
 from aegis_cluster.storage.journal.tickets import JournalCheckpoint
 from aegis_cluster.storage.recovery.shard import finish_removal
 
@@ -22,6 +27,10 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.shard.logs import StoredLog, StoredLogs
     from aegis_cluster.storage.shard.rounds import Rounds
     from aegis_cluster.storage.shard.space import Space
+
+WHOLE_EVERY: Final = 1_000
+"""The slots are written whole after a start, and once in this many checkpoints. The system's cache
+may have a page that the disk has lost, or has never stored."""
 
 
 @dataclass(slots=True, eq=False)
@@ -42,6 +51,8 @@ class Checkpoints:
     _layout: tuple[int, int] = (0, 0)
     """The number of this shard, and the number of shards."""
     _sequence: int = 0
+    _count: int = 0
+    """The number of checkpoints since the start."""
     _ended_ms: int = 0
     _current: JournalCheckpoint | None = None
     _taken: list[StoredLog] = field(default_factory=list)
@@ -51,6 +62,7 @@ class Checkpoints:
         """Write a checkpoint after recovery, so that only the journal's new generation counts."""
         self._slots = slots
         self._sequence = sequence
+        self._count = 0
         self._layout = layout
         self._logs.packed = {
             log_id: pack_log(stored.state()) for log_id, stored in self._logs.all.items()
@@ -113,6 +125,8 @@ class Checkpoints:
                 logs.packed[log_id] = pack_log(logs.all[log_id].state())
         heading = (self._layout[0], self._layout[1], journal.generation, journal.last_round)
         ticket.data = join_checkpoint(sequence, heading, list(logs.packed.values()))
+        ticket.is_whole = self._count % WHOLE_EVERY < len(SLOT_NAMES)
+        self._count += 1
         logs.removed = []
         logs.changed = {}
         return ticket
@@ -129,7 +143,10 @@ class Checkpoints:
         for file in {id(file): file for file in ticket.files}.values():
             file.fdatasync()
         self._disk.sync_dirs(ticket.directories)
-        ticket.slot.pwrite(ticket.data, 0)
+        if ticket.is_whole:
+            ticket.slot.pwrite(ticket.data, 0)
+        else:
+            write_changed_pages(ticket.slot, ticket.data)
         ticket.slot.fdatasync()
         for segment in ticket.doomed:  # last, because the checkpoint before still names them
             segment.remove()
