@@ -68,7 +68,7 @@ class Sending(Protocol):
 
     def _abandon(self) -> None: ...
 
-    def is_sending(self) -> bool: ...
+    def _is_sending(self) -> bool: ...
 
 
 class Work(ABC):
@@ -195,7 +195,7 @@ class Session:
         await cluster.connect(cluster.deadline(self.request_timeout))
 
     def is_sending(self) -> bool:
-        return any(producer.is_sending() for producer in self.producers)
+        return any(producer._is_sending() for producer in self.producers)
 
     def is_writing(self) -> bool:
         """Whether messages or events wait for their acknowledgement."""

@@ -127,7 +127,7 @@ class EventConsumer:
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
-        end_block(kind, self.subscription._failure)
+        end_block(kind, self.subscription.failure)
 
     def __aiter__(self) -> AsyncIterator[LeasedEvent]:
         return AsyncItemIterator(self.delivery, self.__anext__, python_internals.calling_frame())

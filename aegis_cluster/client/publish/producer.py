@@ -349,8 +349,7 @@ class Producer(LoopPosting, LegacyMethods):
 
     # ---- for the engine
 
-    def is_sending(self) -> bool:
-        """Whether messages wait for their outcome. It is for this package."""
+    def _is_sending(self) -> bool:
         return self._accumulator is not None and self._accumulator.buffer.used > 0
 
     def _for_engine(self) -> Self:

@@ -255,7 +255,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._is_stopped_early = False
         self._ended = ""
         """Why the last `run` has ended."""
-        self._failure = Failure(f"Worker {name} of {topic}", log, engine.failures)
+        self.failure = Failure(f"Worker {name} of {topic}", log, engine.failures)
         self._subject = Subject("queue", topic, name)
         self._outputs: Outputs | None = None
         self.delivery: Delivery[LeasedMessage] = Delivery()
@@ -274,9 +274,9 @@ class PersistentSubscription(Generic[ModelT]):
     async def __aexit__(self, kind: object = None, error: object = None, *_: object) -> None:
         if self._outputs is not None:
             self._outputs.close()
-        self._report(error or self._failure.error, is_fatal=True)
+        self._report(error or self.failure.error, is_fatal=True)
         await self.close()
-        end_block(kind, self._failure)
+        end_block(kind, self.failure)
 
     def _report(self, error: object, *, is_fatal: bool = False) -> None:
         if isinstance(error, Exception | str) and error != "":
@@ -354,7 +354,7 @@ class PersistentSubscription(Generic[ModelT]):
         try:
             return await consumer.next(count, deadline)
         except AegisError as error:
-            self._failure.raised(error)
+            self.failure.raised(error)
             raise
 
     def _broke_down(self, error: AegisError) -> None:
@@ -362,7 +362,7 @@ class PersistentSubscription(Generic[ModelT]):
         if self.runner is not None and not self.runner.is_stopping:
             self.runner.break_down(error)
         elif not isinstance(error, SubscriptionNotFound | TopicNotFound):
-            self._failure.report(error)
+            self.failure.report(error)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -402,7 +402,7 @@ class PersistentSubscription(Generic[ModelT]):
             write_dead_letters=write_dead_letters,
             time_at=self._session.time_at,
         )
-        self._failure.clear()
+        self.failure.clear()
         consumer.on_failure = self._broke_down
         consumer.start()
         return consumer
@@ -496,7 +496,7 @@ class PersistentSubscription(Generic[ModelT]):
         if self.runner is not None:
             raise Misuse("The subscription runs a handler already; raise its concurrency instead.")
         runner = self.runner = Runner(
-            self._session, handler, config, for_thread, self._failure.report
+            self._session, handler, config, for_thread, self.failure.report
         )
         try:
             if self._is_stopped_early:
@@ -508,7 +508,7 @@ class PersistentSubscription(Generic[ModelT]):
             if self._consumer is not None and not self._closed:
                 await self._consumer.close(awaits_failover=True)
         except BaseException as error:
-            self._failure.raised(error)
+            self.failure.raised(error)
             self._report(error, is_fatal=True)
             self._ended = f"The worker has ended with {in_one_line(error)}"
             raise
@@ -543,9 +543,9 @@ class PersistentSubscription(Generic[ModelT]):
         timeout: default: 2 seconds.
         """
         if self.runner is None:
-            trouble = self._ended or self._failure.reason
+            trouble = self._ended or self.failure.reason
         else:
-            trouble = self._failure.reason or self.runner.trouble
+            trouble = self.failure.reason or self.runner.trouble
         if trouble or self._closed:
             return Health(ok=False, reason=trouble or "The subscription is closed.")
         return await health_of(lambda seconds: self.describe(timeout=seconds), timeout)
@@ -641,7 +641,7 @@ class PersistentSubscription(Generic[ModelT]):
         if consumer is None:
             raise Misuse("The subscription is not open, so it cannot settle messages.")
         if self.runner is None:
-            self._failure.dismiss()  # this call raises it
+            self.failure.dismiss()  # this call raises it
         elif decision != EXTEND:
             self.runner.settled(locks)
         return consumer.settling.settle(
