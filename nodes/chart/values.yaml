@@ -17,6 +17,10 @@ secret: ""
 existingSecret: ""
 # Whether a Job runs `aegis cluster init`. auto: at `helm install`, and never at an upgrade.
 init: auto
+# Whether a Job decommissions the pods that an upgrade or a rollback would remove.
+decommissionOnScaleDown: true
+# False: fail instead of drawing a secret or an authority, which Argo CD would do at every sync.
+generateSecrets: true
 
 # Keys of `[node]`, such as `election_timeout: 2s`.
 settings: {}
@@ -43,13 +47,15 @@ affinity: {}
 priorityClassName: ""
 podLabels: {}
 podAnnotations: {}
+serviceAccount:
+  annotations: {} # of nodes and backups, as for a cloud role
 
 disruptionBudget: true
 # Clients may try a restarted pod's old address for a minute: DNS caches it for 30 s, and librdkafka
 # waits as long for a connection. So long it must not lead, which the setting `leader_return` also ensures.
 minReadySeconds: 60
 
-# Set a key to null to remove it, as OpenShift requires for the ids.
+# Set a key to "" to remove it, as OpenShift requires for the ids.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

@@ -341,3 +341,16 @@ def test_a_volume_is_deleted_only_after_its_node_has_left():
     assert shrunk(4, states, refused="a-3") == (["a-2", "a-2 --cancel"], False)
     assert shrunk(3, {"a-2": "removed"}) == (["delete data-a-2"], True)
     assert shrunk(2, None) == ([], True)
+
+
+def test_switches_for_argo_cd_and_openshift():
+    values = "existingSecret=own,init=false,generateSecrets=false,decommissionOnScaleDown=false"
+    objects = rendered(
+        f"{values},serviceAccount.annotations.role=backups,podSecurityContext.runAsUser="
+    )
+    assert of_kind(objects, "Job", "Secret", "Role") == []
+    (account,) = of_kind(objects, "ServiceAccount")
+    assert account["metadata"]["annotations"] == {"role": "backups"}
+    for _, pod in pods_in(objects):
+        assert {"runAsUser", "runAsGroup"} & pod["spec"]["securityContext"].keys() == {"runAsGroup"}
+    assert "set existingSecret" in helm("template", CHART, "--set", "generateSecrets=false").stderr

@@ -63,7 +63,11 @@ tcp://{{ include "aegis.peers" . | replace ":7100" ":7101" | replace "," ",tcp:/
 
 {{- define "aegis.pod" -}}
 enableServiceLinks: false
-securityContext: {{ toJson .Values.podSecurityContext }}
+{{- $context := dict }}
+{{- range $key, $value := .Values.podSecurityContext }}
+{{- if not (or (kindIs "invalid" $value) (eq (toString $value) "")) }}{{ $_ := set $context $key $value }}{{ end }}
+{{- end }}
+securityContext: {{ toJson $context }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}

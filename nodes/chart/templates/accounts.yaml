@@ -3,7 +3,11 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "aegis.metadata" (list . "") | nindent 2 }}
+  {{- with .Values.serviceAccount.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 automountServiceAccountToken: false
+{{- if .Values.decommissionOnScaleDown }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -28,6 +32,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-shrink}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}-shrink, namespace: {{ quote .Release.Namespace }}}
+{{- end }}
 {{- if .Values.spread.readZoneFromNode }}
 {{- $role := printf "%s:%s:zone" .Release.Namespace $name | quote }}
 ---

@@ -6,6 +6,7 @@
 {{- if and (not $secret) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
 {{- fail (printf "The Secret %s is gone, and a new one would lock out the running nodes. Give its value as `secret`; the pods have it in /etc/aegis/secret/secret." $name) }}
 {{- end }}
+{{- if not (or $secret .Values.generateSecrets) }}{{ fail "With generateSecrets false, set existingSecret or secret." }}{{ end }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -36,6 +37,7 @@ data:
 {{- with (lookup "v1" "Secret" .Release.Namespace (printf "%s-ca" $name)).data }}
 {{- $ca = buildCustomCert (get . "tls.crt") (get . "tls.key") }}
 {{- else }}
+{{- if not $.Values.generateSecrets }}{{ fail "With generateSecrets false, set tls.existingSecret." }}{{ end }}
 {{- $ca = genCA (printf "%s authority" $name) 3650 }}
 {{- end }}
 {{- $checksum := list $ca.Cert $hosts $addresses | toJson | sha256sum }}

@@ -1,4 +1,5 @@
 {{- /* It decides when it runs, not when it is rendered, so that it also serves a rollback. */}}
+{{- if .Values.decommissionOnScaleDown }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -22,3 +23,4 @@ spec:
           {{- include "aegis.admin" . | nindent 10 }}
       volumes:
         {{- include "aegis.volumes" . | nindent 8 }}
+{{- end }}
