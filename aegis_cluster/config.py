@@ -41,7 +41,7 @@ from aegis_cluster.basics.text.web_addresses import NETWORKS, ORIGINS, PUBLIC_UR
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import sizing
 from aegis_cluster.host.control_group import ControlGroup
-from aegis_cluster.host.this_machine import address_towards, is_this_machine
+from aegis_cluster.host.this_machine import address_towards, addresses_of_name, is_this_machine
 from aegis_cluster.ids import NodeId, ShardId
 
 DEFAULT_FILE: Final = Path("aegis.toml")
@@ -310,6 +310,12 @@ def control_endpoint(host: str, base_port: int, shard: int = 0) -> str:
     """The address where a shard answers requests for metadata, topics and status. The control
     endpoint of shard 0 is the node's endpoint."""
     return _endpoint(host, base_port, shard, _CONTROL)
+
+
+def base_address_of(endpoint: str) -> NodeAddress:
+    """Return the base address of the node that has this endpoint."""
+    host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
+    return NodeAddress(host.strip("[]"), int(port) - _CONTROL)
 
 
 def data_endpoint(host: str, base_port: int, shard: int = 0) -> str:
@@ -618,6 +624,8 @@ class NodeConfig:
     """The cluster's secret, from which all its keys follow; see `security.secret`."""
     secret_file: Path | None = setting(PATH, default=None)
     """A file with that secret, unless `secret` is set."""
+    kafka_enabled: bool = setting(BOOLEAN, default=True)
+    """False: `kafka` and `kafka_listeners` are ignored, for templates that cannot omit them."""
 
     @property
     def memory_limit(self) -> int | None:
@@ -717,6 +725,10 @@ class NodeConfig:
         return control_endpoint(self.host, self.base_port, shard)
 
 
+class NoAddress(ConfigError):
+    """The machine lacks an address, a route or a name service, which may still come."""
+
+
 def load_node_config(file: Path) -> NodeConfig:
     """Read a node's file. Its paths are returned as absolute paths.
 
@@ -806,6 +818,8 @@ def _node_config(written: dict[str, _Written], file: Path | None) -> NodeConfig:
     if config.shards == _AUTO:
         shards = sizing.shards_for(ControlGroup().cores(), config.memory_limit)
         config = replace(config, shards=shards)
+    if not config.kafka_enabled:
+        config = replace(config, kafka=None, kafka_listeners=())
     sources = " and ".join(dict.fromkeys(given.source for given in written.values()))
     _check_ports(config, sources)
     _check_security(config, sources)
@@ -841,7 +855,7 @@ def _found_out(written: dict[str, _Written], file: Path | None) -> dict[str, _Wr
         fitting = [peer for peer in fitting if is_this_machine(peer.host)]
         host = fitting[0].host if fitting else _own_address((*peers, *others), source)
         if _ip(host) is None:  # a machine's own name often leads to its loopback address there
-            found["bind"] = "0.0.0.0"
+            found["bind"] = "::" if any(map(_has_only_ipv6, (*peers, *others))) else "0.0.0.0"
     elif host is None:
         host = "127.0.0.1"
         fitting = [peer for peer in fitting if peer.host == host]
@@ -854,10 +868,15 @@ def _found_out(written: dict[str, _Written], file: Path | None) -> dict[str, _Wr
             key=f"node.{missing}",
         )
     port = port or (fitting[0].base_port if fitting else BASE_PORT_DEFAULT)
-    found |= {"host": host, "base_port": port, "name": _name_at(host, port)}
+    found |= {"host": host, "base_port": port, "name": default_name(host, port)}
     found["log_to_stderr"] = file is None
     defaults = {f"node.{name}": _Written(value, source, name) for name, value in found.items()}
     return {key: value for key, value in defaults.items() if key not in written}
+
+
+def _has_only_ipv6(peer: NodeAddress) -> bool:
+    addresses = [address for address in addresses_of_name(peer.host) if not is_loopback(address)]
+    return bool(addresses) and all(":" in address for address in addresses)
 
 
 def _own_address(peers: tuple[NodeAddress, ...], source: str) -> str:
@@ -865,7 +884,7 @@ def _own_address(peers: tuple[NodeAddress, ...], source: str) -> str:
     for peer in peers:
         if (address := address_towards(*peer)) is not None:
             return address
-    raise ConfigError(
+    raise NoAddress(
         f"{source}: `node.host` is missing. None of `node.peers` is this machine, and it has no"
         " route to any of them. Check their names, or set it, or AEGIS_HOST.",
         file=source,
@@ -873,8 +892,8 @@ def _own_address(peers: tuple[NodeAddress, ...], source: str) -> str:
     )
 
 
-def _name_at(host: str, port: int) -> str:
-    """Machines from one image have one host name, so a node is named after its address."""
+def default_name(host: str, port: int) -> str:
+    """Machines from one image have one host name, so a new node is named after its address."""
     label = host.partition(".")[0] if _ip(host) is None else f"node-{re.sub('[.:%]+', '-', host)}"
     return label[:57] if port == BASE_PORT_DEFAULT else f"{label[:57]}-{port}"
 

@@ -525,6 +525,12 @@ FINGERPRINTS: Final = Addition(
     6,
     True,
 )
+DUPLICATES: Final = Addition(
+    "the directory of a node that was refused", "the file `duplicate`", 6, True
+)
+FAILED_BACKUPS: Final = Addition(
+    "`__cluster` and its snapshots, requests", "how many backups have failed since the last one", 6
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

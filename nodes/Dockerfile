@@ -13,7 +13,7 @@ RUN pip install --no-cache-dir --prefix=/installed ".[backup,crypto,http,mysql,p
 
 FROM python:3.12-slim
 COPY --from=build /installed /usr/local
-RUN useradd --system --uid 10001 aegis && install -d -m 755 -o aegis /var/lib/aegis
+RUN useradd --system --uid 10001 aegis && install -d -m 755 -o aegis /var/lib/aegis /backups
 
 USER 10001
 WORKDIR /var/lib/aegis

@@ -1,7 +1,7 @@
 """Lets a cluster show that a backup is being taken: the program holds a lease meanwhile.
-Afterwards it tells the controller, for `status` and the metrics.
+Afterwards it reports the outcome to the controller, for `status` and the metrics.
 
-The rule it protects: a backup does not wait for its lease, and fails for neither notice.
+The rule it protects: a backup does not wait for its lease, and fails for no notice.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
 
 LEASE_WAIT_S: Final = 5.0
+FAILURE_NOTE_S: Final = 3.0
+"""How long the error of a backup may wait for its report."""
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +57,14 @@ async def note_finished(cluster: ClusterClient, manifest: Manifest, patience_s: 
             await cluster.ask_controller(request, cluster.deadline_in(patience_s))
         except AegisError as error:
             log.warning("The backup is complete, but `status` may show an earlier one: %s", error)
+
+
+async def note_failed(cluster: ClusterClient) -> None:
+    """Record that a backup has ended with an error, if the cluster can be reached."""
+    if versions.may_write(versions.FAILED_BACKUPS, cluster.metadata.release):
+        with suppress(AegisError):
+            request = NoteBackup(0, has_failed=True)
+            await cluster.ask_controller(request, cluster.deadline_in(FAILURE_NOTE_S))
 
 
 def backups_in(leases: Iterable[Sequence[Any]]) -> list[tuple[str, str]]:

@@ -196,7 +196,9 @@ def _boolean(value: object) -> bool:
 
 
 def _boolean_from_text(text: str) -> object:
-    return {"true": True, "false": False}.get(text.lower(), text)
+    if text.lower() in ("true", "yes", "on", "1"):
+        return True
+    return False if text.lower() in ("false", "no", "off", "0") else text
 
 
 def list_from_text(text: str) -> object:

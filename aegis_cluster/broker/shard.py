@@ -293,7 +293,7 @@ class Shard:
         relay.register(env)
         self.leadership = Leadership(env, self.disks, self.liveness)
         moves.register(env, controller, finalizing, self.leadership, self.manager.pace)
-        Status(env, finalizing, self.violations, self.scrub, self.compaction, self.manager.changes)
+        Status(env, finalizing, self.violations, self.scrub, self.compaction, self.manager)
         supervisor_requests.register(env, supervisor)
         self._start()
 

@@ -247,6 +247,12 @@ class SetLastBackup(Command, frozen=True, tag="set_last_backup"):
     version = versions.LAST_BACKUP.since
 
 
+class NoteFailedBackup(Command, frozen=True, tag="note_failed_backup"):
+    """Records that a backup has ended with an error."""
+
+    version = versions.FAILED_BACKUPS.since
+
+
 _KINDS: Final = {kind.__struct_config__.tag: kind for kind in Command.__subclasses__()}
 _STORED_AS: Final[dict[type, Any]] = {
     NodeInfo: descriptions.node_to_fields,

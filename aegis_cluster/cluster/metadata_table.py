@@ -32,6 +32,7 @@ from aegis_cluster.cluster.metadata import (
     IssueKey,
     MoveReplicas,
     NodeState,
+    NoteFailedBackup,
     Recover,
     Recovery,
     RegisterNode,
@@ -115,6 +116,8 @@ class MetadataTable:
     grants: dict[Grant, None] = stored({}, "grants", _GRANTS, is_restored=True)
     revoked_keys: dict[str, str] = stored({}, "revoked_keys", pairs(str), is_restored=True)
     """The public keys of removed users, each with its user."""
+    failed_backups: int = stored(0, "failed_backups", is_restored=False)
+    """Their number since the last one that has finished."""
     quotas_index: int = stored(0, "quotas", is_restored=False)
     quotas: dict[Entity, Quota] = stored({}, "quotas", _QUOTAS, is_restored=True)
     moves: dict[LogId, tuple[Member, ...]] = stored({}, "moves", _MEMBERS, is_restored=False)
@@ -176,6 +179,9 @@ class MetadataTable:
                     self.factors.pop(name, None)
             case SetLastBackup(time_ms):
                 self.last_backup_ms = time_ms
+                self.failed_backups = 0
+            case NoteFailedBackup():
+                self.failed_backups += 1
             case DeleteTopic(name, epoch_base):
                 self.epoch_base = epoch_base or self.epoch_base
                 self.factors.pop(name, None)

@@ -472,16 +472,20 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         """
         from aegis_cluster.backup.create import create_backup
         from aegis_cluster.backup.location import open_archive
-        from aegis_cluster.backup.notice import note_finished, noticed
+        from aegis_cluster.backup.notice import note_failed, note_finished, noticed
         from aegis_cluster.backup.summary import summary_of
 
         on_progress = checked_progress(on_progress)
-        archive = open_archive(location)
         patience_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
-        async with contextlib.nullcontext() if self.is_embedded else noticed(self.cluster):
-            manifest = await create_backup(
-                self.cluster, archive, patience_s=patience_s, full=full, on_progress=on_progress
-            )
+        try:
+            archive = open_archive(location)
+            async with contextlib.nullcontext() if self.is_embedded else noticed(self.cluster):
+                manifest = await create_backup(
+                    self.cluster, archive, patience_s=patience_s, full=full, on_progress=on_progress
+                )
+        except Exception:
+            await note_failed(self.cluster)
+            raise
         await note_finished(self.cluster, manifest, patience_s)
         return await asyncio.to_thread(summary_of, manifest)
 

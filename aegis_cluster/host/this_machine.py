@@ -28,3 +28,10 @@ def address_towards(host: str, port: int) -> str | None:
             trial.connect(address)
             return str(trial.getsockname()[0])
     return None
+
+
+def addresses_of_name(host: str) -> list[str]:
+    """Return the addresses that a name leads to now; none if it cannot be looked up."""
+    with suppress(OSError):
+        return [str(found[4][0]) for found in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)]
+    return []

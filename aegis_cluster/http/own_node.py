@@ -18,11 +18,13 @@ class OwnNode(NamedTuple):
     """The node of a gateway.
 
     shards: their control endpoints.
+    certificate: the file with the certificate of its gateways; "": it has none.
     """
 
     id: NodeId
     shards: tuple[str, ...]
     board: ShardBoard | None = None
+    certificate: str = ""
 
     def stuck_ms(self) -> list[int]:
         """For how long each shard is stuck; 0 for one that is not."""

@@ -21,7 +21,14 @@ from aegis_cluster.network import closing
 from aegis_cluster.network.host_name import HostName
 from aegis_cluster.network.tcp_info import Connection, Pulse
 from aegis_cluster.network.zeromq import HANDSHAKE_MS, HEARTBEAT_MS, has_input, new_socket
-from aegis_cluster.security.handshakes import FAILED_EVENTS, UNANSWERED, UNREACHABLE, Handshakes
+from aegis_cluster.security.handshakes import (
+    FAILED_EVENTS,
+    UNANSWERED,
+    UNDECIDED,
+    UNDECIDED_STATUS,
+    UNREACHABLE,
+    Handshakes,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.security.keys import LinkKeys
@@ -88,8 +95,8 @@ class LinkSocket:
         self.socket.connect(address)
 
     def events(self, now: float) -> Iterator[int]:
-        """Yield `CONNECTED`, `LOST`, or for a failed handshake `UNANSWERED` or one of
-        `FAILED_EVENTS`. The socket is of no use after the last three."""
+        """Yield `CONNECTED`, `LOST`, or for a failed handshake `UNANSWERED`, `UNDECIDED` or one of
+        `FAILED_EVENTS`. The socket is of no use after any but the first."""
         while not self.monitor.closed and has_input(self.monitor):
             news = recv_monitor_message(self.monitor)
             closing.follow(self._connections, news["event"], news["value"])
@@ -100,6 +107,12 @@ class LinkSocket:
                 continue
             if news["event"] == CONNECTED:
                 self.due = now
+            if (
+                news["event"] == zmq.EVENT_HANDSHAKE_FAILED_AUTH
+                and news["value"] == UNDECIDED_STATUS
+            ):
+                yield UNDECIDED
+                continue
             is_late = self.pulse is not None and now >= self._shaking_since + UNANSWERED_S
             yield UNANSWERED if is_late and news["event"] == _FAILED else news["event"]
         if self.pulse is not None and now >= self.due:

@@ -10,7 +10,8 @@ from __future__ import annotations
 import socket
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.errors import ConfigError, NotReady
+from aegis_cluster.config import NoAddress
+from aegis_cluster.errors import NotReady
 from aegis_cluster.host import owners
 from aegis_cluster.security.keys import (
     KeyList,
@@ -97,7 +98,7 @@ def listening_host(config: NodeConfig) -> str:
     try:
         addresses = socket.getaddrinfo(config.listens_at, None, type=socket.SOCK_STREAM)
     except OSError as error:
-        raise ConfigError(
+        raise NoAddress(
             f"`node.host` is {config.listens_at!r}, a name that leads to no address here: {error}."
             " Name an address of this machine, or set `node.bind`.",
             host=config.listens_at,

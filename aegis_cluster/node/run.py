@@ -53,6 +53,7 @@ from aegis_cluster.node.node_security import (
     operator_links,
     secrets_of,
 )
+from aegis_cluster.node.own_address import require_no_original
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.processes import mark_of
 from aegis_cluster.node.supervisor import Supervisor
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
     from aegis_cluster.config import NodeConfig
     from aegis_cluster.ids import ShardId
     from aegis_cluster.node.directory.identity import Identity
+    from aegis_cluster.node.own_address import NodeAt
     from aegis_cluster.node.processes import ProcessMark
     from aegis_cluster.security.keys import LinkKeys, PublicKey
 
@@ -89,15 +91,21 @@ _LAST_LINES: Final = 20
 
 
 def run_node(
-    config_file: Path | None, *, step_down: StepDown, find_cluster: FindCluster | None = None
+    config_file: Path | None,
+    written: NodeConfig | None = None,
+    *,
+    step_down: StepDown,
+    find_cluster: FindCluster | None = None,
+    node_at: NodeAt | None = None,
 ) -> bool:
     """Run the node until it is asked to stop. Returns False if it ended for another reason.
 
     config_file: None: all its settings are in the environment.
+    written: its settings, if the caller has read them.
     find_cluster: None: an empty directory is an error.
     """
     system.require_nodes()
-    written = own_node_config(config_file)
+    written = written or own_node_config(config_file)
     _pin(written)
     config = identified(written)
     disk = RealDisk()
@@ -140,6 +148,9 @@ def run_node(
             _require_ports(config)
         settle(written, config_file, say)
         identity = load_identity(disk, config)
+        if node_at is not None:
+            is_named = config.name == written.name or written.id is not None
+            require_no_original(config, node_at, is_named=is_named)
         operator = new_operator(config)
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)

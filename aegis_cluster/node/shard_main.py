@@ -212,6 +212,7 @@ def run(
     loop, _ = open_shard(stack, config, identity, shard, boot_id, sockets, supervisor=supervisor)
     if keys is not None:
         keys.issued = lambda: loop.shard.table.issued_keys
+        keys.knows_all_issued = lambda: loop.shard.metadata.is_fresh
     signal.signal(signal.SIGTERM, lambda *_: loop.stop())
     _lead_what_is_alone(loop)
     # Replaying large logs takes seconds. Do it before the shard is reachable, so that no client

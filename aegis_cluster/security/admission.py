@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from aegis_cluster.limits import REFUSED_KEYS_TOLD_MAX
+from aegis_cluster.security.handshakes import UNDECIDED_STATUS
 from aegis_cluster.security.key_owner import CLIENTS_DOMAIN as CLIENTS_DOMAIN
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.security.keys import PublicKey, to_z85
@@ -45,6 +46,8 @@ class Authenticator:
         """The reply to a ZAP request: version, request id, status, text, user, metadata."""
         number = request[1] if len(request) > 1 else b""
         owner = self._admitted(request)
+        if owner is None and self._may_be_issued(request):
+            return [_VERSION, number, b"%d" % UNDECIDED_STATUS, b"Not known yet.", b"", b""]
         if owner is None:
             return [_VERSION, number, b"400", b"This key may not enter here.", b"", b""]
         return [_VERSION, number, b"200", b"OK", str(owner).encode(), b""]
@@ -52,6 +55,10 @@ class Authenticator:
     def lists_changed(self) -> None:
         """Log refused keys again, because the lists of keys have changed."""
         self._logged.clear()
+
+    def _may_be_issued(self, request: Sequence[bytes]) -> bool:
+        """Whether a refused key may be a credential of which this node has not heard yet."""
+        return CLIENTS_DOMAIN.encode() in request[2:3] and not self._keys.knows_all_issued()
 
     def _admitted(self, request: Sequence[bytes]) -> KeyOwner | None:
         """The key's owner; None: refuse the connection."""

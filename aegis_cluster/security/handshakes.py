@@ -31,6 +31,10 @@ UNREACHABLE: Final = int(zmq.EVENT_CONNECT_RETRIED)
 UNANSWERED: Final = -1
 """Something accepts connections at the address, and does not finish the handshake: a process that
 is stopped or stuck. That says nothing about keys."""
+UNDECIDED: Final = -2
+"""The node refuses our key for now, because it does not know all credentials yet."""
+UNDECIDED_STATUS: Final = 500
+"""The status of ZAP for that. With 300, "temporary error", ZeroMQ would not answer the client."""
 BACKOFF: Final = Backoff(0.05, 0.5)
 """The pauses between attempts at an address where nothing answers."""
 NEXT_KEY_S: Final = 0.01
@@ -96,18 +100,22 @@ class Handshakes:
     def failed(self, event: int) -> None:
         """Note that an attempt has failed: set the reason, and choose the next key.
 
-        event: `UNREACHABLE`, `UNANSWERED`, or the event of ZeroMQ's monitor.
+        event: `UNREACHABLE`, `UNANSWERED`, `UNDECIDED`, or the event of ZeroMQ's monitor.
         """
         if event == UNANSWERED:
             self.trouble = None
             self.rest_s = NEXT_KEY_S
             self._failures = 0
             return
+        if event == UNDECIDED and self._keys is not None and self._keys.is_credential:
+            self.trouble = None
+            self.rest_s = REST_S
+            return
         if event == UNREACHABLE:
             self.rest_s = self._pauses.next_s()
             return
         self._failures += 1
-        if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._keys is not None:
+        if event in (zmq.EVENT_HANDSHAKE_FAILED_AUTH, UNDECIDED) and self._keys is not None:
             self._refused(self._keys)
             return
         if self._keys is None and event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:

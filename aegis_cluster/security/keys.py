@@ -383,10 +383,12 @@ class LinkKeys:
         *,
         spares: tuple[KeyPair, ...] = (),
         advice: str = "",
+        is_credential: bool = False,
     ) -> None:
         self.own = own
         self.pairs = (own, *spares)
         self.advice = advice
+        self.is_credential = is_credential
         self._servers = servers
         self._also = also
 
@@ -425,6 +427,8 @@ class NodeKeys:
         """The pair of its listeners for clients."""
         self.issued: Callable[[], Mapping[str, str]] = dict
         """Returns the public keys that the cluster has issued, each with its user."""
+        self.knows_all_issued: Callable[[], bool] = lambda: True
+        """Returns False while the node has not caught up with its cluster since its start."""
         self.peers = peers
         self.clients = clients
         self.operator = operator

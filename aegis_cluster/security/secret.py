@@ -193,7 +193,8 @@ def credential_links(credential: str) -> LinkKeys:
             "The credential is not one line as `aegis keys issue` prints it, which begins with"
             f" `{_CREDENTIAL_PREFIX}:`."
         ) from None
-    return LinkKeys(_pair(name, own), None, tuple(map(to_z85, servers)), advice=_NOT_ISSUED)
+    publics = tuple(map(to_z85, servers))
+    return LinkKeys(_pair(name, own), None, publics, advice=_NOT_ISSUED, is_credential=True)
 
 
 def configured_links(config: StreamingConfig) -> LinkKeys | None:

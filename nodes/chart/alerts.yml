@@ -68,6 +68,32 @@ groups:
         annotations:
           summary: The disk of the node at {{ $labels.address }} is full, so it takes no messages.
           description: Run `aegis cluster status`.
+      - alert: AegisClockWrong
+        expr: abs(aegis_node_clock_ahead_seconds) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ or $labels.pod $labels.instance }} differs from the others by {{ $value | humanizeDuration }}.
+      - alert: AegisCorruption
+        # Damage that a start finds is in the first sample, so there may be no increase.
+        expr: >-
+          increase(aegis_shard_corruptions_total[6h]) > 0
+          or (aegis_shard_corruptions_total > 0 unless aegis_shard_corruptions_total offset 6h)
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ or $labels.pod $labels.instance }} has found damaged files. Check its disk, even if they were repaired."
+      - alert: AegisCertificateExpires
+        expr: aegis_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of {{ or $labels.pod $labels.instance }} has expired, or does within 14 days.
+      - alert: AegisBackupFailed
+        expr: min by (job) (aegis_failed_backups) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The last attempt at a backup has failed. Its output says why.
       - alert: AegisBackupOld
         expr: min by (job) (aegis_last_backup_age_seconds) > 26 * 3600
         for: 10m

@@ -256,3 +256,28 @@ def test_the_status_has_the_age_of_the_last_backup_also_after_a_restart():
         world.nodes[0].start()
         world.run(asyncio.sleep(3))
         assert world.run(cluster_status(world.bootstrap, 9))["last_backup"]["age_seconds"] == 8
+
+
+@pytest.mark.parametrize(("release", "count"), [(versions.FAILED_BACKUPS.since, 2), (5, 0)])
+def test_failed_backups_are_counted_until_one_finishes(release, count):
+    async def fail(engine):
+        with pytest.raises(ConfigError):
+            await engine.backup("nonsense://place")
+
+    async def back_up(engine):
+        manifest = await create_backup(engine.cluster, MemoryArchive(), patience_s=9)
+        await note_finished(engine.cluster, manifest, 9)
+
+    def failed() -> int:
+        return world.run(cluster_status(world.bootstrap, 9))["failed_backups"]
+
+    with simulated(0, nodes=1, finalized=release) as world:
+        ask(world, fail)
+        ask(world, fail)
+        world.nodes[0].kill()
+        world.nodes[0].start()
+        world.run(asyncio.sleep(3))
+        assert failed() == count
+        assert world.run(cluster_status(world.bootstrap, 9))["last_backup"] is None
+        ask(world, back_up)
+        assert failed() == 0

@@ -108,6 +108,9 @@ def test_a_damaged_replica_reaches_a_shard_that_it_has_no_link_to() -> None:
     cluster.until(lambda: holds_all(host, cluster, log_id), "it is rebuilt")
     lead_with(cluster, host, log_id)
     assert Client(cluster, host).read(log_id) == values
+    assert Client(cluster, host).ask(Api.STATUS).fields[0]["corruptions"] == 1
+    other = cluster.followers(log_id)[0]
+    assert Client(cluster, other).ask(Api.STATUS).fields[0]["corruptions"] == 0
 
 
 def test_a_restart_during_a_repair_leaves_the_replica_damaged_or_whole() -> None:

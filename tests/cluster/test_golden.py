@@ -22,6 +22,7 @@ from aegis_cluster.cluster.metadata import (
     IssueKey,
     MoveReplicas,
     NodeState,
+    NoteFailedBackup,
     Placement,
     Recover,
     Recovery,
@@ -141,6 +142,7 @@ STORED_FIELDS = [
     (RevokeKeys("ann", ("key",)), [4, "revoke_keys", "ann", ["key"]]),
     (IssueKey("ann", "key"), [5, "issue_key", "ann", "key"]),
     (SetLastBackup(5), [4, "set_last_backup", 5]),
+    (NoteFailedBackup(), [6, "note_failed_backup"]),
     (DeleteTopic("t", 1_007), [4, "delete_topic", "t", 1_007]),
     (SetMode(Mode.AUDIT), [3, "set_mode", "audit"]),
     (

@@ -127,6 +127,9 @@ def test_a_door_with_logins_rules_a_renewed_certificate_and_an_address_for_metri
         scrape = partial(get, f"https://{metrics}/metrics", trusting)
         wait_until(lambda: "kafka_brokers" in scrape()[1], "there are metrics")
         assert "secret" not in scrape()[1]
+        assert "\naegis_failed_backups 0" in scrape()[1]
+        of_node = get(f"https://{metrics}/metrics/node", trusting)[1]
+        assert "\naegis_node_certificate_expiry_timestamp_seconds " in of_node
         assert get(f"https://{metrics}/subjects", trusting)[0] == 404
         assert get(f"{url}/metrics", trusting)[0] == 401
         log = tmp_path / "data" / "node-1" / "node.log"

@@ -28,6 +28,10 @@ CASES = {
         'kafka_broker_info{id="2"}': "1x60",
     },
     "AegisDiskFull": {'aegis_disk_full{node="2"}': "1x60", 'kafka_broker_info{id="2"}': "1x60"},
+    "AegisClockWrong": {"aegis_node_clock_ahead_seconds": "-400x60"},
+    "AegisCorruption": {"aegis_shard_corruptions_total": "1x60"},
+    "AegisCertificateExpires": {"aegis_node_certificate_expiry_timestamp_seconds": "86400x60"},
+    "AegisBackupFailed": {"aegis_failed_backups": "1x60"},
     "AegisBackupOld": {"aegis_last_backup_age_seconds": "100000x60"},
     "AegisDelayedMessagesOverdue": {"aegis_later_overdue_seconds": "90x60"},
     "AegisDelayedMessagesDropped": {"aegis_later_dropped_total": "_x20 4x40"},
@@ -50,6 +54,10 @@ CASES = {
 CALM = {
     "kafka_brokers": "3x20 2 2 3x40",  # a restart
     "aegis_nodes": "3x60",
+    "aegis_node_clock_ahead_seconds": "2x60",
+    "aegis_shard_corruptions_total": "0x60",
+    "aegis_node_certificate_expiry_timestamp_seconds": "9000000x60",
+    "aegis_failed_backups": "0x20 1 1 0x40",
     'aegis_shard_leader_changes_total{reason="handover"}': "0+9x60",
     **{  # three failures, of which the last restarts the node
         f'aegis_shard_leader_changes_total{{reason="silence",shard="{shard}"}}': "0x14 5x2 9x2 0x40"

@@ -25,6 +25,7 @@ class SavedSecurity(NamedTuple):
     had_keys: None if the backup does not say.
     has_logins: it has users with passwords or tokens.
     local_administrator: one for whom a key pair can be made, and who may connect from this machine.
+    credentials: the users that have a valid credential.
     """
 
     had_keys: bool | None
@@ -32,6 +33,7 @@ class SavedSecurity(NamedTuple):
     has_logins: bool
     administrators: list[str]
     local_administrator: str | None
+    credentials: list[str]
 
     @property
     def needs_keys(self) -> bool:
@@ -55,4 +57,7 @@ def security_of(table: MetadataTable, had_keys: bool | None) -> SavedSecurity:
     )
     enforces = table.acls.mode is Mode.ENFORCE
     has_logins = bool(table.users or table.tokens)
-    return SavedSecurity(had_keys, enforces, has_logins, administrators, next(local, None))
+    users = {user for key, user in table.issued_keys.items() if key not in table.revoked_keys}
+    return SavedSecurity(
+        had_keys, enforces, has_logins, administrators, next(local, None), sorted(users)
+    )

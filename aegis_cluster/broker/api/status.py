@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.metadata.finalizing import Finalizing
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.network.violations import ViolationLog
-    from aegis_cluster.broker.replica.leader_changes import LeaderChanges
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.replica.replicas import ReplicaManager
 
 TAIL_BYTES_MAX: Final = 32 * MIB
 """About the most that one status reads at the ends of logs. The next one goes on with the rest."""
@@ -42,7 +42,7 @@ class Status:
     violations: ViolationLog
     scrub: Scrub
     compaction: Compaction
-    leader_changes: LeaderChanges
+    replicas: ReplicaManager
 
     def __post_init__(self) -> None:
         self.env.parts.register(handlers={AskStatus: self.handle})
@@ -64,13 +64,15 @@ class Status:
             "metadata_index": env.table.index,
             "violations": self.violations.count,
             "syncs": env.store.rounds.syncs,
-            "leader_changes": self.leader_changes.counts,
+            "leader_changes": self.replicas.changes.counts,
+            "corruptions": self.replicas.corruptions,
             "scrub": self.scrub.report() if logs is None else None,
             "no_majority": missing_majority(env),
             "machine": context.machine() if logs is None else None,
             "tables": table_sizes(env) if logs is None else None,
             "rules": env.table.acls.mode.value,
             "last_backup_ms": env.table.last_backup_ms,
+            "failed_backups": env.table.failed_backups,
             "reduced_topics": len(env.table.factors.keys() - env.table.own_topics),
             "keepers": wanted_voters(env),
             "unstarted": [[info.node, info.name] for info in unstarted(env)],

@@ -21,7 +21,7 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.broker.replica.snapshots import encode_package
-from aegis_cluster.cluster.metadata import SetLastBackup
+from aegis_cluster.cluster.metadata import Command, NoteFailedBackup, SetLastBackup
 from aegis_cluster.errors import Corruption, NotReady, Throttled
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.limits import MIB
@@ -125,11 +125,11 @@ class Backups:
         )
 
     def _note(self, exchange: Exchange, request: NoteBackup) -> None:
-        command = SetLastBackup(max(1, self._replicas.clock.wall_ms() - request.age_ms))
+        command: Command = NoteFailedBackup()
+        if not request.has_failed:
+            command = SetLastBackup(max(1, self._replicas.clock.wall_ms() - request.age_ms))
         self._controller.submit(
-            lambda table: (
-                command if versions.may_write(versions.LAST_BACKUP, table.release) else None
-            ),
+            lambda table: command if command.version <= table.release else None,
             with_index(exchange),
         )
 

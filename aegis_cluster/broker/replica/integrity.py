@@ -52,6 +52,8 @@ class Integrity:
     ) -> None:
         self.damage: str | None = None
         """A description of the damage; None while the replica is intact."""
+        self.has_new_corruption = False
+        """Whether bad bytes were found that the shard has not counted yet."""
         self.is_closed = False
         self._name = name
         self._replica = replica
@@ -90,6 +92,7 @@ class Integrity:
         """Record damage in stored data. From now on this replica waits to be rebuilt."""
         if self.damage is None:
             self.damage = str(error)
+            self.has_new_corruption = True
             log_.error("The replica of %s on this node is damaged: %s", self._name, error)
             self._report()
 

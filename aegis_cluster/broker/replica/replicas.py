@@ -98,6 +98,8 @@ class ReplicaManager:
         """The replicas with committed frames that wait for the next turn without a hold."""
         self.damaged: set[LogId] = set()
         """The replicas that had damage at a step. `Repairs` takes them from here."""
+        self.corruptions = 0
+        """The number of replicas in which bad bytes were found since the start."""
         self._ticks = 0
         self._round_number = 1
         self._waiting: dict[LogId, Partition] = {}
@@ -165,6 +167,7 @@ class ReplicaManager:
         self._due[entry.log_id] = self._awake[entry.log_id] = partition
         if damage is not None:
             partition.integrity.damage = str(damage)
+            partition.integrity.has_new_corruption = True
         elif is_rebuilding:
             partition.integrity.damage = INTERRUPTED if self.me in start.members else LEFT
         elif snapshot is not None and body is not None:
@@ -291,6 +294,8 @@ class ReplicaManager:
                     if not replica.quiet:
                         self._awake[log_id] = partition
                     if partition.integrity.damage is not None or replica.damaged:
+                        self.corruptions += partition.integrity.has_new_corruption
+                        partition.integrity.has_new_corruption = False
                         self.damaged.add(log_id)
                     if replica.leadership is not None:
                         self.hurry.follow(partition, now_ms)

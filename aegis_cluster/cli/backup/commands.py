@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -23,6 +24,7 @@ from aegis_cluster.cli.connection import Output, json_option, on_cluster, prints
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.errors import CorruptLog, UnsupportedVersion
+from aegis_cluster.host.mounts import file_system_of
 from aegis_cluster.monitoring.explain.findings import counted
 
 if TYPE_CHECKING:
@@ -32,6 +34,12 @@ if TYPE_CHECKING:
 
 location_argument = click.argument("location", metavar="PLACE")
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
+
+_FLEETING: Final = {
+    "overlay": "in a container's own files, which are removed with the container",
+    "tmpfs": "in memory, and is lost when the machine or container stops",
+}
+"""File systems that do not keep a backup."""
 
 
 @click.group()
@@ -59,6 +67,8 @@ async def create(engine: StreamingEngine, location: str, full: bool) -> Output:
     """
     with progress("copying") as show:
         made = await engine.backup(location, full=full, on_progress=show)
+    if "://" not in location and (place := _FLEETING.get(file_system_of(Path(location)))):
+        note(f"Warning: {location} is {place}. Copy it elsewhere, or back up to a volume.")
     return asdict(made), (
         f"backup {made.number} of {made.time:%Y-%m-%d %H:%M:%S} UTC has"
         f" {tables.size(made.size_bytes)}; wrote {tables.size(made.written_bytes)} to {location}"

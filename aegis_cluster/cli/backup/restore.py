@@ -201,6 +201,7 @@ def _new_cluster(
         "resumed_bytes": restored.resumed_bytes,
         "secure": restored.has_keys,
         "administrators": restored.security.administrators,
+        "credentials": restored.security.credentials,
     }, lines
 
 
@@ -215,7 +216,14 @@ def _about_security(restored: Restored, *, is_embedded: bool) -> Iterator[str]:
         had = "enforced ACLs" if old.enforces_acls else "had keys"
         yield (
             f"Warning: the old cluster {had}. This one has no keys, so every native client on this"
-            " machine has full access. `aegis cluster up --secure` adds them."
+            " machine has full access. `aegis cluster up --secure` adds them. Or move each"
+            " directory in ./data to a stopped node that has a secret, in the order of its `peers`."
+        )
+    if old.credentials:
+        yield (
+            f"Warning: the credentials of {', '.join(old.credentials)} are restored. They are valid"
+            " under the old secret, even if they were revoked after the backup. Revoke those again,"
+            " by `aegis user remove`, or give the nodes a new secret."
         )
     if old.enforces_acls:
         yield f"The administrators in its ACLs: {', '.join(old.administrators) or 'none'}."

@@ -12,22 +12,21 @@ import stat
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
-
-import psutil
 
 from aegis_cluster.cli.doctor.checks import Check
 from aegis_cluster.config import control_endpoint, data_endpoint, peers_endpoint, view_endpoint
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import system
+from aegis_cluster.host.mounts import file_system_of
 from aegis_cluster.node.gateways import warnings_of
 from aegis_cluster.node.machine_facts import nearest_folder
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.storage.files.manifest import PARTITIONS_DIR
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from aegis_cluster.config import NodeConfig
 
 SYNCS: Final = 5
@@ -49,7 +48,7 @@ def replicas_in(data: Path) -> int:
 
 def check_directory(data: Path) -> Iterator[Check]:
     folder = nearest_folder(data)
-    kind = _file_system(folder)
+    kind = file_system_of(folder)
     if kind in _UNFIT:
         what = f"{data} is on {kind}, which {_UNFIT[kind]}."
         yield Check("disk", "warning", "file_system", what, "Put the data on a local disk.")
@@ -69,14 +68,6 @@ def check_directory(data: Path) -> Iterator[Check]:
     if folder == data and system.has_file_modes() and data.stat().st_mode & stat.S_IWOTH:
         what = f"Every user of this machine may change {data}."
         yield Check("doors", "problem", "data_open", what, "Run `chmod o-w` on it.")
-
-
-def _file_system(folder: Path) -> str:
-    real = Path(os.path.realpath(folder))
-    with suppress(OSError):
-        mounts = {Path(each.mountpoint): each.fstype for each in psutil.disk_partitions(all=True)}
-        return next((mounts[path] for path in (real, *real.parents) if path in mounts), "")
-    return ""
 
 
 def _sync_ms(folder: Path) -> float:

@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -23,6 +23,9 @@ from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.directory.formatting import format_files
 from aegis_cluster.node.log import LOG_NAME, stuck_line
 
+if TYPE_CHECKING:
+    from aegis_cluster.security.keys import LinkKeys
+
 CONFIG_TYPE: Final = UserPath(exists=True, dir_okay=False, path_type=Path)
 config_option: Final = click.option(
     "--config",
@@ -30,6 +33,9 @@ config_option: Final = click.option(
     type=CONFIG_TYPE,
     help="The configuration file. Variables such as AEGIS_SHARDS override it, or replace it.",
 )
+
+ORIGINAL_TIMEOUT_S: Final = 3.0
+"""How long a node with a new address waits for an answer at its old one."""
 
 
 @click.group()
@@ -70,18 +76,35 @@ def run(config_file: Path | None, **settings: str | None) -> None:
       aegis node run --peers db1,db2,db3 --data data --secret-file secret
       aegis node run --config nodes/node-1.toml
     """
+    from aegis_cluster.node.directory.identity import identified
+    from aegis_cluster.node.own_address import config_with_address
     from aegis_cluster.node.run import run_node
 
     if settings["secret_file"]:
         os.environ.pop(SECRET_VARIABLE, None)
     os.environ.update({variable_of(name): value for name, value in settings.items() if value})
     config_file = config_file and config_file.absolute()
-    config = own_node_config(config_file)
+    written = config_with_address(config_file, note)
+    config = identified(written)
     log = config.data / LOG_NAME
     if config.log_format == "text":
         note(f"{config.name} starts; its log is {log}")
-    if not run_node(config_file, step_down=step_down, find_cluster=_find_cluster):
+    if not run_node(
+        config_file, written, step_down=step_down, find_cluster=_find_cluster, node_at=_node_at
+    ):
         raise CommandFailed(f"{config.name} cannot run as it is; {log} says why")
+
+
+def _node_at(endpoint: str, keys: LinkKeys | None, cluster_id: str) -> int | None:
+    from aegis_cluster.client.admin.status import shard_status
+
+    asking = shard_status(
+        endpoint, ORIGINAL_TIMEOUT_S, keys=keys, insecure=keys is None, cluster_id=cluster_id
+    )
+    try:
+        return int(asyncio.run(asking)["identity"]["node"])
+    except AegisError:
+        return None
 
 
 def _find_cluster(config: NodeConfig, tell: Callable[[str], None]) -> bool:
@@ -104,11 +127,11 @@ def health(config_file: Path | None, timeout_ms: int) -> None:
       aegis node health --config nodes/node-1.toml
     """
     from aegis_cluster.client.admin.status import shard_status
-    from aegis_cluster.node.directory.identity import cluster_id_in
+    from aegis_cluster.node.directory.identity import cluster_id_in, identified
     from aegis_cluster.node.local_cluster.discovery import runs_here
     from aegis_cluster.node.node_security import operator_links
 
-    config = own_node_config(config_file and config_file.absolute())
+    config = identified(own_node_config(config_file and config_file.absolute()))
     links = operator_links(config)
     if runs_here(config.data) is False:  # the original of a copy may answer at its ports
         raise CommandFailed(f"{config.name} does not run.")

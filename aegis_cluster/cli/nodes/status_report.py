@@ -51,6 +51,8 @@ def print_status(
     say(*_states(view["nodes"]))
     if backup := view.get("last_backup"):
         say(f"The last backup was taken {seconds(1_000 * backup['age_seconds'])} ago.")
+    if failed := view.get("failed_backups"):
+        say(f"{counted(failed, 'backup')} failed, and none has finished since.", colour="yellow")
     way_back = view.get("release", {}).get("way_back")
     if way_back:
         say(f"Nodes may go back to release {way_back} until `aegis cluster finalize`.")
@@ -94,7 +96,11 @@ def _deaths(nodes: list[dict[str, Any]]) -> Iterator[str]:
 
 def _limit_of_sight(nodes: list[dict[str, Any]]) -> Iterator[str]:
     """Say so if the nodes that nobody here reaches could serve without the others."""
-    lost = [node["name"] for node in nodes if not _answers(node) and not node.get("reached_by")]
+    lost = [
+        node["name"]
+        for node in nodes
+        if not _answers(node) and not node.get("waiting") and not node.get("reached_by")
+    ]
     if 2 * len(lost) > len(nodes):
         yield (
             f"This is the view from this machine. If {listed(lost)} run behind a network cut, or"
@@ -186,13 +192,18 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
     unstarted = view.get("unstarted", ())
     absent = [name for name in dict.fromkeys((*expected, *unstarted)) if name not in known]
     stuck = [node["name"] for node in view["nodes"] if _is_stuck(node)]
-    others = [node for node in view["nodes"] if not node["alive"] and not _is_stuck(node)]
+    waiting = [node["name"] for node in view["nodes"] if node.get("waiting")]
+    others = [
+        node for node in view["nodes"] if not node["alive"] and node["name"] not in stuck + waiting
+    ]
     silent = [node["name"] for node in others if not node.get("reached_by")]
     leaderless = [name for name, partition in partitions.items() if partition["leader"] is None]
     hidden = view.get("hidden", ())
     behind = list(filter(is_behind, (*partitions.values(), *hidden)))
     if silent:
         yield f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
+    if waiting:
+        yield f"{listed(waiting)} {'waits' if len(waiting) == 1 else 'wait'} with an empty disk"
     if stuck:
         yield f"{listed(stuck)} {'has' if len(stuck) == 1 else 'have'} a stuck shard"
     if full := [node["name"] for node in view["nodes"] if _is_full(node)]:
@@ -224,8 +235,10 @@ def _whole(view: dict[str, Any], shown: list[dict[str, Any]]) -> str:
 
 def _details(nodes: list[dict[str, Any]]) -> list[str]:
     """The nodes' reports about their clocks, disks and replicas, each sentence once."""
-    details = []
+    details: list[tuple[str, str | None]] = []
     for node in nodes:
+        if waiting := node.get("waiting"):
+            details.append((node["name"], f"It {waiting.partition(' ')[2]}"))  # without its name
         if node["alive"]:
             details.append((node["name"], clock_problem(node.get("clock_ahead_ms"))))
             details.append((node["name"], _nearly_full(node)))
@@ -269,6 +282,7 @@ def _show_nodes(nodes: list[dict[str, Any]]) -> None:
         )
         why = "out of reach" if node.get("reached_by") else "no answer"
         why = "stuck" if _is_stuck(node) else why
+        why = "waiting" if node.get("waiting") else why
         rows.append((*row, *figures) if node["alive"] else (*row, Red(why)))
     show(("node", "address", "version", "shards", "up for", "cpu", "memory", "disk free"), rows)
 

@@ -33,6 +33,7 @@ from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.wire.descriptions import node_from_fields
+from aegis_cluster.wire.messages.founding import EMPTY_DISK
 from aegis_cluster.wire.messages.recovery import (
     CHOICES_MAX,
     TERM_MAX,
@@ -149,6 +150,10 @@ class Recovering:
         try:
             return await cluster.ask(endpoint, ask, deadline, connect_s=SILENT_S)
         except Unauthorized:
+            raise
+        except NotReady as error:
+            if error.details.get(EMPTY_DISK):  # its data is lost, and it joins afterwards
+                return None
             raise
         except (Unavailable, WrongCluster) as error:
             if has_time:

@@ -42,7 +42,8 @@ def shortfalls(survey: Survey, info: NodeInfo) -> Iterator[Shortfall]:
     """Yield what a node lacks, by a survey of all topics."""
     shards = [shard for shard in survey.nodes[info] if shard]
     if len(shards) < len(survey.nodes[info]):
-        yield Shortfall(f"{info.name} does not answer", blame=Blame.UNCLEAR)
+        state = "has an empty disk and waits" if info.node in survey.waiting else "does not answer"
+        yield Shortfall(f"{info.name} {state}", blame=Blame.UNCLEAR)
         return
     if shards[0].identity.get("boot_id") != info.boot_id:
         yield Shortfall(f"{info.name} has not registered since its start")

@@ -25,6 +25,7 @@ from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG
+from aegis_cluster.wire.messages.founding import EMPTY_DISK
 from aegis_cluster.wire.messages.records import AskMetadata, AskStatus, AskView, StepDown
 
 if TYPE_CHECKING:
@@ -90,13 +91,14 @@ async def cluster_status(
         await cluster.refresh(None, deadline)
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
         soon = min(deadline, cluster.now() + SHARD_S)
-        _, views, survey = await asyncio.gather(
+        reasons, views, survey = await asyncio.gather(
             asyncio.gather(*(_hear_of_topics(cluster, info, soon) for info in infos)),
             asyncio.gather(*(_ask_view(cluster, info, deadline) for info in infos)),
             take_survey(cluster, soon),
         )
         nodes = {info: survey.nodes.get(info, [None]) for info in infos}
-        status = status_json(cluster, Survey(nodes, cluster.metadata.topics))
+        waiting = {info.node: why for info, why in zip(infos, reasons, strict=True) if why}
+        status = status_json(cluster, Survey(nodes, cluster.metadata.topics, waiting))
         _add_view(status, {info.node: view for info, view in zip(infos, views, strict=True)})
         if "client" in access:  # nothing listens at the address that a directory's node registers
             status["nodes"][0]["endpoint"] = bootstrap
@@ -158,14 +160,18 @@ async def _require_one_release(cluster: ClusterClient, deadline: float) -> None:
         raise versions.too_old(name, program)
 
 
-async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: float) -> None:
+async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: float) -> str | None:
     """Merge a node's metadata if it is newer. The node that answered first may not have the newest
-    topics."""
-    with contextlib.suppress(AegisError):
+    topics. Returns the reason to wait of a node with an empty disk."""
+    try:
         endpoint = cluster.metadata.routes.control(info)
         request = AskMetadata(0, None, True, cluster.metadata.current_at)
         reply = await cluster.ask(endpoint, request, deadline, connect_s=SHARD_S)
         cluster.metadata.merge(reply, None)
+    except AegisError as error:
+        if error.details.get(EMPTY_DISK):
+            return error.message
+    return None
 
 
 async def take_survey(
@@ -252,6 +258,7 @@ def status_json(cluster: ClusterClient, survey: Survey) -> dict[str, Any]:
         "hidden": [_replication(survey, row) for row in survey.hidden],
         "unknown": survey.unknown,
         "last_backup": last_backup(survey),
+        "failed_backups": survey.identity.get("failed_backups", 0),
         "reduced_topics": survey.identity.get("reduced_topics", 0),
         "unstarted": survey.unstarted,
         "not_ready": not_ready(survey),
@@ -284,6 +291,7 @@ def node_json(survey: Survey, info: NodeInfo) -> dict[str, Any]:
         "name": info.name,
         "endpoint": control_endpoint(info.host, info.base_port),
         "alive": all(shards),
+        "waiting": survey.waiting.get(info.node),
         "reached_by": list(map(survey.name_of, survey.reached_by.get(info.node, ()))),
         "version": ", ".join(sorted({_program(shard) for shard in shards if shard})) or None,
         "rack": info.rack or None,

@@ -105,11 +105,16 @@ class Survey:
 
     nodes: the status of each shard; None for one that does not answer.
     infos: the topics that the shards were asked about.
+    waiting: for each node in whose place one with an empty disk waits, the reason that it gives.
     """
 
     def __init__(
-        self, nodes: Mapping[NodeInfo, Sequence[Status | None]], infos: Mapping[str, TopicInfo]
+        self,
+        nodes: Mapping[NodeInfo, Sequence[Status | None]],
+        infos: Mapping[str, TopicInfo],
+        waiting: Mapping[NodeId, str] | None = None,
     ) -> None:
+        self.waiting = waiting or {}
         self.nodes = nodes
         self.infos = infos
         self.names = {info.node: info.name for info in nodes}

@@ -34,6 +34,7 @@ from aegis_cluster.client.connection.metadata import (
     Routes,
     TcpRoutes,
     hidden_topic,
+    split_node_name,
 )
 from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
 from aegis_cluster.client.connection.watchdog import Watchdog
@@ -127,7 +128,7 @@ class ClusterClient:
         self._stale_ok = stale_ok
         self._keys = keys
         self._insecure = insecure
-        self.metadata = Metadata(routes or TcpRoutes(), cluster_id)
+        self.metadata = Metadata(routes or TcpRoutes(bootstrap), cluster_id)
         self.failure: AegisError | None = None
         """The error of every request from now on; None: requests may succeed."""
         self.refusal: AegisError | None = None
@@ -139,7 +140,7 @@ class ClusterClient:
         self.delays = Delays()
         self.event_stamps: dict[str, int] = {}
         """By event store, the highest stamp that this client has appended or read."""
-        self._bootstrap = list(bootstrap)
+        self._bootstrap = [split_node_name(address)[1] for address in bootstrap]
         self._own_context = context is None
         self._context: zmq.Context[zmq.Socket[bytes]] = (
             new_context() if context is None else context
@@ -188,6 +189,8 @@ class ClusterClient:
         """
         if self._closed:
             raise Misuse("The engine is closed.")
+        if "@" in endpoint:  # a bootstrap address, as a command has got it
+            endpoint = split_node_name(endpoint)[1]
         name = f"{endpoint}#{number}" if number else endpoint
         if caller is not None:
             name = f"{name} {caller.host} {caller.user}"

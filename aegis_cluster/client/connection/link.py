@@ -35,7 +35,7 @@ from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.network.dialer import CONNECTED, LOST, Dialer
 from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.network.plain_link import is_plain
-from aegis_cluster.security.handshakes import UNANSWERED, UNREACHABLE, needs_keys
+from aegis_cluster.security.handshakes import UNANSWERED, UNDECIDED, UNREACHABLE, needs_keys
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.hello import Hello, agree, link_timeout_in, naming
 from aegis_cluster.wire.messages.base import read
@@ -143,7 +143,7 @@ class Link:
         """Set when `ready` has a result: a connection, a refusal, or a failed handshake."""
         self._probe: asyncio.Future[str | None] | None = None
         """Names the protocol of the other end, after a failed handshake."""
-        self._was_unanswered = False
+        self._last_event: int | None = None
         """Whether the last handshake has had no answer."""
         self._closed = False
         self._dialer: Dialer[ClientSocket | PlainSocket] = Dialer(
@@ -237,7 +237,12 @@ class Link:
             raise NotAccepted(trouble, endpoint=self.endpoint)
 
     def _silence(self) -> str:
-        if self._dialer.is_connected or self._was_unanswered:
+        if self._last_event == UNDECIDED:
+            return (
+                f"The node at {self.endpoint} cannot check credentials yet: it has an empty disk,"
+                " or has not reached a majority of its cluster since its start."
+            )
+        if self._dialer.is_connected or self._last_event == UNANSWERED:
             return f"The node at {self.endpoint} accepts connections, but does not answer."
         return f"Nothing answers at {self.endpoint}."
 
@@ -414,7 +419,7 @@ class Link:
         return self._is_greeted and not self._pending and not self._shows_life
 
     def _changed(self, event: int) -> None:
-        self._was_unanswered = event == UNANSWERED
+        self._last_event = event
         if event == CONNECTED:
             self._connected()
         elif event == LOST:

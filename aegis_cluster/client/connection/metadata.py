@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, Protocol
 
 from aegis_cluster import versions
 from aegis_cluster.basics.changes import Changes
-from aegis_cluster.config import control_endpoint, data_endpoint
+from aegis_cluster.config import base_address_of, control_endpoint, data_endpoint
 from aegis_cluster.errors import Forbidden, TopicNotFound
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, NodeId, TopicPartition
 from aegis_cluster.security.acl.advice import forbidden
@@ -73,13 +73,35 @@ class Routes(Protocol):
 
 
 class TcpRoutes:
-    """Computes TCP endpoints from the base port of a node."""
+    """Computes TCP endpoints from the base port of a node.
+
+    bootstrap: an address of the form `tcp://NAME@HOST:PORT` replaces that of the node with this
+        name, as for ports that Docker or a tunnel forwards.
+    """
+
+    def __init__(self, bootstrap: Iterable[str] = ()) -> None:
+        self._forwarded = {
+            name: base_address_of(endpoint)
+            for name, endpoint in map(split_node_name, bootstrap)
+            if name
+        }
 
     def control(self, node: NodeInfo, shard: int = 0) -> str:
-        return control_endpoint(node.host, node.base_port, shard)
+        return control_endpoint(*self._address(node), shard)
 
     def data(self, node: NodeInfo, shard: int) -> str:
-        return data_endpoint(node.host, node.base_port, shard)
+        return data_endpoint(*self._address(node), shard)
+
+    def _address(self, node: NodeInfo) -> tuple[str, int]:
+        return self._forwarded.get(node.name) or (node.host, node.base_port)
+
+
+def split_node_name(address: str) -> tuple[str, str]:
+    """Return the name in `tcp://NAME@HOST:PORT`, or "", and the address without it."""
+    if not address.startswith("tcp://") or "@" not in address:
+        return "", address
+    name, _, rest = address.removeprefix("tcp://").partition("@")
+    return name, f"tcp://{rest}"
 
 
 class OneNodeRoutes:

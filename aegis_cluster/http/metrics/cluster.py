@@ -62,6 +62,9 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
         age = Metric("aegis_last_backup_age_seconds", "Time since the cut of the last backup.")
         age.add(backup["age_seconds"])
         yield age
+    failed = Metric("aegis_failed_backups", "Backups that have failed since the last good one.")
+    failed.add(cluster.survey.identity.get("failed_backups", 0))
+    yield failed
     yield from _topic_metrics(cluster.survey)
     yield from _group_metrics(cluster.groups)
     if cluster.later is not None:

@@ -36,6 +36,9 @@ def node_metrics(
     size = Metric("aegis_shard_log_bytes", "Size of the files of all replicas.")
     problems = Metric("aegis_shard_problems", "Problems that `aegis cluster status` describes.")
     entries = Metric("aegis_shard_table_entries", "Entries of the tables that grow with use.")
+    corruptions = Metric(
+        "aegis_shard_corruptions_total", "Replicas in which it has found damage.", "counter"
+    )
     for number, shard in enumerate(shards):
         up.add(int(shard is not None), shard=number)
         if shard is None:
@@ -53,7 +56,9 @@ def node_metrics(
         problems.add(len(shard.damaged), shard=number)
         for table, count in (identity.get("tables") or {}).items():
             entries.add(count, shard=number, table=table)
+        corruptions.add(identity.get("corruptions", 0), shard=number)
     yield from (up, syncs, violations, changes, linked, replicas, size, problems, entries)
+    yield corruptions
     low = Metric("aegis_node_disk_nearly_full", "1 if its free space is below `disk_warning`.")
     if disk := disk_of(shards):
         low.add(int(disk["is_low"]))
@@ -75,3 +80,19 @@ def node_metrics(
             metric = Metric(f"aegis_node_{name}", text)
             metric.add(load[name])
             yield metric
+
+
+def time_metrics(clock_ahead_ms: int | None, expiry: float | None) -> Iterator[Metric]:
+    """The metrics of a node's clock and of its certificate, as far as they are known.
+
+    expiry: in seconds since 1970.
+    """
+    ahead = Metric("aegis_node_clock_ahead_seconds", "Its clock minus the median of the others.")
+    if clock_ahead_ms is not None:
+        ahead.add(clock_ahead_ms / 1_000)
+    expires = Metric(
+        "aegis_node_certificate_expiry_timestamp_seconds", "When its TLS certificate expires."
+    )
+    if expiry is not None:
+        expires.add(expiry)
+    yield from (ahead, expires)

@@ -19,11 +19,12 @@ from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
 from aegis_cluster.http.metrics.connectors import Connectors
 from aegis_cluster.http.metrics.consumers import consumer_metrics
-from aegis_cluster.http.metrics.node import node_metrics
+from aegis_cluster.http.metrics.node import node_metrics, time_metrics
 from aegis_cluster.http.metrics.quotas import quota_metrics
 from aegis_cluster.http.metrics.text import MEDIA_TYPE, render
 from aegis_cluster.http.metrics.visibility import Figures
 from aegis_cluster.monitoring.census import Census
+from aegis_cluster.security.certificate_dates import expiry_of
 from aegis_cluster.wire.messages.records import AskView
 
 if TYPE_CHECKING:
@@ -87,10 +88,12 @@ class MetricRoutes:
         deadline = cluster.deadline_in(ANSWER_S)
         shards = await self._node.status(cluster, deadline)
         asked = (at for at, shard in zip(self._node.shards, shards, strict=True) if shard)
-        load: dict[str, Any] = {}
+        described: dict[str, Any] = {}
         if endpoint := next(asked, None):
             with suppress(AegisError, KeyError, TypeError):  # an embedded node has no view
                 view = (await cluster.ask(endpoint, AskView(), deadline)).view
-                own = (node for node in view["nodes"] if node["node"] == self._node.id)
-                load = next((node.get("load", {}) for node in own), {})
-        return render(node_metrics(shards, load, self._node.stuck_ms()))
+                described = next((n for n in view["nodes"] if n["node"] == self._node.id), {})
+        certificate = self._node.certificate
+        expiry = await asyncio.to_thread(expiry_of, certificate) if certificate else None
+        metrics = node_metrics(shards, described.get("load", {}), self._node.stuck_ms())
+        return render([*metrics, *time_metrics(described.get("clock_ahead_ms"), expiry)])

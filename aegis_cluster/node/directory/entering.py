@@ -11,6 +11,7 @@ from aegis_cluster.cluster.address_book import of_new_node
 from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.node.directory.address_file import write_book
+from aegis_cluster.node.directory.duplicates import unmark_duplicate
 from aegis_cluster.node.directory.identity import CANDIDATE_NAME, Founder, Identity, write_identity
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
 
@@ -58,3 +59,4 @@ def enter_cluster(
         disk, str(data), Identity(cluster_id, *me.member, founders, release, names, True)
     )
     disk.remove(f"{data}/{CANDIDATE_NAME}")
+    unmark_duplicate(disk, str(data))

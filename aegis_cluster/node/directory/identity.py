@@ -27,11 +27,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from aegis_cluster import versions
+from aegis_cluster.config import default_name
 from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
 from aegis_cluster.host import system
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.node.deaths import DEATHS_NAME, NEW_DEATHS_NAME
 from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, read_book
+from aegis_cluster.node.directory.duplicates import DUPLICATE_NAME
 from aegis_cluster.node.directory.run_file import RUN_NAME, holder_of
 from aegis_cluster.node.log import LOG_NAME, OLD_LOG_NAME
 from aegis_cluster.node.polling import tries_for
@@ -72,6 +74,7 @@ _NO_DATA: Final = {
     DEATHS_NAME,
     NEW_DEATHS_NAME,
     CANDIDATE_NAME,
+    DUPLICATE_NAME,
     HOME_NAME,
     LOCK_NAME,
     LOG_NAME,
@@ -225,11 +228,16 @@ def cluster_id_in(data: Path) -> str:
 
 
 def identified(config: NodeConfig) -> NodeConfig:
-    """Return the settings with the id in the node's directory, if that is its own."""
+    """Return the settings with the id in the node's directory, if that is its own. A node without a
+    name in its settings keeps the one in its directory."""
     with contextlib.suppress(AegisError, OSError):
         identity = read_identity(ReadOnlyDisk(), str(config.data))
         if identity is not None and identity.is_unnumbered:
             config = replace(config, peers=(), join=config.others)
+        if identity is not None and config.node_id in (0, identity.node):
+            book = read_book(config.data)
+            if book is not None and config.name == default_name(*config.address):
+                config = replace(config, name=book.name)
         if identity is not None and identity.node != config.node_id:
             check_identity(config, identity)
             return replace(config, id=identity.node)

@@ -10,7 +10,7 @@ from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.founding import AskStanding, Found
+from aegis_cluster.wire.messages.founding import EMPTY_DISK, AskStanding, Found
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
     Api,
@@ -53,4 +53,4 @@ def _fields(candidate: Candidate, request: Request, *, is_admin: bool) -> list[A
     if api is Api.FOUND and is_admin:
         founders = read(Found, request.fields).founders
         return list(candidate.found([node_from_fields(fields) for fields in founders]))
-    raise NotReady(candidate.waiting)
+    raise NotReady(candidate.waiting, **{EMPTY_DISK: True})

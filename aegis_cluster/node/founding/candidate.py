@@ -44,6 +44,8 @@ class Candidate:
     me: with any id.
     draw: returns a new random id.
     store: makes an entry durable.
+    is_duplicate: it was once refused, because another node with its name was running.
+    store_refusal: makes that durable.
     """
 
     def __init__(
@@ -53,8 +55,12 @@ class Candidate:
         *,
         draw: Callable[[], str],
         store: Callable[[Entry], None],
+        is_duplicate: bool = False,
+        store_refusal: Callable[[], None] = lambda: None,
     ) -> None:
         self.me = me
+        self.is_duplicate = is_duplicate
+        self._store_refusal = store_refusal
         self.draw = draw
         self.entry: Entry | None = None
         self.roll_calls = 0
@@ -97,6 +103,12 @@ class Candidate:
         if me is not None and roll_calls == self.roll_calls:
             self.enter(Entry(standing.cluster_id, standing.release, me, founders, True))
         return me is not None
+
+    def refuse_as_duplicate(self) -> None:
+        """Keep this disk from ever replacing the node that has its name."""
+        if not self.is_duplicate:
+            self._store_refusal()
+            self.is_duplicate = True
 
     def enter(self, entry: Entry) -> None:
         """Become a member, unless it is one. Nobody hears of that before it is durable."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +18,8 @@ from aegis_cluster.node.founding.candidate import Entry
 if TYPE_CHECKING:
     from aegis_cluster.node.founding.candidate import Candidate
     from aegis_cluster.security.keys import LinkKeys
+    from aegis_cluster.wire.descriptions import NodeInfo
+    from aegis_cluster.wire.messages.joining import Added
 
 ADMIT_S: Final = 5.0
 
@@ -83,7 +86,8 @@ class Seeker:
         if silent:
             return (
                 f"nothing answers at {', '.join(silent)}. Start all peers. If this is a new"
-                " cluster, then run `aegis cluster init`."
+                " cluster, then run `aegis cluster init`. If peers were decommissioned, name"
+                " present nodes in `peers` instead."
             )
         return "no peer has a cluster. If this is a new one, run `aegis cluster init`."
 
@@ -94,12 +98,35 @@ class Seeker:
         me = replace(candidate.me, incarnation=candidate.draw())
         client = self._client(endpoints, cluster_id)
         try:
-            try:
-                added = await add_node(client, me, client.deadline(ADMIT_S), replaces=True)
-            except ConfigError:
-                added = await add_node(client, me, client.deadline(ADMIT_S))
+            added = await self._admitted(client, me)
         finally:
             await client.close()
         known = client.metadata
         me = replace(me, node=NodeId(added.node))
         candidate.enter(Entry(cluster_id, known.release, me, list(known.nodes.values()), False))
+
+    async def _admitted(self, client: ClusterClient, me: NodeInfo) -> Added:
+        """Ask as a successor, and then as a new node. Raises the errors of `add_node`."""
+        if not self._candidate.is_duplicate:
+            with suppress(ConfigError):
+                return await add_node(client, me, client.deadline(ADMIT_S), replaces=True)
+            if _namesake(client, me) is not None:  # it runs, or it would have been replaced
+                self._candidate.refuse_as_duplicate()
+        try:
+            return await add_node(client, me, client.deadline(ADMIT_S))
+        except ConfigError as error:
+            if (other := _namesake(client, me)) is None:
+                raise
+            raise ConfigError(
+                f"The cluster has another node {me.name}, at {other.host}:{other.base_port}. Give"
+                " this one another name, by AEGIS_NAME. To replace that node instead, stop it, and"
+                " start this one again with an emptied directory."
+            ) from error
+
+
+def _namesake(client: ClusterClient, me: NodeInfo) -> NodeInfo | None:
+    """Return the node that has this one's name at another address."""
+    for node in client.metadata.nodes.values():
+        if node.name == me.name and (node.host, node.base_port) != (me.host, me.base_port):
+            return node
+    return None

@@ -17,6 +17,7 @@ from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.host import system
 from aegis_cluster.node.directory.adding import described
+from aegis_cluster.node.directory.duplicates import is_duplicate, mark_duplicate
 from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
 from aegis_cluster.node.founding.answers import answer
 from aegis_cluster.node.founding.candidate import Candidate
@@ -51,7 +52,14 @@ async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
         tell(f"{config.name} {how} cluster {entry.cluster_id}, as node {entry.me.node}")
 
     me = replace(described(config), incarnation=own_incarnation(disk, directory, _draw))
-    candidate = Candidate(me, config.peers, draw=_draw, store=store)
+    candidate = Candidate(
+        me,
+        config.peers,
+        draw=_draw,
+        store=store,
+        is_duplicate=is_duplicate(disk, directory, config.name),
+        store_refusal=partial(mark_duplicate, disk, directory, config.name),
+    )
     secrets = secrets_of(config)
     seeker = Seeker(
         candidate,
@@ -66,9 +74,10 @@ async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 system.on_signal(asyncio.get_running_loop(), number, stop.set)
         endpoint = control_endpoint(listening_host(config), config.base_port)
-        sockets = ZeroMQSockets(
-            {Listener.CONTROL: endpoint}, keys=node_keys(config), insecure=config.insecure
-        )
+        keys = node_keys(config)
+        if keys is not None:
+            keys.knows_all_issued = lambda: False
+        sockets = ZeroMQSockets({Listener.CONTROL: endpoint}, keys=keys, insecure=config.insecure)
         stack.callback(sockets.close)
         for address in filter(None, (config.http, config.http_metrics)):
             stack.callback((await serve_probes(candidate, config, address)).close)

@@ -133,10 +133,12 @@ class ReadFrames(Request[CutFrames]):
 
 
 class NoteBackup(Request[Changed]):
-    """Tell the controller of a finished backup.
+    """Tell the controller of a backup that has ended.
 
     age_ms: of its cut, since clocks may differ.
+    has_failed: only for a cluster that is finalized at release 0.6; older nodes would overlook it.
     """
 
     api = Api.BACKUP_NOTE
     age_ms: Number
+    has_failed: bool = False

@@ -12,6 +12,9 @@ from aegis_cluster.wire.protocol import Api, Identifier
 _Nodes = Annotated[list[list[Any]], Meta(max_length=NODE_ID_MAX)]
 """See `wire.descriptions`."""
 
+EMPTY_DISK = "empty_disk"
+"""Marks, in its details, the refusal of a node that waits for a cluster."""
+
 
 class Standing(Message):
     """What a node knows about the founding of its cluster.

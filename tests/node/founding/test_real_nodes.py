@@ -51,7 +51,7 @@ class Machines:
             with (self.home / f"{number}.log").open("a") as log:
                 self.running[number] = subprocess.Popen(
                     [AEGIS, "node", "run", "--data", self.home / str(number)],
-                    env=self.environment(**own, **settings),
+                    env=self.environment(**own | settings),
                     stdout=log,
                     stderr=log,
                 )
@@ -186,6 +186,50 @@ def test_two_empty_disks_do_not_outvote_the_third(machines):
 
 
 @pytest.mark.release
+def test_status_recover_and_credentials_know_nodes_that_wait(machines):
+    machines.found()
+    credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
+    machines.ready()
+    machines.stop(2, 3, wipe=True)
+    machines.start(2, 3)
+    machines.answers(503, 2, 3)
+    status = machines.run("cluster status")
+    assert "n2 and n3 wait with an empty disk" in status
+    assert "network cut" not in status
+    empty = f"--bootstrap 127.0.0.2:{machines.port + 1} --timeout 3s"
+    refusal = machines.run(f"topic list {empty}", works=False, **credential)
+    assert "cannot check credentials yet" in refusal
+    machines.run("cluster recover --yes")
+    machines.answers(200, 2, 3)
+    assert "first" in machines.read(**credential)
+
+
+@pytest.mark.release
+def test_a_refused_namesake_and_a_copy_never_replace_their_original(machines):
+    machines.found()
+    machines.stop(1)
+    shutil.copytree("1", "5", ignore=shutil.ignore_patterns("home"))  # as on another machine
+    machines.start(1)
+    machines.ready()
+    for restart in (False, True):
+        if restart:
+            machines.stop(1, 4)
+        before = Path("4.log").read_text().count("another node n1") if restart else 0
+        machines.start(4, 5, name="n1")
+        assert machines.running.pop(5).wait() == 2
+        wait_until(
+            lambda before=before: Path("4.log").read_text().count("another node n1") > before,
+            "the refusal",
+        )
+    assert "is a copy of n1" in Path("5.log").read_text()
+    machines.start(1)
+    machines.stop(4)
+    machines.start(4)
+    machines.answers(200, 1, 4)
+    assert [node["name"] for node in machines.ready()["nodes"]] == ["n1", "n2", "n3", "n4"]
+
+
+@pytest.mark.release
 def test_acls_hold_for_credentials_and_for_gateways(machines):
     machines.found()
     credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
@@ -213,3 +257,19 @@ def test_a_founder_that_never_started_is_decommissioned(machines):
     assert "n3" in machines.run("cluster status --ready", works=False)
     machines.run("node decommission n3 --wait")
     assert [node["name"] for node in machines.ready()["nodes"]] == ["n1", "n2", "n4"]
+
+
+@pytest.mark.release
+def test_the_manuals_restore_names_the_credentials_that_it_brings_back(machines):
+    machines.found()
+    credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
+    for line in ("keys issue former", "user remove former", "backup create backups"):
+        machines.run(line)
+    machines.stop(1, 2, 3, wipe=True)
+    restore = "backup restore backups --nodes 3 --without-keys --into restored --json"
+    assert json.loads(machines.run(restore))["credentials"] == ["billing"]
+    for number in (1, 2, 3):
+        os.rename(f"restored/data/node-{number}", str(number))
+    machines.start(1, 2, 3)
+    machines.ready()
+    assert "first" in machines.read(**credential)
