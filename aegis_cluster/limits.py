@@ -116,7 +116,9 @@ EVENTS_PER_APPEND_MAX: Final = 3_000
 """The ids of these events have to fit the annotation of one frame."""
 STREAMS_PER_APPEND_MAX: Final = 100
 STREAMS_PER_PARTITION_MAX: Final = 2_000_000
-"""Every replica keeps the name and version of each stream in memory."""
+"""Only before a cluster is finalized at release 0.6, when replicas keep all streams in memory."""
+EVENT_STREAMS_CACHED: Final = 131_072
+"""The streams that a shard keeps in memory, in all its partitions together."""
 EVENT_IDS_REMEMBERED: Final = 65_536
 """The newest event ids of each partition. A repeated append of these events is recognised, whatever
 version it expects."""

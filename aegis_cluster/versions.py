@@ -531,6 +531,11 @@ DUPLICATES: Final = Addition(
 FAILED_BACKUPS: Final = Addition(
     "`__cluster` and its snapshots, requests", "how many backups have failed since the last one", 6
 )
+STREAM_RUNS: Final = Addition(
+    "folders of partitions, and their snapshots",
+    "the files `run-N` with the versions, settings and event ids of streams",
+    6,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -24,6 +24,7 @@ from aegis_cluster.bench import (
     scale,
     start,
     stream,
+    streams,
     topologies,
     unused,
 )
@@ -76,6 +77,9 @@ GROWTH: Final = (
     }, apart=True),
     Scenario("compaction", "compaction of 2,000,000 keys", compaction.compaction, {
         FSYNC: (Goal(compaction.GROWTH, None, 12.0),),
+    }, apart=True),
+    Scenario("streams", "2,000,000 event streams", streams.streams, {
+        FSYNC: (Goal(streams.GROWTH, None, 1.3),),
     }, apart=True),
     Scenario("new_topics", "a new topic beside 10,000 partitions", metadata.new_topics, {
         FSYNC: (Goal(metadata.GROWTH, None, 2.0), Goal(FAILED_TOPICS, None, 0.0)),

@@ -28,6 +28,7 @@ from aegis_cluster.broker.delayed.arrivals import Arrivals
 from aegis_cluster.broker.delayed.clock import DelayFold
 from aegis_cluster.broker.delayed.requests import DelayRequests
 from aegis_cluster.broker.environment import Environment
+from aegis_cluster.broker.events.maintenance import TableMaintenance
 from aegis_cluster.broker.events.requests import EventRequests
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.feeds.requests import FeedRequests
@@ -225,6 +226,7 @@ class Shard:
             on_opened=self._opened,
             offered=self._offered,
             want_state=lambda partition, leader: self.snapshot_copies.want_state(partition, leader),
+            before_loading=lambda partition: self.event_tables.attach(partition),
             in_memory=context.in_memory,
             memory_share=context.memory_share,
             election_ticks=context.timeouts.election_ms // RAFT_TICK_MS,
@@ -277,6 +279,7 @@ class Shard:
         self.transactions = TransactionRequests(env, self.producer_ids)
         FeedRequests(env, clients)
         self.events = EventRequests(env, clients, self.admission.admit)
+        self.event_tables = TableMaintenance(env, lambda: finalizing.release)
         self.backups = Backups(env, self.manager, clients, controller)
         Surveys(env, lambda: metadata.is_fresh and not self.backend.waiting())
         RecoveryRequests(env, controller, self.manager, copies)
@@ -434,6 +437,8 @@ class Shard:
         self.replay.changed[partition.log_id] = partition
         self.fetches.wake(partition.log_id)
         self.events.advanced(partition)
+        if partition.integrity.is_closed:
+            self.event_tables.removed(partition)
         if partition.log_id == METADATA_LOG:
             self.metadata_changed()
 

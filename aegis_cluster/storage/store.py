@@ -47,6 +47,7 @@ from aegis_cluster.storage.shard.compactions import Compactions
 from aegis_cluster.storage.shard.health import Health
 from aegis_cluster.storage.shard.logs import StoredLog, StoredLogs
 from aegis_cluster.storage.shard.rounds import Rounds
+from aegis_cluster.storage.shard.run_files import RunFiles
 from aegis_cluster.storage.shard.snapshots import Snapshots
 from aegis_cluster.storage.shard.space import Space
 from aegis_cluster.storage.types import NO_HARD_STATE, HardState, StoreLimits
@@ -123,8 +124,14 @@ class ShardStore:
         files.slots.prepare()
         self.rounds.opened_journal = open_journal(files, limits)
         for replica in recovered:
+            runs = RunFiles(disk, replica.log.directory)
+            of_snapshot = () if replica.snapshot is None else replica.snapshot.runs
+            if replica.log.damage is None:
+                runs.keep_only(of_snapshot)
+            else:
+                runs.keep_also(of_snapshot)
             self.logs.all[replica.entry.log_id] = StoredLog(
-                replica.entry, replica.log, replica.hard_state, frozen=replica.frozen
+                replica.entry, replica.log, replica.hard_state, runs, frozen=replica.frozen
             )
         self.checkpoints.start(files.slots, files.checkpoint.sequence, (shard, shards))
         remove_marker(disk, files.directory)  # only now, when a checkpoint has replaced it
@@ -203,7 +210,10 @@ class ShardStore:
             home = LogHome(log_id, self.disk, directory, self.limits, self.handles)
             log = PartitionLog(home, self._cache)
             log.create()
-        self.logs.all[log_id] = self.logs.changed[log_id] = StoredLog(entry, log, NO_HARD_STATE)
+        runs = RunFiles(self.disk, directory)
+        runs.keep_only(())
+        stored = StoredLog(entry, log, NO_HARD_STATE, runs)
+        self.logs.all[log_id] = self.logs.changed[log_id] = stored
         return log
 
     def _check_new(self, entry: ManifestEntry) -> None:

@@ -77,6 +77,17 @@ class ReadResult(Value):
     may_have_gaps: bool = False
 
 
+@dataclass(frozen=True)
+class RunRef:
+    """A snapshot's description of a run (`files/runs.py`), which is kept while this exists."""
+
+    number: int
+    rows: int
+    blocks: int
+    index_position: int
+    index_crc: int
+
+
 class Snapshot(NamedTuple):
     """The state of a log just after the frame at `point.index`."""
 
@@ -86,6 +97,8 @@ class Snapshot(NamedTuple):
     """Whether it came from another replica and replaces the whole log."""
     slices: tuple[bytes, ...] = ()
     """The rest of the state, in blocks; see `storage.files.snapshot`."""
+    runs: tuple[RunRef, ...] = ()
+    """The files in the log's directory to which the slices refer."""
 
     @property
     def at(self) -> LogIndex:

@@ -185,7 +185,7 @@ class Plan:
     """The limit for producers that a partition remembers; 0 for the product's default."""
     slice_rows: int = 0
     """The limit for rows in one slice of a state, when it is stored or sent; 0 for the product's
-    default."""
+    default. With a limit, the cache of event streams is tiny too."""
     finalized: int = versions.NEWEST
     """The release at which the cluster is finalized; the newest, as in every new cluster."""
 

@@ -19,7 +19,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker import machine_clock
-from aegis_cluster.broker.events import table
+from aegis_cluster.broker.events import backing, disk_dict, maintenance, table
 from aegis_cluster.broker.groups import table as group_table
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.broker.replica import (
@@ -34,6 +34,7 @@ from aegis_cluster.broker.transactions import table as transaction_table
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.cluster import controller, metadata_table
 from aegis_cluster.errors import InvariantBroken
+from aegis_cluster.storage.files import runs
 from aegis_cluster.testing.load.clients import Asker, Producer, Reader, Topic, TopicMaker
 from aegis_cluster.testing.load.events import EVENTS, EventWriter, lost_event, stored_events
 from aegis_cluster.testing.load.lease import Holder, LeaseService
@@ -92,6 +93,14 @@ SLICES: Final = (
     (metadata_table, "SLICE_ENTRIES"),
 )
 """The constants that limit the size of one slice of a state, for each kind of state."""
+TINY_CACHE: Final = (
+    (backing, "CACHE_ROWS", 0),
+    (backing, "SHARE_ROWS_MIN", 4),
+    (disk_dict, "MERGE_STEP_ROWS", 4),
+    (maintenance, "SNAPSHOT_ROWS", 16),
+    (runs, "BLOCK_ROWS", 2),
+)
+"""The constants with which a few streams are written to runs, merged, and read from there."""
 INTERNAL_PARTITIONS: Final = 2
 """The number of partitions of each internal topic: few, but more than one."""
 
@@ -731,6 +740,7 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
         ]
     if plan.slice_rows:
         wanted += [(module, name, plan.slice_rows) for module, name in SLICES]
+        wanted += TINY_CACHE
     return wanted
 
 

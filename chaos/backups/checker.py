@@ -25,7 +25,7 @@ from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.testing.simulator.tables import aborted_in, table_of
-from aegis_cluster.testing.simulator.watch import ReplicaWatch
+from aegis_cluster.testing.simulator.watch import ReplicaWatch, content_of
 from aegis_cluster.wire.frame import Framed, FrameKind, iter_frames
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class BackupWatch(ReplicaWatch):
             loader.add(data)
         loader.finish()
         _folded(log, saved, state, backup.package(log).folded)
-        if list(state.slices()) != list(true_state.slices()):
+        if content_of(state) != content_of(true_state):
             yield "its state is not that of its frames"
         if log.log_id == METADATA_LOG or state.fold is not None:
             return

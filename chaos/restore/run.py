@@ -32,9 +32,11 @@ from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
 from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.plan import SMALL_STORE
+from aegis_cluster.testing.simulation import TINY_CACHE, replaced
 from aegis_cluster.testing.simulator.disk import SimulatedCrash, SimulatedDisk
 from aegis_cluster.testing.simulator.machine import NODE_DIR, Machine, new_disk
 from aegis_cluster.testing.simulator.scheduler import SECOND
+from aegis_cluster.testing.simulator.watch import content_of
 from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.shop import CALL_S, COPIES, Broken, Known, Shop, records, require
 
@@ -63,7 +65,8 @@ class Taken(NamedTuple):
 def run_seed(seed: int) -> list[str]:
     """Return a sentence for each problem."""
     try:
-        restore_and_go_on(seed, back_up(seed))
+        with replaced(TINY_CACHE if seed % 2 else ()):
+            restore_and_go_on(seed, back_up(seed))
     except Broken as error:
         return [str(error)]
     return []
@@ -279,7 +282,7 @@ def _replace_a_node(world: World, rng: random.Random) -> None:
             for _, log_id, members in topic.partitions:
                 replicas = [world.nodes[member.node - 1].partition(log_id) for member in members]
                 states = {
-                    (r.replica.membership.voters, b"".join(r.state.slices())) if r else None
+                    (r.replica.membership.voters, content_of(r.state)) if r else None
                     for r in replicas
                 }
                 if len(states) > 1 or (states.pop() or [()])[0] != tuple(sorted(members)):

@@ -25,7 +25,7 @@ from aegis_cluster.broker.shard import Shard
 from aegis_cluster.cluster import controller as decisions
 from aegis_cluster.cluster.controller import assign_replicas
 from aegis_cluster.cluster.metadata_table import MetadataTable
-from aegis_cluster.testing.simulation import Simulation, knobs, replaced
+from aegis_cluster.testing.simulation import TINY_CACHE, Simulation, knobs, replaced
 from aegis_cluster.testing.simulator import operations
 from aegis_cluster.testing.simulator.node import SimulatedNode
 from aegis_cluster.testing.simulator.process import SimulatedProcess
@@ -222,6 +222,8 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     for place, name, value in knobs(plan):
         if place in (producer_archive, producer_memory):  # release 0.5 has no archive
             continue
+        if (place, name, value) in TINY_CACHE:
+            continue  # it keeps all streams in memory
         old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster.broker.events.table import EventFold, StreamSettings
+from aegis_cluster.broker.events.rows import StreamSettings
+from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import INTERNAL_TOPICS, LATER_TOPIC
 from aegis_cluster.wire.batch import batch_header

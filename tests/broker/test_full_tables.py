@@ -164,13 +164,13 @@ def snapshots_sort_producers(patch: pytest.MonkeyPatch) -> None:
 
 
 def snapshots_forget_the_order_of_ids(patch: pytest.MonkeyPatch) -> None:
-    right = table._Table.slices
+    right = table.EventFold.slices
 
     def slices(self: Any) -> Any:
         for kind, rows in right(self):
-            yield [kind, rows[::-1] if kind == table._KNOWN else rows]
+            yield [kind, rows[::-1] if kind == "known" else rows]
 
-    patch.setattr(table._Table, "slices", slices)
+    patch.setattr(table.EventFold, "slices", slices)
 
 
 def snapshots_sort_consumers(patch: pytest.MonkeyPatch) -> None:

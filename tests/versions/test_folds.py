@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from aegis_cluster import versions
-from aegis_cluster.broker.events.table import STAMP_ROW
+from aegis_cluster.broker.events.committed import STAMP_ROW
 from aegis_cluster.cluster.metadata import CODEC, Finalize
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import TopicPartition

@@ -13,6 +13,7 @@ from aegis_cluster.backup.restore.endings import Endings
 from aegis_cluster.backup.restore.metadata import table_for
 from aegis_cluster.backup.restore.replay import Replay
 from aegis_cluster.backup.restore.replicas import NewReplica
+from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.cluster.internal_logs import keepers
 from aegis_cluster.errors import CorruptLog
@@ -119,6 +120,8 @@ class NewCluster:
     ) -> Iterator[int]:
         """Write a user's log, and yield the bytes that are done."""
         replicas = self._replicas(log, members, settings)
+        if settings.holds_events:
+            log.state.of(EventFold).attach(replicas[0].backing())
         size = 0
         for frames in log.frames():
             for replica in replicas:
@@ -128,6 +131,8 @@ class NewCluster:
         log.begin_term(Membership.of(members))
         self._endings.end(log)
         snapshot = log.snapshot(Membership.of(members))
+        for replica in replicas[1:]:
+            replica.copy_runs(replicas[0], snapshot)
         for replica in replicas:
             replica.append(log.added)
             replica.finish(snapshot)

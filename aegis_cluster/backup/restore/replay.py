@@ -162,6 +162,8 @@ class Replay:
         marks = self._time.marks_to(last)
         timeline = self._timeline.to_values()
         body = Body(last, self.time_ms, members, False, marks, timeline)
-        slices = enumerate(self.state.slices())
-        blocks = tuple(encode_slice(self.log_id, number, data) for number, data in slices)
-        return Snapshot(self.end, body.to_values(), False, blocks)
+        slices, runs = self.state.local_slices()
+        blocks = tuple(
+            encode_slice(self.log_id, number, data) for number, data in enumerate(slices)
+        )
+        return Snapshot(self.end, body.to_values(), False, blocks, runs)

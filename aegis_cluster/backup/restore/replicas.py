@@ -9,20 +9,24 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.events.backing import Backing, CacheBudget
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.ids import HardState
+from aegis_cluster.limits import MIB
 from aegis_cluster.storage.files.manifest import (
     PARTITIONS_DIR,
     ManifestEntry,
     partition_dir,
     write_manifests,
 )
+from aegis_cluster.storage.files.runs import run_path
 from aegis_cluster.storage.files.snapshot import SNAPSHOT_NAME, write_aside
 from aegis_cluster.storage.layout import make_node_dirs, write_layout
 from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.storage.log.segment import HandleCache, LogHome
 from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.storage.recovery.shard import log_state, sync_log
+from aegis_cluster.storage.shard.run_files import RunFiles
 from aegis_cluster.wire.frame import Framed, decode_header
 
 if TYPE_CHECKING:
@@ -65,6 +69,8 @@ class NewReplica:
         directory = partition_dir(node.directory, entry)
         node.disk.make_dir(directory)
         home = LogHome(entry.log_id, node.disk, directory, node.limits, HandleCache(1))
+        self._runs = RunFiles(node.disk, directory)
+        self._runs.keep_only(())
         self._cache = TailCache(0)
         self._log = log = PartitionLog(home, self._cache)
         log.write(log.stage_reset(begin))
@@ -72,6 +78,27 @@ class NewReplica:
             log.roll_bytes = (compaction if settings.compacts else scavenging).SEGMENT_BYTES
         if settings.deletes and settings.retention_ms is not None:
             log.roll_ms = max(settings.retention_ms // compaction.ROLLS_PER_RETENTION, ROLL_MS_MIN)
+
+    def backing(self) -> Backing:
+        """Return what lets a table of streams write its runs into this replica's directory."""
+        return Backing(
+            self._entry.log_id,
+            self._runs,
+            CacheBudget(),
+            may_write=lambda: True,
+            can_spare=lambda size: 2 * size <= self._node.disk.free_bytes(self._log.directory),
+            on_damage=lambda _: None,
+            on_failure=lambda error: error,
+        )
+
+    def copy_runs(self, source: NewReplica, snapshot: Snapshot) -> None:
+        """Copy the snapshot's runs from the replica that has written them."""
+        for ref in snapshot.runs:
+            original = source._node.disk.open(run_path(source._log.directory, ref.number))
+            copy = self._node.disk.open(run_path(self._log.directory, ref.number), create=True)
+            for position in range(0, original.size(), MIB):
+                copy.pwrite(original.pread(MIB, position), position)
+            copy.fdatasync()
 
     def append(self, frames: Sequence[bytes]) -> None:
         """Write frames. Retention deletes whole segments, so these end where the age asks for it,
@@ -94,6 +121,7 @@ class NewReplica:
         """End with the state after the last frame."""
         log = self._log
         disk = self._node.disk
+        self._runs.sync(snapshot.runs)
         write_aside(disk, log.directory, log.log_id, snapshot, SNAPSHOT_NAME)
         sync_log(disk, log)
         log.note_commit(log.last_index)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.groups.table import GroupFold
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.broker.transactions.table import TransactionFold
@@ -28,6 +29,8 @@ TABLES: Final = (
     "task_results_in_memory",
     "unique_task_names",
     "topics",
+    "event_rows_in_memory",
+    "event_rows_on_disk",
 )
 
 
@@ -43,6 +46,10 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
     sizes["producers_in_memory"] += state.producers.in_memory
     sizes["producers_on_disk"] += state.producers.archived
     sizes["aborted_transactions"] += len(state.producers.aborted_ranges)
+    for events in state.noted.values():
+        if isinstance(events, EventFold) and not events.is_empty:
+            sizes["event_rows_in_memory"] += events.rows_in_memory
+            sizes["event_rows_on_disk"] += events.rows_on_disk
     fold = state.fold
     if isinstance(fold, TransactionFold):
         sizes["transactional_ids"] += len(fold.table.transactions)

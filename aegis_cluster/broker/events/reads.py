@@ -64,7 +64,11 @@ class Reads:
         """
         stable = self._partition.last_stable_offset
         time_ms = max(0, self._partition.time.wall_ms())
-        self._results = [self._look(read, stable, time_ms) for read in reads]
+        try:
+            self._results = [self._look(read, stable, time_ms) for read in reads]
+        except Corruption as error:
+            refuse(self._partition.integrity.unreadable(error))
+            return
         if self._missed:
             set_aside(max(0, self._frames.bytes_left))
             find = partial(find_all, self._frames, [wanted for wanted, _ in self._missed])
@@ -157,13 +161,21 @@ def list_streams(
     def find(index: StreamIndex) -> list[str]:
         return index.names(log.log_id, asked.prefix, asked.after, asked.limit)
 
-    def answer(names: list[str]) -> None:
+    def shown(names: list[str]) -> list[list[Any]]:
         rows = []
         for name in names:
             last, before, deleted = _head(fold, name)
             state = fold.stream(name)
             if state is not None and state.index >= kept_from and not deleted:
                 rows.append([name, last, before])
+        return rows
+
+    def answer(names: list[str]) -> None:
+        try:
+            rows = shown(names)
+        except Corruption as error:
+            exchange.refuse(partition.integrity.unreadable(error))
+            return
         exchange.reply([rows, names[-1] if len(names) == asked.limit else None, fold.stamp])
 
     indexer.read(partition, partition.applied, find, answer, exchange.refuse)

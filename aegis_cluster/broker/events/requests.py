@@ -18,12 +18,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.broker.events.indexer import Indexer
 from aegis_cluster.broker.events.reads import Reads, list_streams, read_prefix
 from aegis_cluster.broker.events.recent import RecentSpans
+from aegis_cluster.broker.events.rows import Prepared
 from aegis_cluster.broker.events.sequencer import Sequencer
-from aegis_cluster.broker.events.table import EventFold, Prepared
+from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.network.exchange import Results, refusal
 from aegis_cluster.broker.records.produce import ProduceCall, check_batch
 from aegis_cluster.errors import (
     AegisError,
+    Corruption,
     InvalidBatch,
     InvalidTopic,
     MessageTooLarge,
@@ -268,9 +270,13 @@ class EventRequests:
     ) -> None:
         fold = led.sequencer.fold
         item = append.item
-        decision = fold.decide(item.streams, transaction=producer is not None)
-        if decision.error is not None:
-            decision.error.details |= {"stamp": stamp, "obstacles": fold.obstacles(item.streams)}
+        try:
+            decision = fold.decide(item.streams, transaction=producer is not None)
+            if decision.error is not None:
+                obstacles = fold.obstacles(item.streams)
+                decision.error.details |= {"stamp": stamp, "obstacles": obstacles}
+        except Corruption as error:
+            raise append.partition.integrity.unreadable(error) from error
         if isinstance(decision.error, StreamHeld):
             raise decision.error
         if decision.error is not None or decision.known:

@@ -14,14 +14,21 @@ version, and a remembered event id is never stored twice in its stream.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from aegis_cluster.broker.replica.fold import FoldLoader
+from aegis_cluster.broker.events.committed import Committed
+from aegis_cluster.broker.events.known_ids import keys_of
+from aegis_cluster.broker.events.rows import (
+    NOTHING_SET,
+    Known,
+    Prepared,
+    StreamSettings,
+    StreamState,
+)
+from aegis_cluster.broker.replica.fold import FoldLoader, LocalState
 from aegis_cluster.errors import (
-    CorruptRecord,
     InvalidBatch,
     InvariantBroken,
     Refused,
@@ -33,7 +40,6 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import LogIndex, ProducerId, RecordOffset
 from aegis_cluster.limits import EVENT_IDS_REMEMBERED, STREAMS_PER_PARTITION_MAX
-from aegis_cluster.storage.compaction.job import Hidden
 from aegis_cluster.wire.event_frames import (
     ANY,
     BEFORE,
@@ -47,12 +53,13 @@ from aegis_cluster.wire.event_frames import (
     TOMBSTONE,
     StreamEvents,
     read_annotation,
-    stamp_at,
 )
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
 
 if TYPE_CHECKING:
+    from aegis_cluster.broker.events.backing import Backing
     from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.storage.compaction.job import Hidden
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.markers import Marker
@@ -60,78 +67,6 @@ if TYPE_CHECKING:
 
 SLICE_ROWS = 2_000
 """The rows in one slice of a snapshot, which take about a millisecond."""
-_STREAMS: Final = "streams"
-_SETTINGS: Final = "settings"
-_KNOWN: Final = "known"
-_PREPARED: Final = "prepared"
-STAMP_ROW: Final = "$stamp"
-"""A snapshot has the stamp as a setting of this stream, so that releases up to 0.3 can load it."""
-
-
-class StreamState(NamedTuple):
-    """The end of a stream.
-
-    version: the version of the last event.
-    index: the frame that holds it.
-    """
-
-    version: int
-    index: LogIndex  # type: ignore[assignment]  # hides tuple.index
-
-
-class StreamSettings(NamedTuple):
-    """The settings of one stream.
-
-    before: events below this version are hidden.
-    deleted: the stream is hidden until the next append.
-    tombstone: the stream accepts no more appends.
-    """
-
-    before: int = 0
-    deleted: bool = False
-    tombstone: bool = False
-    max_count: int | None = None
-    max_age_ms: int | None = None
-
-    def first_shown(self, last: int) -> int:
-        """Return the lowest visible version while `last` is the newest, without regard to age."""
-        if self.max_count is None:
-            return self.before
-        return max(self.before, last + 1 - self.max_count)
-
-    def hidden_below(self, last: int) -> int:
-        """Return the version below which all events are hidden; in a deleted stream, all are."""
-        return last + 1 if self.deleted or self.tombstone else self.first_shown(last)
-
-
-NOTHING_SET: Final = StreamSettings()
-
-
-class Known(NamedTuple):
-    """Events of one stream that were appended together.
-
-    offset: the offset of the first one.
-    """
-
-    stream: str
-    first: int
-    ids: bytes
-    index: LogIndex  # type: ignore[assignment]  # hides tuple.index
-    offset: RecordOffset
-    time_ms: int
-
-    @property
-    def last(self) -> int:
-        return self.first + len(self.ids) // EVENT_ID_BYTES - 1
-
-
-class Prepared(NamedTuple):
-    """What one transaction has appended here, in one frame. Streams without ids are conditions."""
-
-    streams: tuple[StreamEvents, ...]
-    index: LogIndex  # type: ignore[assignment]  # hides tuple.index
-    offset: RecordOffset
-    time_ms: int
 
 
 class _Event(NamedTuple):
@@ -163,7 +98,10 @@ class Decision(NamedTuple):
 class EventFold:
     """The streams of one partition of a user's topic. It costs nothing while there are no events.
 
-    Leaders call `decide` and `appended`, and every replica calls `apply`.
+    Leaders call `decide` and `appended`, and every replica calls `apply`. After `attach`, queries
+    and decisions may read the disk, and raise `Corruption`.
+
+    streams_max: the limit for streams that cannot be written to the disk.
     """
 
     def __init__(
@@ -174,24 +112,42 @@ class EventFold:
     ) -> None:
         self._streams_max = streams_max
         self.remembered = remembered
-        self._table = _Table()
+        self.backing: Backing | None = None
+        self._table = Committed(None, remembered)
         self._ahead: dict[str, StreamState] = {}
         self._ahead_settings: dict[str, tuple[StreamSettings, LogIndex]] = {}
         self._ahead_known: dict[bytes, Known] = {}
         self._ahead_prepared: dict[ProducerId, Prepared] = {}
         self._ahead_held: set[str] = set()
 
+    def attach(self, backing: Backing) -> None:
+        """Let the tables use the disk. Call this before anything is loaded or applied."""
+        self.backing = backing
+        self._table = Committed(backing, self.remembered)
+
+    def maintain(self) -> bool:
+        """Do a step of writing or merging the tables, and return whether more is due."""
+        return self._table.maintain()
+
     # ---- queries
 
     @property
     def is_empty(self) -> bool:
         """Whether no event was ever applied here."""
-        return not self._table.streams
+        return self._table.streams.is_empty
 
     @property
     def is_full(self) -> bool:
         """Whether new streams are refused."""
-        return len(self._table.streams) >= self._streams_max
+        return len(self._table.streams.changed) >= self._streams_max
+
+    @property
+    def rows_in_memory(self) -> int:
+        return sum([table.rows_in_memory for table in self._table.tables])
+
+    @property
+    def rows_on_disk(self) -> int:
+        return sum([ref.rows for ref in self._table.runs])
 
     @property
     def stamp(self) -> int:
@@ -204,7 +160,7 @@ class EventFold:
 
     def settings(self, name: str) -> StreamSettings:
         """Return the committed settings of a stream."""
-        return self._table.settings.get(name, NOTHING_SET)
+        return self._table.settings.get(name) or NOTHING_SET
 
     @property
     def hidden_events(self) -> int:
@@ -221,9 +177,7 @@ class EventFold:
 
         ago: see `LogTime.ago`.
         """
-        table = self._table
-        too_old = {name: ago(age_ms) for name, age_ms in table.max_ages.items()}
-        return Hidden(dict(table.hidden), too_old)
+        return self._table.hidden(ago)
 
     def is_held(self, name: str) -> bool:
         """Whether a committed append to this stream belongs to an open transaction."""
@@ -298,8 +252,8 @@ class EventFold:
         return Known(append.stream, version, append.ids, index, offset, start.known.time_ms)
 
     def _find(self, stream: str, event_id: bytes) -> tuple[_Event, LogIndex] | None:
-        key = _key(stream, event_id)
-        known = self._ahead_known.get(key) or self._table.known.get(key)
+        key = event_id + stream.encode()
+        known = self._ahead_known.get(key) or self._table.known.find(key)
         return None if known is None else (_event_of(event_id, known), known.index)
 
     def _check(self, append: StreamAppend) -> Decision | None:
@@ -318,35 +272,44 @@ class EventFold:
             )
         elif not _is_met(append.expected, state, settings):
             error = _wrong_version(append, state, settings)
-        elif state is None and append.ids and self.is_full:
+        elif state is None and append.ids and self.is_full and not self._hides_events(append):
             error = Throttled(
-                f"This partition holds {self._streams_max} streams, as many as it may. Make the"
-                " topic with more partitions.",
+                f"This partition has {self._streams_max} streams in memory, as many as it may."
+                " Run `aegis cluster finalize`, after which streams are kept on disk without a"
+                " limit.",
                 at_most=self._streams_max,
             )
         else:
-            error = self._repeated_id(append)
+            error = self._repeated_id(append, state)
         return None if error is None else Decision(error=error, wait_for=self._depends_on(name))
 
-    def _repeated_id(self, append: StreamAppend) -> Refused | None:
+    def _hides_events(self, append: StreamAppend) -> bool:
+        """Whether an append deletes or limits a stream that exists."""
+        subject = append.stream.removeprefix(SETTINGS_PREFIX)
+        return bool(append.marks) and self._state(subject) is not None
+
+    def _repeated_id(self, append: StreamAppend, state: StreamState | None) -> Refused | None:
         seen = set()
         for position in range(0, len(append.ids), EVENT_ID_BYTES):
             event_id = append.ids[position : position + EVENT_ID_BYTES]
             if event_id in seen:
                 return InvalidBatch(f"An append to {append.stream!r} has an event id twice.")
             seen.add(event_id)
-            event = self._find(append.stream, event_id)
+            event = None if state is None else self._find(append.stream, event_id)
             if event is not None:
-                return _id_taken(append, event_id, event[0], self._state(append.stream))
+                return _id_taken(append, event_id, event[0], state)
         return None
 
     def _numbered(self, append: StreamAppend) -> StreamEvents:
         state = self._state(append.stream)
         first = 0 if state is None else state.version + 1
         marks = append.marks
-        if marks is not None and marks.get(DELETED):
-            subject = self._state(append.stream.removeprefix(SETTINGS_PREFIX))
-            marks = {**marks, BEFORE: 0 if subject is None else subject.version + 1}
+        if marks is not None:
+            name = append.stream.removeprefix(SETTINGS_PREFIX)
+            self.settings(name)  # now cached, so `appended` cannot fail to read them
+            if marks.get(DELETED):
+                subject = self._state(name)
+                marks = {**marks, BEFORE: 0 if subject is None else subject.version + 1}
         return StreamEvents(append.stream, first, append.ids, marks)
 
     def appended(
@@ -371,7 +334,7 @@ class EventFold:
             count = len(ids) // EVENT_ID_BYTES
             self._ahead[stream] = StreamState(first + count - 1, index)
             known = Known(stream, first, ids, index, offset, time_ms)
-            for key in _keys(known):
+            for key in keys_of(known):
                 self._ahead_known[key] = known
             offset = RecordOffset(offset + count)
             name, settings = _decided(events, self._settings_ahead)
@@ -437,17 +400,19 @@ class EventFold:
             if first != (0 if state is None else state.version + 1):
                 raise InvariantBroken("a version was left out or given twice", stream=stream)
             count = len(ids) // EVENT_ID_BYTES
-            table.streams[stream] = StreamState(first + count - 1, index)
+            table.streams.put(stream, StreamState(first + count - 1, index))
             known = Known(stream, first, ids, index, RecordOffset(at), time_ms)
-            keys = table.remember(known, self.remembered)
-            if stream in table.settings or stream.startswith(SETTINGS_PREFIX):
+            keys = table.known.add(known)
+            if stream.startswith(SETTINGS_PREFIX) or table.settings.get(stream) is not None:
                 name, settings = _decided(events, self.settings)
                 if settings is not None:
-                    table.settings[name] = settings
-                table.note_hidden(name)
+                    table.settings.put(name, settings)
+                table.update_hiding(name)
             if self._ahead:
                 self._drop_ahead(stream, name, index, keys)
             at += count
+        table.known.expire()
+        table.note_changes(len(streams))
 
     def _drop_ahead(self, stream: str, subject: str, index: LogIndex, keys: list[bytes]) -> None:
         ahead = self._ahead.get(stream)
@@ -468,132 +433,30 @@ class EventFold:
         return
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the committed table as it is at the time of the call, in pieces of limited size."""
-        return self._table.slices()
+        """Yield the committed table as it is at the time of the call, in slices of limited size."""
+        return self._table.portable_slices(SLICE_ROWS)
+
+    def local_state(self) -> LocalState:
+        """Capture the committed table for this replica's next snapshot."""
+        if self.backing is not None:
+            self.backing.unsaved_rows = 0
+        return _local_state(self._table)
 
     def loader(self) -> FoldLoader:
-        table = _Table()
-        return FoldLoader(table.add, partial(self.replace, table))
+        table = Committed(self.backing, self.remembered)
+        writes_runs = self.backing is not None and self.backing.may_write
+        local_state = partial(_local_state, table) if writes_runs else None
+        return FoldLoader(table.add, partial(self.replace, table), local_state)
 
-    def replace(self, table: _Table) -> None:
+    def replace(self, table: Committed) -> None:
         """Replace the state with that of a snapshot."""
-        table.stamp = table.settings.pop(STAMP_ROW, NOTHING_SET).before or stamp_at(
-            max([known.time_ms for known in table.known.values()], default=0)
-        )
-        for name in table.settings:
-            table.note_hidden(name)
+        table.finish_loading()
         self._table = table
         self.leadership_lost()
 
 
-class _Table:
-    """The committed state."""
-
-    def __init__(self) -> None:
-        self.stamp = 0
-        self.streams: dict[str, StreamState] = {}
-        self.settings: dict[str, StreamSettings] = {}
-        self.known: dict[bytes, Known] = {}
-        self.prepared: dict[ProducerId, Prepared] = {}
-        """The prepared appends of open transactions, by producer."""
-        self.held: set[str] = set()
-        """The streams in `prepared`."""
-        self.hidden: dict[str, int] = {}
-        """The first visible version of each stream that hides some by their versions."""
-        self.hidden_events = 0
-        self.max_ages: dict[str, int] = {}
-        """The age limit in milliseconds of each stream that has one."""
-        self._order: deque[tuple[Known, list[bytes]]] = deque()
-        """The entries of `known` with their keys, the oldest first."""
-        self._remembered = 0
-
-    def remember(self, known: Known, at_most: int) -> list[bytes]:
-        """Remember the event ids, drop the oldest ones above `at_most`, and return the new keys."""
-        keys = _keys(known)
-        self._order.append((known, keys))
-        self._remembered += len(keys)
-        for key in keys:
-            self.known[key] = known
-        while self._remembered > at_most:
-            oldest, old_keys = self._order.popleft()
-            self._remembered -= len(old_keys)
-            for key in old_keys:
-                if self.known.get(key) is oldest:
-                    del self.known[key]
-        return keys
-
-    def note_hidden(self, name: str) -> None:
-        """Update what a stream hides, after a change of the stream or its settings."""
-        settings = self.settings.get(name)
-        state = self.streams.get(name)
-        if settings is None or state is None:
-            return
-        below = settings.hidden_below(state.version)
-        self.hidden_events += below - self.hidden.pop(name, 0)
-        if below:
-            self.hidden[name] = below
-        if settings.max_age_ms is not None:
-            self.max_ages[name] = settings.max_age_ms
-        else:
-            self.max_ages.pop(name, None)
-
-    def prepare(self, producer: ProducerId, prepared: Prepared) -> None:
-        self.prepared[producer] = prepared
-        self.held.update(events.stream for events in prepared.streams)
-
-    def end(self, producer: ProducerId) -> Prepared | None:
-        """Remove and return what a producer has prepared, and release its streams."""
-        prepared = self.prepared.pop(producer, None)
-        if prepared is not None:
-            self.held.difference_update(events.stream for events in prepared.streams)
-        return prepared
-
-    def slices(self) -> Iterator[list[Any]]:
-        return _slices(
-            (_STREAMS, list(self.streams.items())),
-            (_SETTINGS, list(self.settings.items())),
-            (_SETTINGS, [(STAMP_ROW, StreamSettings(self.stamp))] if self.stamp else []),
-            (_KNOWN, [known for known, _ in self._order]),
-            (_PREPARED, list(self.prepared.items())),
-        )
-
-    def add(self, piece: list[Any]) -> None:
-        kind, rows = piece
-        if kind == _STREAMS:
-            for name, version, index in rows:
-                self.streams[name] = StreamState(version, index)
-        elif kind == _SETTINGS:
-            for name, *values in rows:
-                self.settings[name] = StreamSettings(*values)
-        elif kind == _KNOWN:
-            for row in rows:
-                known = Known(*row)
-                self.remember(known, self._remembered + len(known.ids) // EVENT_ID_BYTES)
-        elif kind == _PREPARED:
-            for producer, streams, *stamp in rows:
-                events = tuple(StreamEvents(*fields) for fields in streams)
-                self.prepare(producer, Prepared(events, *stamp))
-        else:
-            raise CorruptRecord(f"An event store's snapshot has no part {kind!r}.")
-
-
-def _slices(*tables: tuple[str, list[Any]]) -> Iterator[list[Any]]:
-    for kind, rows in tables:
-        for start in range(0, len(rows), SLICE_ROWS):
-            some = rows[start : start + SLICE_ROWS]
-            yield [kind, some if kind == _KNOWN else [(name, *values) for name, values in some]]
-
-
-def _key(stream: str, event_id: bytes) -> bytes:
-    return event_id + stream.encode()
-
-
-def _keys(events: Known) -> list[bytes]:
-    name = events.stream.encode()
-    ids = events.ids
-    if len(ids) == EVENT_ID_BYTES:
-        return [ids + name]
-    return [ids[at : at + EVENT_ID_BYTES] + name for at in range(0, len(ids), EVENT_ID_BYTES)]
+def _local_state(table: Committed) -> LocalState:
+    return LocalState(table.local_slices(SLICE_ROWS), table.runs)
 
 
 def _event_of(event_id: bytes, known: Known) -> _Event:

@@ -22,7 +22,7 @@ from aegis_cluster import versions
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.broker.replica.snapshots import encode_package
 from aegis_cluster.cluster.metadata import Command, NoteFailedBackup, SetLastBackup
-from aegis_cluster.errors import Corruption, NotReady, Throttled
+from aegis_cluster.errors import Corruption, NotReady, StorageFailed, Throttled
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.messages.backups import (
@@ -229,9 +229,13 @@ class Backups:
         self._clients.check_room(exchange.client)
         pin = self._of_cut(request.token, request.cut)
         state = None if pin is None else pin.states.get(request.log)
-        if state is None:
+        if pin is None or state is None:
             raise NotReady("The node has forgotten the backup's cut.")
-        state.move_to(request.piece)
+        try:
+            state.move_to(request.piece)
+        except (Corruption, StorageFailed) as error:
+            del pin.states[request.log]  # a repeat would take the failed read for the end
+            raise NotReady(f"The node cannot read the state: {error}") from error
         exchange.reply([state.is_last], [state.piece])
 
     def _read_frames(self, exchange: Exchange, request: ReadFrames) -> None:

@@ -2,8 +2,8 @@
 
 The idea: frames that nobody reads can be damaged unnoticed, until the last good copy is gone. So
 each shard checks its durable, committed frames again and again: the checksum, batch, chain and
-index of each. Damage is handled as if a client's read had found it: a leader hands over, and the
-replica is rebuilt (`repair`).
+index of each, and then the runs of the log's snapshot. Damage is handled as if a client's read had
+found it: a leader hands over, and the replica is rebuilt (`repair`).
 
 The rule it protects: other work has priority. There is at most one small read at a time, in the
 helper thread, and the bytes per second are limited.
@@ -15,14 +15,17 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.errors import Corruption, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import SCRUB_BYTES_PER_READ, SCRUB_EVERY_MS
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.storage.types import ReadResult
+    from aegis_cluster.storage.files.runs import Run
+    from aegis_cluster.storage.shard.run_files import RunFiles
+    from aegis_cluster.storage.types import ReadResult, RunRef
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +45,10 @@ class Scrub:
         self._next = LogIndex(0)
         self._later: list[LogId] = []
         """The logs that this pass reads next, from the end of the list."""
+        self._runs: list[RunRef] = []
+        """The runs of the present log that are left, from the end of the list."""
+        self._run: Run | None = None
+        self._block = 0
         self._busy = False
         self._passes = 0
         self._damages = 0
@@ -55,8 +62,12 @@ class Scrub:
         if self._busy or self._env.now_ms < self._rest_until_ms:
             return
         partition = self._partition()
-        if partition is not None:
+        if partition is not None and self._next <= _last(partition):
             self._read(partition)
+        elif partition is not None:
+            self._busy = True
+            read = partial(self._read_run, self._env.store.logs.get(self._log_id).runs)
+            self._env.transport.read_later(read, partial(self._run_done, partition))
 
     def report(self) -> dict[str, Any]:
         """Return the progress of this pass and the result of the last one, for a status answer."""
@@ -80,12 +91,18 @@ class Scrub:
         partitions = self._env.partitions
         if self._log_id in partitions and self._next <= _last(partitions[self._log_id]):
             return partitions[self._log_id]
+        if self._log_id in partitions and self._runs and _last(partitions[self._log_id]):
+            return partitions[self._log_id]
+        self._runs = []
+        self._run = None
         while self._later or self._list_later():
             self._log_id = self._later.pop()
             partition = partitions.get(self._log_id)
             if partition is not None:
                 self._next = partition.log.first_index
-                if self._next <= _last(partition):
+                if _last(partition):
+                    self._runs = self._env.store.snapshots.tidied_runs(self._log_id)
+                if self._next <= _last(partition) or self._runs:
                     return partition
         self._end_pass()
         return None
@@ -129,6 +146,33 @@ class Scrub:
             self._damages += 1
             log.error("Reading the stored frames again found damage in %s.", partition.name)
         self._next = LogIndex(last + 1)  # what follows damage will be rebuilt or is lost
+
+    def _read_run(self, files: RunFiles) -> Corruption | OSError | None:
+        """Check the next blocks of a run, in the helper thread."""
+        try:
+            if self._run is None:
+                self._run = files.reopen(self._runs[-1])
+                self._block = 0
+            size = 0
+            while self._block < self._run.ref.blocks and size < SCRUB_BYTES_PER_READ:
+                size += len(self._run.read_block(self._block))
+                self._block += 1
+        except (Corruption, OSError) as error:
+            return error
+        return None
+
+    def _run_done(self, partition: Partition, error: Corruption | OSError | None) -> None:
+        self._busy = False
+        if self._run is not None and error is None and self._block < self._run.ref.blocks:
+            return
+        self._run = None
+        ref = self._runs.pop()
+        if error is None or not self._env.has(partition):
+            return
+        backing = partition.state.of(EventFold).backing
+        if backing is not None and ref in backing.files.kept:
+            self._damages += 1
+            backing.failed(error)
 
 
 def _last(partition: Partition) -> LogIndex:

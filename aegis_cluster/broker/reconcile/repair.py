@@ -353,7 +353,7 @@ class Repairs:
         reads_all = package.marks is None or partition.is_table
         try:
             ticket = store.snapshots.begin(
-                log_id, package.index if reads_all else package.folded, body
+                log_id, package.index if reads_all else package.folded, body, copied.runs
             )
         except Corruption as error:
             log.info("Rebuilding %s starts over: %s", partition.name, error)
@@ -369,6 +369,7 @@ class Repairs:
                 self._env.transport.read_later(lambda: store.snapshots.sync(ticket), synced)
 
         def synced(_: None) -> None:
+            store.snapshots.finish(ticket)
             if self._is_current(log_id, repair):
                 del self._repairs[log_id]
                 last = partition.log.last_index

@@ -32,9 +32,12 @@ from aegis_cluster.broker.replica.snapshots import (
 )
 from aegis_cluster.errors import (
     AegisError,
+    Corruption,
+    DiskFull,
     NotLeader,
     NotReady,
     PeerViolation,
+    StorageFailed,
     Throttled,
     Unavailable,
 )
@@ -65,6 +68,9 @@ PIECE_TIMEOUT_MS: Final = 2_000
 AGAIN_MS: Final = 200
 TRIES_MAX: Final = 10
 """The receiver starts over after this number of attempts for one piece."""
+
+FULL_DISK_BYTES = 32 * MIB
+"""A full disk takes no runs, so a larger state would pile up in memory only to be refused."""
 
 _COUNT_BITS: Final = 24
 """The low bits of a capture's number, which count. The others identify the shard's start."""
@@ -149,7 +155,11 @@ class SnapshotServer:
         capture = self._captures.get(number)
         if capture is None or capture.log_id != log_id:
             raise NotReady("The snapshot is forgotten; start over.", have=number)
-        data = capture.take(piece)
+        try:
+            data = capture.take(piece)
+        except (Corruption, StorageFailed):
+            del self._captures[number]  # a repeat would take the failed read for the end
+            raise
         capture.expires_ms = self._env.now_ms + CAPTURE_MS
         exchange.reply([number, capture.following is None, capture.last_index], [data])
 
@@ -173,10 +183,13 @@ class SnapshotCopy:
     confirm: bool
     loader: StateLoader
     done: Callable[[Copied | AegisError], None]
+    on_no_room: Callable[[LogId, int], None]
     package: Package | None = None
     blocks: list[bytes] = field(default_factory=list)
     ended: bool = False
     _capture: int = 0
+    _slices: int = 0
+    _received_bytes: int = 0
     _asking: bool = False
     _tries: int = 0
     _ask_at_ms: int = 0
@@ -192,7 +205,7 @@ class SnapshotCopy:
 
     @property
     def _number(self) -> int:
-        return 0 if self.package is None else len(self.blocks) + 1
+        return 0 if self.package is None else self._slices + 1
 
     def _answered(self, reply: Reply | AegisError) -> None:
         self._asking = False
@@ -209,7 +222,10 @@ class SnapshotCopy:
             return
         self._tries = 0
         if is_last and self.package is not None:
-            self._end(Copied(self.package, self.blocks, self.loader, last_index))
+            slices, runs = self.loader.local_slices()
+            for data in slices:
+                self._keep(data)
+            self._end(Copied(self.package, self.blocks, self.loader, last_index, runs))
         else:
             self.tick()
 
@@ -227,9 +243,23 @@ class SnapshotCopy:
         elif said.capture != self._capture:
             raise PeerViolation("A piece of another snapshot came.", have=said.capture)
         else:
-            self.loader.add(decode_slice(block, self.log_id, len(self.blocks)))
-            self.blocks.append(block)
+            data = decode_slice(block, self.log_id, self._slices)
+            self._slices += 1
+            self._check_room(len(block))
+            if self.loader.add(data):
+                self._keep(data)
         return LogIndex(said.last_index), said.is_last
+
+    def _check_room(self, size: int) -> None:
+        self._received_bytes += size
+        space = self.env.store.space
+        is_large = self._received_bytes > FULL_DISK_BYTES and self.log_id in self.env.partitions
+        if is_large and space.is_full and not space.has_room_for(self._received_bytes):
+            self.on_no_room(self.log_id, self._received_bytes)
+            raise DiskFull("The disk has no room for the snapshot.")
+
+    def _keep(self, data: bytes) -> None:
+        self.blocks.append(encode_slice(self.log_id, len(self.blocks), data))
 
     def _end(self, result: Copied | AegisError) -> None:
         self.ended = True
@@ -268,7 +298,7 @@ class SnapshotCopies:
 
         confirm: the sender must confirm that it leads.
         """
-        copy = SnapshotCopy(self._env, key, log_id, confirm, loader, done)
+        copy = SnapshotCopy(self._env, key, log_id, confirm, loader, done, self._note_size)
         self._copies.append(copy)
         copy.tick()
 
@@ -284,7 +314,7 @@ class SnapshotCopies:
         snapshots = self._env.store.snapshots
         package = copied.package
         body = package.body(rebuilding=rebuilding).to_values()
-        ticket = snapshots.begin_install(log_id, package.point, body)
+        ticket = snapshots.begin_install(log_id, package.point, body, copied.runs)
 
         def written(has_room: bool) -> None:
             if not has_room:
@@ -297,7 +327,10 @@ class SnapshotCopies:
 
     def note_no_room(self, log_id: LogId, copied: Copied) -> None:
         """Record that a snapshot could not be written for lack of space."""
-        self._sizes[log_id] = sum(map(len, copied.blocks))
+        self._note_size(log_id, sum(map(len, copied.blocks)))
+
+    def _note_size(self, log_id: LogId, size: int) -> None:
+        self._sizes[log_id] = size
 
     def lacks_room(self, log_id: LogId) -> bool:
         """Whether there is still no space for this log's snapshot."""

@@ -4,20 +4,39 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import ProducerId
+    from aegis_cluster.storage.types import RunRef
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.markers import Marker
 
 
+class LocalState(NamedTuple):
+    """A state for a replica's own snapshot, whose slices refer to runs in its directory."""
+
+    slices: Iterator[list[Any]]
+    runs: tuple[RunRef, ...]
+
+
+@runtime_checkable
+class UsesRuns(Protocol):
+    """A state machine that keeps most of its state on disk."""
+
+    def local_state(self) -> LocalState: ...
+
+
 class FoldLoader(NamedTuple):
-    """Loads the slices of one state machine, which changes only on `finish`."""
+    """Loads the slices of one state machine, which changes only on `finish`.
+
+    local_state: if the loader writes runs, this returns what to store in the place of its slices.
+    """
 
     add: Callable[[list[Any]], None]
     finish: Callable[[], None]
+    local_state: Callable[[], LocalState] | None = None
 
 
 class Restore(NamedTuple):

@@ -751,10 +751,17 @@ class Partition:
         )
 
     def capture(self) -> tuple[Package, Iterator[bytes]]:
-        """Return the start of this log and its current state, which later frames do not change."""
+        """Return the start of this log and its current state, which later frames do not change.
+
+        The slices raise `Corruption` if the state's files are damaged, and are incomplete then.
+        """
+        return self.package(), self.state.slices()
+
+    def package(self) -> Package:
+        """Return the start of this log, and the description of its current state."""
         begin = self.log.begin
         folded = self.applier.folded
-        package = Package(
+        return Package(
             begin.index,
             begin.term,
             begin.chain,
@@ -768,7 +775,6 @@ class Partition:
             self.time.marks_to(folded),
             self.applier.timeline.to_values(),
         )
-        return package, self.state.slices()
 
     def _install(self, install: SnapshotInstall) -> None:
         """Replace the log and the state with a received snapshot."""

@@ -63,6 +63,7 @@ class ReplicaManager:
     partitions: filled by this object.
     state_of: creates the empty state of a partition.
     offered, want_state: see `Manager`.
+    before_loading: gets each replica while its state is still empty.
     """
 
     me: Member
@@ -78,6 +79,7 @@ class ReplicaManager:
     on_opened: Callable[[Partition], None]
     offered: Callable[[Partition, Member, InstallSnapshot], bool]
     want_state: Callable[[Partition, Member], None]
+    before_loading: Callable[[Partition], None]
     in_memory: bool = False
     memory_share: float = 1.0
     election_ticks: int = RAFT_ELECTION_TICKS_MIN
@@ -163,6 +165,7 @@ class ReplicaManager:
             read_later=self.read_later,
             on_advance=self.on_advance,
         )
+        self.before_loading(partition)
         self.partitions[entry.log_id] = partition
         self._due[entry.log_id] = self._awake[entry.log_id] = partition
         if damage is not None:

@@ -85,10 +85,11 @@ class SnapshotMaker:
         """Capture the state, unless the replica can't be captured now. It then asks again."""
         if not _may_snapshot(partition):
             return
-        package, slices = partition.capture()
+        package = partition.package()
+        slices, runs = partition.state.local_slices()
         body = package.body(rebuilding=False).to_values()
         try:
-            ticket = self._store.snapshots.begin(partition.log_id, partition.applied, body)
+            ticket = self._store.snapshots.begin(partition.log_id, partition.applied, body, runs)
         except Corruption as error:
             partition.integrity.damage_met(error)
             return
@@ -121,6 +122,7 @@ class SnapshotMaker:
 
     def _saved(self, making: _Making) -> None:
         self.making = None
+        self._store.snapshots.finish(making.ticket)
         partition = making.partition
         last = making.partition.snapshot
         if not partition.integrity.is_usable:

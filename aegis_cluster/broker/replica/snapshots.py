@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state import StateLoader
     from aegis_cluster.raft.voters import Membership
     from aegis_cluster.storage.recovery.shard import RecoveredLog
+    from aegis_cluster.storage.types import RunRef
 
 BODY_VERSION: Final = versions.SNAPSHOT_BODIES.newest
 
@@ -110,6 +111,8 @@ class Copied:
     loader: StateLoader
     last_index: LogIndex
     """The last index of the sender's log when the state was captured."""
+    runs: tuple[RunRef, ...] = ()
+    """The runs that the loader has written, to which the blocks refer."""
 
 
 def encode_package(package: Package) -> bytes:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
+from aegis_cluster.broker.replica.fold import UsesRuns
 from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.broker.replica.settled import SETTLED, SettledFold
 from aegis_cluster.errors import CorruptLog, NotLeader, PeerViolation
@@ -22,6 +23,7 @@ from aegis_cluster.wire.markers import decode_marker
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.fold import Fold, FoldLoader
+    from aegis_cluster.storage.types import RunRef
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
 
@@ -103,13 +105,24 @@ class PartitionState:
 
     def slices(self) -> Iterator[bytes]:
         """Yield the state as it is at the time of the call. Each slice is encoded on demand."""
-        return _encoded(
-            {
-                PRODUCERS: self.producers.slices(),
-                ABORTED: self.producers.aborted_slices(),
-                **{name: fold.slices() for name, fold in self.folds.items()},
-            }
-        )
+        return self._with_producers({name: fold.slices() for name, fold in self.folds.items()})
+
+    def local_slices(self) -> tuple[Iterator[bytes], tuple[RunRef, ...]]:
+        """Return the slices for this replica's own snapshot, and the runs that they refer to."""
+        parts: dict[str, Iterator[list[Any]]] = {}
+        runs: tuple[RunRef, ...] = ()
+        for name, fold in self.folds.items():
+            if isinstance(fold, UsesRuns):
+                local = fold.local_state()
+                parts[name] = local.slices
+                runs += local.runs
+            else:
+                parts[name] = fold.slices()
+        return self._with_producers(parts), runs
+
+    def _with_producers(self, parts: Mapping[str, Iterator[list[Any]]]) -> Iterator[bytes]:
+        first = {PRODUCERS: self.producers.slices(), ABORTED: self.producers.aborted_slices()}
+        return _encoded({**first, **parts})
 
     def loader(self) -> StateLoader:
         """Return a loader for the slices of a state that will replace this one."""
@@ -131,8 +144,11 @@ class StateLoader:
         self._producers = ProducerTable(memory=producers.memory)
         self._folds = folds
 
-    def add(self, data: bytes) -> None:
-        """Load the next slice. Raises `CorruptLog` if it is malformed."""
+    def add(self, data: bytes) -> bool:
+        """Load the next slice. Raises `CorruptLog` if it is malformed.
+
+        Returns whether a snapshot of this state needs the slice, besides `local_slices`.
+        """
         try:
             version, kind, piece = unpack_body(data)
             if version > SNAPSHOT_VERSION:
@@ -146,10 +162,22 @@ class StateLoader:
                 self._producers.add_aborted(piece)
             elif kind in self._folds:
                 self._folds[kind].add(piece)
+                return self._folds[kind].local_state is None
             else:
                 raise ValueError(f"this partition keeps no {kind!r}")
         except (TypeError, ValueError, KeyError, PeerViolation) as error:
             raise CorruptLog(f"A slice of a snapshot is malformed: {error}.") from error
+        return True
+
+    def local_slices(self) -> tuple[Iterator[bytes], tuple[RunRef, ...]]:
+        """Return the slices that replace those whose rows went to runs, and these runs."""
+        states = {
+            name: loader.local_state()
+            for name, loader in self._folds.items()
+            if loader.local_state is not None
+        }
+        runs = tuple([run for state in states.values() for run in state.runs])
+        return _encoded({name: state.slices for name, state in states.items()}), runs
 
     def finish(self) -> None:
         """Replace the state, after the last slice."""

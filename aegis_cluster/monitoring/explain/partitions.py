@@ -20,7 +20,7 @@ LIMITS: Final = {
     "streams": (
         f"{STREAMS_PER_PARTITION_MAX:,} event streams, which is the limit, so new ones are"
         " rejected.",
-        "Use a topic with more partitions for new streams.",
+        "Run `aegis cluster finalize`; streams are then kept on disk, without a limit.",
     ),
 }
 

@@ -13,7 +13,11 @@ import msgspec
 
 from aegis_cluster.ids import LogId, LogIndex, RecordOffset  # noqa: TC001 - msgspec reads types
 from aegis_cluster.storage.log.segment import ASIDE_SUFFIX, HandleCache, Segment
-from aegis_cluster.storage.types import LogPoint, SegmentHeader  # noqa: TC001 - msgspec reads types
+from aegis_cluster.storage.types import (  # noqa: TC001 - msgspec reads types
+    LogPoint,
+    RunRef,
+    SegmentHeader,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
@@ -36,6 +40,10 @@ class Hidden:
     """The first version that is still shown."""
     before_ms: dict[str, int]
     """Events that were appended before this time are hidden."""
+    runs: tuple[RunRef, ...] = ()
+    """For streams that are not in `below`: their first shown version and their age limit."""
+    times_ms: dict[int, int] = field(default_factory=dict)
+    """The value of `before_ms` for each age limit."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.storage.files.runs import find, key_of_name
 from aegis_cluster.wire.event_frames import decode_annotation
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import RecordOffset
     from aegis_cluster.storage.compaction.job import Hidden
+    from aegis_cluster.storage.files.runs import Run
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.records import Record
@@ -74,6 +76,8 @@ class Scavenging(Rule):
     """
 
     hidden: Hidden
+    runs: Sequence[Run] = ()
+    """Those of `hidden`, opened."""
 
     def kept(
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], annotation: Bytes
@@ -90,16 +94,15 @@ class Scavenging(Rule):
             return set()
         if sum(events.count for events in placed) != batch.last_offset_delta + 1:
             return set()
-        below = self.hidden.below
-        before_ms = self.hidden.before_ms
         offsets: set[int] = set()
         offset = batch.base_offset
         for events in placed:
             count = events.count
-            if header.time_ms < before_ms.get(events.stream, 0):
+            below, before_ms = self._limits(events.stream)
+            if header.time_ms < before_ms:
                 offsets.update(range(offset, offset + count))
             else:
-                gone = min(count, max(0, below.get(events.stream, 0) - events.first))
+                gone = min(count, max(0, below - events.first))
                 offsets.update(range(offset, offset + gone))
             offset += count
         if len(offsets) == batch.last_offset_delta + 1:
@@ -107,3 +110,13 @@ class Scavenging(Rule):
                 (events.stream, (events.first, header.index)) for events in placed if events.count
             )
         return offsets
+
+    def _limits(self, stream: str) -> tuple[int, int]:
+        """Return the first version and the first append time that a stream shows."""
+        hidden = self.hidden
+        may_be_stored = self.runs and stream not in hidden.below
+        row = find(self.runs, key_of_name(stream)) if may_be_stored else None
+        if row is None:
+            return hidden.below.get(stream, 0), hidden.before_ms.get(stream, 0)
+        below, max_age_ms = row
+        return below, 0 if max_age_ms is None else hidden.times_ms[max_age_ms]

@@ -33,6 +33,7 @@ from aegis_cluster.storage.compaction.replaced import Replaced, temporary_paths
 from aegis_cluster.storage.compaction.rules import Outcomes, Rule, Scavenging
 from aegis_cluster.storage.compaction.writer import Writer, may_share_gap
 from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.runs import open_run
 from aegis_cluster.storage.log.scan import FrameScanner, segment_start
 from aegis_cluster.storage.log.segment import HEADER_BYTES, HandleCache, Segment
 from aegis_cluster.wire.batch import decode_batch, decode_columns
@@ -109,7 +110,8 @@ def _rule(disk: Disk, job: CompactionJob, replaced: Replaced) -> Rule:
     decided = Outcomes(job.aborted)
     if job.hidden is not None:
         end = job.segments[-1].after.offset if job.segments else job.clean_to
-        return Scavenging(decided=decided, end=end, hidden=job.hidden)
+        runs = [open_run(disk, job.directory, ref) for ref in job.hidden.runs]
+        return Scavenging(decided=decided, end=end, hidden=job.hidden, runs=runs)
     rule = _Compacting(decided=decided, end=job.clean_to, job=job, replaced=replaced)
     replaced.find(partial(_keys, disk, job, rule))
     return rule

@@ -5,7 +5,8 @@ log can start just after a snapshot. A replica that is too far behind catches up
 A short body describes the snapshot, and any number of *slices* follow. Each slice is a block with
 its own version and checksum, so a large state is written, sent and checked in pieces. The owner of
 the state defines the content of body and slices. The file is a sequence of checked blocks (see
-`checked_file`): one of kind `snapshot`, which states the number of slices, then the slices.
+`checked_file`): one of kind `snapshot`, which states the number of slices, then the slices. The
+first block also lists the runs that belong to the state (see `runs`), if there are any.
 
 The rule it protects: the file is complete and synced before it gets its final name, so a reader
 finds either the old or the new snapshot, never a part.
@@ -13,13 +14,15 @@ finds either the old or the new snapshot, never a part.
 
 from __future__ import annotations
 
+from dataclasses import astuple
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.storage.files.checked_file import decode_block, encode_checked, shape_of
 from aegis_cluster.storage.files.disk import read_file
-from aegis_cluster.storage.types import LogPoint, Snapshot
+from aegis_cluster.storage.files.runs import open_run
+from aegis_cluster.storage.types import LogPoint, RunRef, Snapshot
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
@@ -61,6 +64,8 @@ def write_aside(
 ) -> None:
     """Write and sync the snapshot under a temporary name. `put_in_place` then renames it."""
     body = [log_id, list(snapshot.point), snapshot.installed, snapshot.body, len(snapshot.slices)]
+    if snapshot.runs:
+        body.append([astuple(ref) for ref in snapshot.runs])
     head = encode_checked(kind=SNAPSHOT_KIND, version=SNAPSHOT_VERSION, body=body)
     file = disk.open(f"{directory}/{name}", create=True)
     file.truncate(0)
@@ -87,11 +92,26 @@ def read_snapshot(disk: Disk, directory: str, log_id: LogId) -> Snapshot | None:
     if version != SNAPSHOT_VERSION:
         raise CorruptLog(f"{path}: unknown version {version} of a snapshot", path=path)
     with shape_of(path):
-        owner, point, installed, folded, count = body
+        owner, point, installed, folded, count, *later = body
         if owner != log_id:
             raise CorruptLog(f"{path}: it belongs to log {owner}", want=log_id)
         slices = _read_slices(data, position, log_id, count, path)
-        return Snapshot(LogPoint._make(point), folded, installed, slices)
+        runs = tuple(RunRef(*fields) for fields in later[0]) if later else ()
+        return Snapshot(LogPoint._make(point), folded, installed, slices, runs)
+
+
+def check_runs(disk: Disk, directory: str, snapshot: Snapshot, *, reads_all: bool) -> None:
+    """Check the indexes of a snapshot's runs. Raises `CorruptLog`.
+
+    reads_all: also check every block.
+    """
+    for ref in snapshot.runs:
+        try:
+            run = open_run(disk, directory, ref)
+        except FileNotFoundError:
+            raise CorruptLog(f"{directory}: run {ref.number} is missing", path=directory) from None
+        for number in range(ref.blocks if reads_all else 0):
+            run.read_block(number)
 
 
 def _read_slices(

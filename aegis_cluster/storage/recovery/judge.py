@@ -26,7 +26,7 @@ from aegis_cluster.storage.files.manifest import (
     partition_dir,
 )
 from aegis_cluster.storage.files.marker import Marker, marker_path, read_marker
-from aegis_cluster.storage.files.snapshot import read_snapshot, snapshot_path
+from aegis_cluster.storage.files.snapshot import check_runs, read_snapshot, snapshot_path
 from aegis_cluster.storage.journal.checkpoint import CheckpointSlots, CheckpointState, LogState
 from aegis_cluster.storage.journal.journal import (
     JOURNAL_NAMES,
@@ -79,7 +79,10 @@ class LogFiles:
         troubles = [*self.troubles]
         try:
             self.snapshot = read_snapshot(self.home.disk, directory, self.entry.log_id)
+            if self.snapshot is not None:
+                check_runs(self.home.disk, directory, self.snapshot, reads_all=proves_all)
         except CorruptLog as error:
+            self.snapshot = None
             troubles.append(Trouble(snapshot_path(directory), 0, str(error)))
         if self.snapshot is not None and not self.snapshot.installed:
             # Everything that it covers was durable here when it was saved, which may be later than

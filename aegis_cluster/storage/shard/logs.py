@@ -13,8 +13,10 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import HardState, LogId
     from aegis_cluster.storage.files.manifest import ManifestEntry
     from aegis_cluster.storage.journal.checkpoint import LogState
+    from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.log.partition_log import DirtyFiles, LogOp, PartitionLog
     from aegis_cluster.storage.shard.health import Health
+    from aegis_cluster.storage.shard.run_files import RunFiles
 
 
 @dataclass(slots=True, eq=False)
@@ -25,6 +27,7 @@ class StoredLog:
     log: PartitionLog
     hard_state: HardState
     """The newest hard state in the journal."""
+    runs: RunFiles
     frozen: LogState | None = None
     """The log's state in checkpoints while it is damaged, or about to be replaced."""
     staged: list[LogOp] = field(default_factory=list)
@@ -33,6 +36,8 @@ class StoredLog:
     """Operations with their round, which wait until a truncation is durable in the journal."""
     installs: int = 0
     """The number of times the log was replaced since the start."""
+    newest_snapshot: SnapshotTicket | None = None
+    """The last one that was put in place, unless the log was replaced since."""
     cut_round: int = 0
     """The journal round of the newest truncation that no checkpoint covers; 0 for none."""
     checkpointing: DirtyFiles | None = None
@@ -92,6 +97,8 @@ class StoredLogs:
         self.changed[stored.entry.log_id] = stored
 
     def drop(self, log_id: LogId) -> None:
+        if log_id in self.all:
+            self.all[log_id].runs.is_closed = True
         for table in (self.all, self.staged, self.changed, self.cut):
             table.pop(log_id, None)
         self.packed.pop(log_id, None)

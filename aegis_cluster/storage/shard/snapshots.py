@@ -1,8 +1,8 @@
 """Stores the snapshots of a shard's logs.
 
 The idea: a snapshot is written to a temporary file in a helper thread, and then renamed. The
-replica's own one takes `begin`, `write`, `put` and `sync`. One from another replica replaces the
-whole log, and takes `begin_install`, `write` and `install`.
+replica's own one takes `begin`, `write`, `put`, `sync` and `finish`. One from another replica
+replaces the whole log, and takes `begin_install`, `write` and `install`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.shard.logs import StoredLogs
     from aegis_cluster.storage.shard.rounds import Rounds
     from aegis_cluster.storage.shard.space import Space
+    from aegis_cluster.storage.types import RunRef
 
 
 @dataclass(slots=True, eq=False)
@@ -52,7 +53,9 @@ class Snapshots:
         with self._health.guard(f"snapshot of log {log_id}"):
             return read_snapshot(self._disk, stored.log.directory, log_id)
 
-    def begin(self, log_id: LogId, index: LogIndex, body: Any) -> SnapshotTicket:
+    def begin(
+        self, log_id: LogId, index: LogIndex, body: Any, runs: tuple[RunRef, ...] = ()
+    ) -> SnapshotTicket:
         """Prepare a snapshot of the state after the frame `index`.
 
         That frame must be durable here. At the next start, a log that ends before its own snapshot
@@ -68,13 +71,15 @@ class Snapshots:
                 log.save_end()
         # It may replace an installed snapshot whose log is not yet replaced, and then requires the
         # same.
-        snapshot = Snapshot(point, body, installed=log.resetting)
+        snapshot = Snapshot(point, body, installed=log.resetting, runs=runs)
         return SnapshotTicket(log_id, log.directory, ASIDE, snapshot, stored.installs)
 
-    def begin_install(self, log_id: LogId, begin: LogPoint, body: Any) -> SnapshotTicket:
+    def begin_install(
+        self, log_id: LogId, begin: LogPoint, body: Any, runs: tuple[RunRef, ...] = ()
+    ) -> SnapshotTicket:
         """Prepare a snapshot from another replica. The log will start after it."""
         stored = self._logs.get(log_id)
-        snapshot = Snapshot(begin, body, installed=True)
+        snapshot = Snapshot(begin, body, installed=True, runs=runs)
         return SnapshotTicket(log_id, stored.log.directory, INCOMING, snapshot, stored.installs)
 
     def write(self, ticket: SnapshotTicket, slices: Sequence[bytes]) -> bool:
@@ -87,6 +92,8 @@ class Snapshots:
         try:
             if snapshot.installed and ticket.log_id in self._logs.all:
                 make_dir_durable(self._disk, ticket.directory)  # it may be lost in a damaged log
+            if (stored := self._logs.all.get(ticket.log_id)) is not None:
+                stored.runs.sync(snapshot.runs)
             write_aside(self._disk, ticket.directory, ticket.log_id, snapshot, ticket.aside)
         except FileNotFoundError:
             return False
@@ -104,6 +111,8 @@ class Snapshots:
             stored = self._logs.all.get(ticket.log_id)
             if stored is None or stored.installs != ticket.installs:
                 return False
+            stored.runs.keep_also(ticket.snapshot.runs)
+            stored.newest_snapshot = ticket
             put_in_place(self._disk, ticket.directory, ticket.aside)
         return True
 
@@ -111,6 +120,22 @@ class Snapshots:
         """Make the snapshot's name durable. Blocks."""
         with self._health.guard(f"snapshot of log {ticket.log_id}"):
             self._disk.sync_dirs({ticket.directory})
+
+    def finish(self, ticket: SnapshotTicket) -> None:
+        """Delete the runs that only earlier snapshots have needed. Call this after `sync`."""
+        stored = self._logs.all.get(ticket.log_id)
+        if stored is not None and stored.newest_snapshot is ticket:
+            with self._health.guard(f"snapshot of log {ticket.log_id}"):
+                stored.runs.keep_only(ticket.snapshot.runs)
+                stored.runs.delete_unused()
+
+    def tidied_runs(self, log_id: LogId) -> list[RunRef]:
+        """Delete the runs that a finished transfer or compaction has kept, and return those of the
+        log's snapshot."""
+        runs = self._logs.get(log_id).runs
+        with self._health.guard(f"runs of log {log_id}"):
+            runs.delete_unused()
+        return runs.kept
 
     def install(self, ticket: SnapshotTicket, *, rebuild: bool = False) -> None:
         """Replace the whole log by a written snapshot. The next frame is the one after it.
@@ -135,6 +160,8 @@ class Snapshots:
             self._disk.sync_dir(ticket.directory)
             if rebuild:  # the manifest may have been damaged
                 write_manifest(self._disk, self._node_dir, stored.entry)
+        stored.runs.keep_only(ticket.snapshot.runs)
+        stored.newest_snapshot = None
         stored.installs += 1
         stored.frozen = stored.state()  # the old segments stay until the reset is in the journal
         stored.staged.append(stored.log.stage_reset(begin))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -25,7 +25,10 @@ from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
+    from aegis_cluster.broker.events.table import EventFold
+    from aegis_cluster.broker.replica.fold import Fold
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.broker.shard import Shard
     from aegis_cluster.ids import Member
     from aegis_cluster.testing.simulator.node import SimulatedNode
@@ -456,12 +459,34 @@ def folded(partition: Partition) -> tuple[object, ...]:
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
         for producer, state in producers.known()
     ]
-    noted = [piece for table in partition.state.noted.values() for piece in table.slices()]
+    noted = [_content(name, table) for name, table in partition.state.noted.items()]
     fold = partition.state.fold
     own = [] if fold is None else list(fold.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
     states = msgspec.msgpack.encode((noted, own), order="deterministic")
     return table, producers.open_transactions, producers.aborted_ranges, states
+
+
+def content_of(state: PartitionState) -> bytes:
+    """Return a whole state in a form that is equal if the states are."""
+    parts = [list(state.producers.slices()), list(state.producers.aborted_slices())]
+    parts += [_content(name, fold) for name, fold in state.folds.items()]
+    return msgspec.msgpack.encode(parts)
+
+
+def _content(name: str, fold: Fold) -> list[Any]:
+    """Return the slices of a state machine. Those of streams depend on when a replica has written
+    its runs, so they are joined as a loader would."""
+    if name != "events":
+        return list(fold.slices())
+    by_name: dict[tuple[str, str], Any] = {}
+    in_order = []
+    for kind, rows in fold.slices():
+        if kind in ("streams", "settings"):
+            by_name.update(((kind, row[0]), row) for row in rows)
+        else:
+            in_order += [(kind, row) for row in rows]
+    return [sorted(by_name.items()), in_order, cast("EventFold", fold).hidden_events]
 
 
 def check_folds(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:

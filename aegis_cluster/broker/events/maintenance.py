@@ -1,0 +1,103 @@
+"""Gives the tables of event stores their files, and finishes their work between appends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster import versions
+from aegis_cluster.broker.events.backing import Backing, CacheBudget
+from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.errors import Corruption
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.replica.integrity import Integrity
+    from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.storage.log.partition_log import PartitionLog
+    from aegis_cluster.storage.shard.run_files import RunFiles
+
+SNAPSHOT_ROWS = 32_768
+"""A snapshot is due when this many rows were written. It bounds the work that a start repeats, and
+lets merged runs be deleted."""
+STEPS_PER_TICK: Final = 2
+"""The number of partitions that write or merge in one tick."""
+_CHECKS_PER_TICK: Final = 64
+
+
+class TableMaintenance:
+    """The tables of one shard.
+
+    release: returns the release at which this node is finalized.
+    """
+
+    def __init__(self, env: Environment, release: Callable[[], int]) -> None:
+        self._env = env
+        self._release = release
+        self.budget = CacheBudget(env.context.memory_share)
+        env.parts.register(tick=self._tick)
+
+    def attach(self, partition: Partition) -> None:
+        """Connect a replica to its files, before its snapshot is loaded."""
+        store = self._env.store
+        for fold in partition.state.noted.values():
+            if isinstance(fold, EventFold):
+                files = store.logs.get(partition.log_id).runs
+                backing = Backing(
+                    partition.log_id,
+                    files,
+                    self.budget,
+                    may_write=self._may_write,
+                    can_spare=store.space.can_spare,
+                    on_damage=partial(_report_damage, partition.integrity, partition.log, files),
+                    on_failure=partial(store.health.fail, f"runs of log {partition.log_id}"),
+                )
+                fold.attach(backing)
+
+    def _may_write(self) -> bool:
+        is_finalized = versions.may_write(versions.STREAM_RUNS, self._release())
+        return is_finalized and not self._env.store.space.is_full
+
+    def removed(self, partition: Partition) -> None:
+        self.budget.remove(partition.log_id)
+
+    def _tick(self) -> None:
+        due = self.budget.due
+        steps = 0
+        for log_id in list(islice(due, _CHECKS_PER_TICK)):
+            del due[log_id]
+            partition = self._env.partitions.get(log_id)
+            if partition is None:
+                self.budget.remove(log_id)
+            elif self._maintain(partition):
+                due[log_id] = None
+                steps += 1
+                if steps == STEPS_PER_TICK:
+                    return
+
+    def _maintain(self, partition: Partition) -> bool:
+        """Do one step, and return whether more is due."""
+        fold = partition.state.of(EventFold)
+        backing = fold.backing
+        if backing is None or not partition.integrity.is_usable:
+            return False
+        has_more = False
+        with suppress(Corruption):  # it was reported, and the replica will be rebuilt
+            has_more = fold.maintain()
+        if backing.unsaved_rows >= SNAPSHOT_ROWS:
+            partition.want_snapshot()
+            return True
+        return has_more
+
+
+def _report_damage(
+    integrity: Integrity, log: PartitionLog, files: RunFiles, error: Corruption
+) -> None:
+    if integrity.is_closed:
+        return
+    if integrity.is_alone and log.first_index == 1 and "path" in error.details:
+        files.set_aside(str(error.details["path"]))  # the next start computes the state again
+    integrity.damage_met(error)
