@@ -89,11 +89,13 @@ class Snapshots:
         if not self._space.has_room_for(sum(map(len, slices))):
             return False
         snapshot = ticket.snapshot._replace(slices=tuple(slices))
+        if snapshot.runs and (stored := self._logs.all.get(ticket.log_id)) is not None:
+            # A run is not written again, so even a full disk must not let its sync fail.
+            with self._health.guard(f"runs of log {ticket.log_id}"), suppress(FileNotFoundError):
+                stored.runs.sync(snapshot.runs)
         try:
             if snapshot.installed and ticket.log_id in self._logs.all:
                 make_dir_durable(self._disk, ticket.directory)  # it may be lost in a damaged log
-            if (stored := self._logs.all.get(ticket.log_id)) is not None:
-                stored.runs.sync(snapshot.runs)
             write_aside(self._disk, ticket.directory, ticket.log_id, snapshot, ticket.aside)
         except FileNotFoundError:
             return False
