@@ -558,6 +558,15 @@ def two_subscribers(form, spoil):
     return form.poll(readers[1], 1)[0].payload
 
 
+@row("received", "StreamingEngine.subscribe")
+def batch(form, spoil):
+    reader = form.enter(form.engine.subscribe(form.topic(b"tea"), start="earliest"))
+    batch = form.call(reader.poll_batch)
+    spoil([batch.values, batch.offsets, batch.timestamps, batch.keys])
+    assert [record[3] for record in batch.columns.records()] == [b"tea"]
+    return ORDER
+
+
 @row("received", "PersistentSubscription.nack")
 def second_attempt(form, spoil):
     jobs, job = first_job(form, form.topic(ORDER))

@@ -66,7 +66,7 @@ class MessageBatch(Generic[ModelT]):
     def offsets(self) -> list[int]:
         """The offsets, in rising order. Gaps are possible."""
         if self._offsets is None:
-            self._offsets = self._columns.offsets
+            self._offsets = list(self._columns.offsets)
         return self._offsets
 
     @property
@@ -78,7 +78,7 @@ class MessageBatch(Generic[ModelT]):
     def timestamps(self) -> list[int]:
         """The timestamps, in milliseconds since 1970."""
         if self._timestamps is None:
-            self._timestamps = self._columns.timestamps
+            self._timestamps = list(self._columns.timestamps)
         return self._timestamps
 
     @property
@@ -212,7 +212,7 @@ def _as_batch(
     partition: TopicPartition, columns: RecordColumns, fields: frozenset[str] | None
 ) -> MessageBatch:
     if not columns.has_headers:
-        return MessageBatch(*partition, None, None, None, columns.values, columns)
+        return MessageBatch(*partition, None, None, None, list(columns.values), columns)
     try:
         return _decoded_batch(partition, columns, fields)
     except Corruption:

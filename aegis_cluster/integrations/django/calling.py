@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from inspect import iscoroutinefunction
+from inspect import isawaitable
 from typing import Any, Final
 
 from asgiref.sync import async_to_sync
@@ -14,6 +14,7 @@ from django.tasks import TaskContext, TaskResult
 
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.subscriptions.job import JOB, restart_time_limit
+from aegis_cluster.client.user_functions import as_outcome, resolve
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import MessageTooLarge, UnsupportedPayload
 
@@ -45,8 +46,9 @@ def allow_for_records() -> None:
 def _call(result: TaskResult) -> object:
     task = result.task
     args = [TaskContext(task_result=result), *result.args] if task.takes_context else result.args
-    if not iscoroutinefunction(task.func):
-        return task.func(*args, **result.kwargs)
+    value = task.func(*args, **result.kwargs)
+    if not isawaitable(value):
+        return as_outcome(value, task.func)
     job = JOB.get()
 
     async def interrupt(limit: asyncio.Timeout) -> None:
@@ -57,7 +59,7 @@ def _call(result: TaskResult) -> object:
 
     async def awaited() -> object:
         async with asyncio.timeout(None) as limit, meanwhile(interrupt(limit)):
-            return await task.func(*args, **result.kwargs)
+            return as_outcome(await resolve(value), task.func)
 
     return async_to_sync(awaited)()  # the ORM then uses this thread, and so its connections
 
