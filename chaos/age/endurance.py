@@ -40,16 +40,24 @@ TOLERANCE: Final = Usage(megabytes=3, threads=1, files=4)
 """Thread pools grow on demand, and visitors hold some connections at any moment."""
 
 
-def usage_by_process(directory: str) -> Iterator[tuple[str, Usage]]:
-    """Yield the usage of each process whose command names the directory of the run."""
+def processes_of(directory: str) -> set[psutil.Process]:
+    """Return the processes whose commands name the directory of the run, and their children."""
+    found = set()
     for process in psutil.process_iter(["cmdline"]):
-        command = " ".join(process.info["cmdline"] or ())
-        if directory in command:
-            names = re.findall(r"(?:aegis_cluster\.|age\.programs )([\w.]+)", command) or ["node"]
-            with suppress(psutil.Error):  # the process has just ended
-                megabytes = process.memory_info().rss / 1e6
-                usage = Usage(megabytes, process.num_threads(), process.num_fds())
-                yield f"{names[-1]} {process.pid}", usage
+        if directory in " ".join(process.info["cmdline"] or ()):
+            with suppress(psutil.Error):
+                found |= {process, *process.children(recursive=True)}
+    return found
+
+
+def usage_by_process(directory: str) -> Iterator[tuple[str, Usage]]:
+    for process in processes_of(directory):
+        with suppress(psutil.Error):  # the process has just ended
+            command = " ".join(process.cmdline())
+            names = re.findall(r"(?:aegis_cluster\.|age\.programs )([\w.]+)", command) or ["other"]
+            megabytes = process.memory_info().rss / 1e6
+            usage = Usage(megabytes, process.num_threads(), process.num_fds())
+            yield f"{names[-1]} {process.pid}", usage
 
 
 def thirds(samples: Sequence[Usage]) -> list[Usage]:
