@@ -132,7 +132,8 @@ class CDCConfig:
             there = {spelled(source, name): name for name in row}
             wanted = [there.get(spelled(source, name)) for name in self.columns]
             row = {name: row[name] for name in wanted if name is not None}
-        return self.masked(row, source)
+        copied: Row = copy_value(self.masked(row, source))  # its record may be delivered again
+        return copied
 
     def masked(self, row: Row, source: ChangeSource | None = None) -> Row:
         """Return the row with the masks applied.

@@ -201,10 +201,29 @@ class EventSubscription(Work):
         """Return again what the program has not finished of its last read."""
         if self.delivery.is_interrupted:
             await asyncio.sleep(0)  # raises a cancellation that is still pending
+            await self._reload_delivered()
         if not self._closed:
             self._again.extendleft(reversed(self.delivery.take_back()))
             if not self._again:
                 self._earlier.clear()
+
+    async def _reload_delivered(self) -> None:
+        """Undo the changes that the interrupted program has made to the events of its last read."""
+        events = list(self.delivery.items)
+        versions: dict[str, list[int]] = {}
+        for event in events:
+            versions.setdefault(event.aggregate_id or "", []).append(event.version or 0)
+        stored: dict[tuple[str, int | None], Event] = {}
+        for stream, wanted in versions.items():
+            if self._closed:
+                return
+            count = wanted[-1] - wanted[0] + 1
+            for event in await self._store.load(stream, from_version=wanted[0], limit=count):
+                stored[stream, event.version] = event
+        # The events of a deleted stream cannot be loaded any more.
+        self.delivery.items = [
+            stored.get((event.aggregate_id or "", event.version), event) for event in events
+        ]
 
     async def poll(self, max_events: int = 500, timeout: Timeout = None) -> list[Event]:
         """Wait for the next event, and return it with those that are available, at most

@@ -15,6 +15,7 @@ import pytest
 
 from aegis_cluster import Message, TopicPartition, sync
 from aegis_cluster.client.read.buffer import ReadBuffer
+from aegis_cluster.event import Event
 from tests.engine.members import fill, until
 from tests.places import in_simulated_time
 from tests.waiting import PATIENCE_S
@@ -280,3 +281,20 @@ def test_exactly_once_without_a_transaction_gets_a_warning(
 
     engine_run(work)
     assert caplog.text.count("send_offsets") == 1
+
+
+def test_an_interrupted_event_comes_again_without_the_programs_changes(engine):
+    store = sync.EventStore(engine, "changed", partitions=1)
+    for stream in ("a", "b", "a"):
+        store.append(stream, Event("Created", {"items": ["tea"]}))
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with store.subscribe() as events:
+            with suppress(KeyboardInterrupt):
+                for event in events.poll(timeout=PATIENCE_S):
+                    event.data["items"].clear()
+                    signal.raise_signal(signal.SIGINT)
+            again = [next(events) for _ in range(3)]
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert [(it.aggregate_id, it.data) for it in again] == [(s, {"items": ["tea"]}) for s in "aba"]
