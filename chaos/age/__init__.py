@@ -5,5 +5,5 @@
 `run` lets the months pass, by a `plan`. `residents` read and work all the time, `visitors` come and
 go, `absences` leave messages unsettled for weeks, and `troubles` are outages and full disks.
 `census` and `memory` measure what every process holds, `growth` judges these figures, and
-`findings` knows which faults the program has today.
+`findings` knows which faults the program has today. `year` is a run with the real limits.
 """

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Coroutine, Iterable
 
+    from aegis_cluster.storage.types import StoreLimits
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.testing.simulator.program import Program
     from aegis_cluster.testing.world import World
@@ -86,7 +87,7 @@ class Home:
 class Life:
     """Runs the simulation in steps, and notes who dies."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, limits: StoreLimits = STORE) -> None:
         self.world = world
         self.rng = random.Random(f"life {world.seed}")
         self.elder = self.rng.choice(world.nodes)
@@ -103,7 +104,7 @@ class Life:
         """How many of each node's ends are judged."""
         for node in world.nodes:
             node.kill("it gets the limits of this run")
-            node.limits = STORE
+            node.limits = limits
             node.start()
             node.restart_after_us = lambda: 300 * MS
 
@@ -161,7 +162,7 @@ class Life:
         self.clients.append(Client(program, engine))
         return self.clients[-1]
 
-    def _kill(self, client: Client) -> None:
+    def kill(self, client: Client) -> None:
         client.program.kill()
         self.clients.remove(client)
 
@@ -181,7 +182,7 @@ class Life:
         """Run the works at the same time in a new process, which is killed afterwards."""
         client = self.connect("passer-by")
         found = self.results([client.program.start(work(client.engine)) for work in works])
-        self._kill(client)
+        self.kill(client)
         return found
 
     def do(self, work: Callable[[StreamingEngine], Coroutine[Any, Any, object]]) -> None:
@@ -238,7 +239,7 @@ class Life:
         for name, home in list(self.homes.items()):
             if home.reading.done():
                 self.find(f"{name} has ended", _named(home.reading.exception()))
-                self._kill(home.client)
+                self.kill(home.client)
                 self.move_in(home.resident)
                 self.homes[name].owed = home.owed
 
