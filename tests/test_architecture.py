@@ -51,7 +51,8 @@ NODES = (
 CLIENTS = (
     "client.tracing", "client.outputs", "client.user_functions", "client.fixed_arguments",
     "client.connection", "client.admin", "client.home_loop", "client.reporter",
-    "client.session", "client.running_code", "client.message", "client.fixed_messages",
+    "client.session", "client.delivery", "client.running_code", "client.message",
+    "client.fixed_messages",
     "client.topics", "client.health", "client.read", "client.publish",
     "client.subscriptions.record_reader", "client.tasks", "client.subscriptions",
     "client", "kafka", "schemas", "query", "backup", "node.founding",

@@ -18,7 +18,7 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import check_reader
-from aegis_cluster.client.read.delivery import AsyncItemIterator, Delivery
+from aegis_cluster.client.delivery import AsyncItemIterator, Delivery
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.host import python_internals

@@ -30,8 +30,8 @@ from typing import (
     TypeVar,
 )
 
+from aegis_cluster.client.delivery import Delivery, ItemIterator
 from aegis_cluster.client.portal_loop import PortalLoop, Repair
-from aegis_cluster.client.read.delivery import Delivery, ItemIterator
 from aegis_cluster.client.session import CALLER, IS_FAILING
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import greenlets, interruptions, system

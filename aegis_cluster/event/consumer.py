@@ -20,8 +20,8 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.delivery import AsyncItemIterator
 from aegis_cluster.client.fixed_arguments import fixed_items, fixes
-from aegis_cluster.client.read.delivery import AsyncItemIterator
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig, lose, put_back
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.event.model import Event

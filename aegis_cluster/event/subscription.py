@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.delivery import AsyncLoopIterator, Delivery
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span, point_in
 from aegis_cluster.client.read.continuity import check
-from aegis_cluster.client.read.delivery import AsyncLoopIterator, Delivery
 from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, RETRY
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.session import IS_FAILING, Work

@@ -24,7 +24,7 @@ from aegis_cluster.sync.messages import ReceivedMessage
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
-    from aegis_cluster.client.read.delivery import Delivery
+    from aegis_cluster.client.delivery import Delivery
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.ids import TopicPartition
 

@@ -32,8 +32,8 @@ from aegis_cluster.cdc import (
 )
 from aegis_cluster.cdc.envelope import RowChange, encode_row_key
 from aegis_cluster.cdc.mirror.mirror import Mirror
+from aegis_cluster.client.delivery import Delivery
 from aegis_cluster.client.message import ReceivedMessage
-from aegis_cluster.client.read.delivery import Delivery
 from aegis_cluster.client.read.subscribe_config import AckMode
 from aegis_cluster.client.service import Part
 from aegis_cluster.client.session import Work

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster.client.delivery import Delivery
 from aegis_cluster.client.message import from_record
 from aegis_cluster.client.read.checkpoint import Point, Span, point_in
-from aegis_cluster.client.read.delivery import Delivery
 from aegis_cluster.client.read.message_batch import Block, MessageBatch
 from aegis_cluster.client.read.subscribe_config import DeliveryMode
 from aegis_cluster.errors import Misuse, OutcomeUnknown, RequestTimeout, Unavailable

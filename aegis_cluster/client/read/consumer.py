@@ -27,12 +27,12 @@ from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.delivery import AsyncLoopIterator
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import forgotten
 from aegis_cluster.client.read.buffer import ReadBuffer, Run
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
-from aegis_cluster.client.read.delivery import AsyncLoopIterator
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.heartbeats import MemberConfig
 from aegis_cluster.client.read.membership import Membership

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, ClassVar, Generic, Self
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.payload_types import ModelT
+from aegis_cluster.client.delivery import AsyncItemIterator
 from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.consumer import OnPartitions, Steps, TopicConsumer
-from aegis_cluster.client.read.delivery import AsyncItemIterator
 from aegis_cluster.client.read.message_batch import (
     MessageBatch as MessageBatch,  # noqa: TC001 - programs import it from here
 )

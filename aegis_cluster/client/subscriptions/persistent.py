@@ -20,12 +20,12 @@ from aegis_cluster.basics.options import check_names, given, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.coordinators import deletion
+from aegis_cluster.client.delivery import AsyncItemIterator, Delivery
 from aegis_cluster.client.fixed_arguments import fixed_items, fixes
 from aegis_cluster.client.fixed_messages import fixed_payload
 from aegis_cluster.client.health import Health, health_of
 from aegis_cluster.client.message import Offset, ReceivedMessage, from_record, offset_in
 from aegis_cluster.client.read.consumer_group import resolved
-from aegis_cluster.client.read.delivery import AsyncItemIterator, Delivery
 from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
