@@ -276,10 +276,14 @@ def test_an_event_store_needs_only_its_topic(cluster):
     async def append(engine):
         store = EventStore(engine, "events", partitions=4)
         await store.append_many({f"s{n}": Event("Made", {}) for n in range(8)})
+        await asyncio.sleep(60)  # the engine releases its transactional id when it closes
         return len(await store.load("s7"))
 
-    assert cluster.run("ann", append) == 1
+    appending = cluster.start("ann", append)
+    cluster.sleep(30)
     assert cluster.run("admin", lambda engine: engine.list_transactions())
+    assert cluster.finish(appending) == 1
+    assert cluster.run("admin", lambda engine: engine.list_transactions()) == []
 
 
 def test_a_gateways_copy_follows_the_rules(cluster):
