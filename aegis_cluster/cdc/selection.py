@@ -10,7 +10,7 @@ from aegis_cluster.cdc.events import Delete, Insert, Operation, Update, halves
 from aegis_cluster.cdc.names import hint, spelled
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
-from aegis_cluster.client.user_functions import as_condition, as_value, call_plain, is_async
+from aegis_cluster.client.user_functions import as_condition, as_is, call_plain, is_async
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.wire.copies import copy_value
 
@@ -132,8 +132,7 @@ class CDCConfig:
             there = {spelled(source, name): name for name in row}
             wanted = [there.get(spelled(source, name)) for name in self.columns]
             row = {name: row[name] for name in wanted if name is not None}
-        copied: Row = copy_value(self.masked(row, source))  # its record may be delivered again
-        return copied
+        return self.masked(row, source)
 
     def masked(self, row: Row, source: ChangeSource | None = None) -> Row:
         """Return the row with the masks applied.
@@ -149,8 +148,14 @@ class CDCConfig:
             if mask is None:
                 changed[name] = value
             else:
-                changed[name] = mask if isinstance(mask, str) else call_plain(as_value, mask, value)
+                changed[name] = mask if isinstance(mask, str) else _masked(mask, value)
         return changed
+
+
+def _masked(mask: Callable[[Any], Any], value: Any) -> Any:
+    """A value that the mask leaves alone keeps its identity, and so its digits in a feed."""
+    result = call_plain(as_is, mask, value)
+    return value if result is value else copy_value(result)
 
 
 def _is_plain(value: object) -> bool:

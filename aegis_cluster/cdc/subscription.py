@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.cdc.envelope import change_from
+from aegis_cluster.cdc.events import halves
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import check_reader
@@ -22,6 +23,7 @@ from aegis_cluster.client.delivery import AsyncItemIterator, Delivery
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.host import python_internals
+from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -204,7 +206,7 @@ class ChangeSubscription:
         changes = self._changes
         messages = self._messages
         while await self._fetch():
-            change = change_from(self._fetched[0])
+            change = _change_in(self._fetched[0])
             if change is None:
                 messages.append(self._fetched.popleft())
                 continue
@@ -242,10 +244,19 @@ class ChangeSubscription:
         self._has_transactions = True
 
     async def _wanted(self, message: ReceivedMessage) -> ChangeEvent | None:
-        change = change_from(message)
+        change = _change_in(message)
         seen = None
         if change is not None and is_table(change.source, self._tables):
             seen = self._config.seen(change)
         if seen is None and self._ack_mode is AckMode.MANUAL:
             await message.ack()  # the caller never sees it
         return seen
+
+
+def _change_in(message: ReceivedMessage) -> ChangeEvent | None:
+    """A program may change the arrays in a row, and then get the same message again."""
+    change = change_from(message)
+    for row in () if change is None else halves(change):
+        if isinstance(row, dict):
+            row.update(copy_value(row))
+    return change

@@ -146,6 +146,8 @@ class Life:
         for step in self.rng.sample(steps + [back_up] * 3, len(steps) + 3):
             await step()
         await set_mode(self.cluster, Mode.AUDIT, self.engine.deadline(5), without_keys=True)
+        for queue in self.engine.session.append_queues.values():
+            await queue.close()  # or closing the engine would release an id after the backup
         await asyncio.sleep(1)
         with suppress(InterruptedError):
             async with AsyncExitStack() as stack:
