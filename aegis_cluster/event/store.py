@@ -165,9 +165,17 @@ class EventStore(EventLog):
         `UnsupportedPayload`, `Misuse`, `RequestTimeout`, `OutcomeUnknown`.
         """
         check_stream(stream)  # before it is used as a key
-        versions = {stream: expected_version}
-        done = await self.append_many({stream: events}, versions, publish=publish, timeout=timeout)
-        return done[stream]
+        if getattr(self.append_many, "__func__", None) is not _APPEND_MANY:
+            # An override of `append_many` sees every append. Without one, the mappings are saved.
+            by_stream, versions = {stream: events}, {stream: expected_version}
+            done = await self.append_many(by_stream, versions, publish=publish, timeout=timeout)
+            return done[stream]
+        deadline = self._engine.deadline(timeout)
+        queue = self._queue
+        info = await queue.enter(partial(self._info, writes=True), deadline)
+        write = self._write(stream, _events(stream, events), expected_version, info)
+        messages = () if publish == () else encoded(publish)
+        return (await queue.append([write], messages, len(info.partitions), deadline))[0]
 
     @fixes(events=fixed_events_by_stream, expected_versions=copy_value, publish=fixed_outgoing)
     async def append_many(
@@ -601,6 +609,9 @@ class EventStore(EventLog):
                     return snapshot
                 newest = newest or snapshot
         return newest
+
+
+_APPEND_MANY: Final = EventStore.append_many
 
 
 def _empty(kind: type[A]) -> A:
