@@ -53,11 +53,11 @@ def test_control_characters_in_group_names_are_escaped(
     async def explain(*_: Any) -> Explanation:
         return Explanation("group", RED, (Finding("idle", f"Group {RED}", f"Do {RED}"),))
 
-    async def no_census(*_: Any) -> NoReturn:
+    async def unavailable(*_: Any) -> NoReturn:
         raise RequestTimeout("No coordinator answers.")
 
     monkeypatch.setattr(gather, "group", explain)
-    monkeypatch.setattr(lookup, "take", no_census)
+    monkeypatch.setattr(lookup, "take", unavailable)
     assert run(command) == 0
     said = capsys.readouterr().out
     assert "\x1b" not in said

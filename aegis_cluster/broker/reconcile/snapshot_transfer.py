@@ -183,7 +183,7 @@ class SnapshotCopy:
     confirm: bool
     loader: StateLoader
     done: Callable[[Copied | AegisError], None]
-    on_no_room: Callable[[LogId, int], None]
+    on_disk_full: Callable[[LogId, int], None]
     package: Package | None = None
     blocks: list[bytes] = field(default_factory=list)
     ended: bool = False
@@ -245,18 +245,18 @@ class SnapshotCopy:
         else:
             data = decode_slice(block, self.log_id, self._slices)
             self._slices += 1
-            self._check_room(len(block))
+            self._check_free_space(len(block))
             if self.loader.add(data):
                 self._keep(data)
         return LogIndex(said.last_index), said.is_last
 
-    def _check_room(self, size: int) -> None:
+    def _check_free_space(self, size: int) -> None:
         self._received_bytes += size
         space = self.env.store.space
         is_large = self._received_bytes > FULL_DISK_BYTES and self.log_id in self.env.partitions
         if is_large and space.is_full and not space.has_room_for(self._received_bytes):
-            self.on_no_room(self.log_id, self._received_bytes)
-            raise DiskFull("The disk has no room for the snapshot.")
+            self.on_disk_full(self.log_id, self._received_bytes)
+            raise DiskFull("The disk has too little free space for the snapshot.")
 
     def _keep(self, data: bytes) -> None:
         self.blocks.append(encode_slice(self.log_id, len(self.blocks), data))
