@@ -468,6 +468,7 @@ REBUILDS: Final = Addition(
 )
 RELEASED_IDS: Final = Addition("requests", "a producer releases its transactional id", 6, True)
 MANY_GROUPS: Final = Addition("requests", "the members and offsets of many groups at once", 6, True)
+POLL_WAITS: Final = Addition("replies to polls of a queue", "how long the poll has waited", 6, True)
 ISSUED_KEYS: Final = Addition(
     "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
 )

@@ -9,6 +9,7 @@ each time.
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
@@ -253,6 +254,18 @@ class _Calls(SubscriptionCalls):
     ) -> Any:
         assert not parts, "this world has no results of tasks"
         return await self._world.ask(self._consumer, request, deadline, ask_s)
+
+    async def ask_once(self, request: SubscriptionRequest[Any], deadline: float) -> Any:
+        """Like a real link, it gives up the request with its connection."""
+        asking = asyncio.ensure_future(self._world.ask(self._consumer, request, deadline, math.inf))
+        connection = self.connection
+        try:
+            while connection is not None and self.connection is connection:
+                if (await asyncio.wait({asking}, timeout=TICK_S))[0]:
+                    return asking.result()
+        finally:
+            asking.cancel()
+        raise OutcomeUnknown("the connection has ended")
 
     @property
     def connection(self) -> object:

@@ -21,6 +21,9 @@ GONE_GRACE_MS: Final = 300
 """The time for a consumer to reconnect after its connection has closed."""
 READER_SILENCE_MS: Final = 2_000
 """After this silence of a consumer, another one reads ahead in its place."""
+SHARED_WAIT_MS: Final = 5_000
+"""The longest wait of a poll beside other consumers. A consumer whose event loop is blocked still
+gets messages until its poll ends."""
 
 
 @dataclass(slots=True, eq=False)
@@ -49,6 +52,8 @@ class Consumer:
     """Whether only that thread is heard."""
     exchange: Exchange | None = None
     wait_ms: int = 0
+    asked_ms: int = 0
+    """When the first copy of the latest poll has arrived."""
     last: messages.Polled | None = None
     """The answer to the latest poll, for a repeat of it."""
     stops: int = 0
@@ -69,6 +74,15 @@ class Consumer:
         if self.gone_ms is not None:
             return False
         return self.exchange is not None or now_ms - self.heard_ms < READER_SILENCE_MS
+
+    def due_ms(self, now_ms: int) -> int:
+        """Return the next time at which its poll ends, or its silence has a consequence."""
+        if self.gone_ms is not None:
+            return self.gone_ms + GONE_GRACE_MS
+        if self.exchange is not None:
+            return self.wait_ms
+        ends = (self.heard_ms + READER_SILENCE_MS, self.heard_ms + SILENCE_MS)
+        return next((end for end in ends if end > now_ms), self.kept_ms + SILENCE_MS)
 
     def polled(self, origin: object, now_ms: int) -> None:
         self.heard_ms, self.origin, self.gone_ms = now_ms, origin, None
@@ -104,12 +118,18 @@ class Consumers(dict[str, Consumer]):
             why = f"Subscription {key_of(poll)} has {len(self)} consumers, which is the limit."
             raise Throttled(why, consumers=len(self))
         self._joined += 1
-        self[poll.consumer] = Consumer(poll.consumer, poll, now_ms, self._joined)
+        self[poll.consumer] = Consumer(poll.consumer, poll, now_ms, self._joined, asked_ms=now_ms)
 
     def remove(self, name: str) -> None:
         if consumer := self.pop(name, None):
             self._removed = name, consumer.poll.client
             consumer.refuse_poll(NotReady("The consumer has left."))
+
+    def shorten_waits(self) -> None:
+        """Apply `SHARED_WAIT_MS` to the waiting polls, if there are several consumers."""
+        if len(self) > 1:
+            for consumer in self.values():
+                consumer.wait_ms = min(consumer.wait_ms, consumer.heard_ms + SHARED_WAIT_MS)
 
     def client_of(self, name: str) -> str:
         """Return the host and process of a consumer; "" if they are not known."""

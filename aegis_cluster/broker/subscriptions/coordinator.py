@@ -10,6 +10,7 @@ discarded, and the state is loaded from the table again.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -251,9 +252,11 @@ class SubscriptionCoordinator(LiveSubscriptions):
 
         was_silent: the network seems to have closed it.
         """
-        for live in self.live.values():
+        for key, live in self.live.items():
             for consumer in live.consumers.values():
                 consumer.connection_closed(origin, self.now_ms, was_silent=was_silent)
+                if consumer.gone_ms is not None:
+                    self.wake(key)
         for desk in self.desks.values():
             desk.watchers.client_gone(origin)
 
@@ -265,16 +268,13 @@ class SubscriptionCoordinator(LiveSubscriptions):
             self._slept_ms += slept_ms
             for live in self.live.values():
                 live.dispatcher.shorten_delays(slept_ms)
+            self.wake_all()
         for key, index in list(self._ending.items()):
             if index <= self.partition.applied:
                 del self._ending[key]
-        for key, live in list(self.live.items()):
-            try:
-                live.tick()
-                if not live.consumers and not live.state.unsettled:
-                    self.discard(key)
-            except Refused:
-                self.discard(key)
+        for key in self.queue_timers.pop_due(self.now_ms, len(self.queue_timers)):
+            if key in self.live:
+                self._visit(self.live[key])
         ahead_ms = self.partition.time.now() - now_ms
         if abs(ahead_ms - self._delays_by_ms) >= DRIFT_MS:
             with suppress(Refused):  # the next tick or the next coordinator tries again
@@ -295,6 +295,23 @@ class SubscriptionCoordinator(LiveSubscriptions):
             desk.close(self.partition.not_leader())
 
     # ---- internals
+
+    def _visit(self, live: LiveSubscription) -> None:
+        """Handle what is due in one subscription, and schedule the next visit."""
+        key = live.state.key
+        try:
+            live.tick()
+        except Refused:
+            self.discard(key)
+            return
+        if not live.consumers and not live.state.unsettled:
+            self.discard(key)
+            return
+        if self.is_orphan(live.state):
+            live.end_polls()
+        self.long_delays.note(live)
+        if (due_ms := live.due_ms) < math.inf:
+            self.queue_timers.schedule(key, int(due_ms))
 
     def _drop_orphans(self) -> None:
         """Delete the subscriptions whose topics were deleted before the last search."""
@@ -332,11 +349,13 @@ class SubscriptionCoordinator(LiveSubscriptions):
             else:
                 live.dispatcher.letter_failed(log, offset, self.now_ms)
         live.state.end_transaction(producer, epoch, committed=committed)
+        self.wake(key)
 
     def shorten_delays(self, ms: int) -> None:
         """Let retries be due, and rate limits end, so much earlier, for an application's test."""
         for live in self.live.values():
             live.dispatcher.shorten_delays(ms)
+        self.wake_all()
         self._rewrite_delays()
         states = (*self.fold.table.subscriptions.values(), *(it.state for it in self.live.values()))
         for recent in (recent for state in states for recent in state.starts):

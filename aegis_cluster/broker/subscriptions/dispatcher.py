@@ -533,6 +533,12 @@ class Dispatcher:
         """Return the time until the next delay ends."""
         return self._delayed[0][0] - now_ms if self._delayed else math.inf
 
+    @property
+    def due_ms(self) -> float:
+        """The time at which `expire` has something to do next."""
+        heaps = (self._delayed, self._deadlines)
+        return min((heap[0][0] for heap in heaps if heap), default=math.inf)
+
     def shorten_delays(self, ms: int) -> None:
         """Count time that has passed while the coordinator's own clock stood still."""
         self._delayed = [(due_ms - ms, log, offset) for due_ms, log, offset in self._delayed]

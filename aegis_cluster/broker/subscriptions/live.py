@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster import versions
+from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.subscriptions.commands import (
     Create,
@@ -156,6 +157,8 @@ class LiveSubscription:
         if poll.number == consumer.poll.number and consumer.last is not None:
             self.answer(exchange, consumer.last, own=False)
             return
+        if poll.number != consumer.poll.number:
+            consumer.asked_ms = self.now_ms
         consumer.poll, consumer.last = poll, None
         consumer.exchange = exchange
         consumer.wait_ms = self.now_ms + exchange.request.ms_left // 2
@@ -300,8 +303,21 @@ class LiveSubscription:
             self.release_held(name, may_live=may_live)
         self.consumers_changed()
         self.serve()
+        self.consumers.shorten_waits()
         for consumer in self.consumers.values():
             if consumer.exchange is not None and consumer.wait_ms <= self.now_ms:
+                self._reply_poll(consumer, [], [])
+
+    @property
+    def due_ms(self) -> float:
+        """The time at which `tick` has something to do next, unless a request comes first."""
+        consumers = (consumer.due_ms(self.now_ms) for consumer in self.consumers.values())
+        return min(self.dispatcher.due_ms, self.readers.due_ms, *consumers)
+
+    def end_polls(self) -> None:
+        """Answer all waiting polls, so that their consumers ask again."""
+        for consumer in self.consumers.values():
+            if consumer.exchange is not None:
                 self._reply_poll(consumer, [], [])
 
     def heard(self, poll: messages.PollSubscription, origin: object) -> Consumer:
@@ -390,6 +406,7 @@ class LiveSubscription:
             rules=messages.Rules(*self.state.rules),
             limits=tuple(self.limits(is_starved=bool(consumer.poll.want) and not runs)),
             digest=digest,
+            waited_ms=self.now_ms - consumer.asked_ms,
         )
         if self.desk is not None and (tasks := self.tasks) is not None:
             consumer.stops = tasks.stops
@@ -517,6 +534,10 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
             key: Desk(self, ledger.copy(), is_written=True)
             for key, ledger in self.fold.table.ledgers.items()
         }
+        self.queue_timers: Deadlines[Key] = Deadlines()
+        """When each subscription in use needs its next tick. An idle one may need none."""
+        self.task_timers: Deadlines[Key] = Deadlines((key, 0) for key in self.desks)
+        """The same for the states of tasks."""
 
     @property
     def now_ms(self) -> int:
@@ -527,6 +548,17 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         """Update the clock before a request."""
         self._clock_ms = max(self._clock_ms, now_ms)
 
+    def wake(self, key: Key) -> None:
+        """Let the next tick visit a subscription and its tasks, whose deadlines may be new."""
+        if key in self.live:
+            self.queue_timers.schedule(key, 0)
+        if key in self.desks:
+            self.task_timers.schedule(key, 0)
+
+    def wake_all(self) -> None:
+        for key in (*self.live, *self.desks):
+            self.wake(key)
+
     def desk_for(self, key: Key, log: LogId) -> Desk:
         """Return the desk of a topic's tasks with one queue. log: the first one of the topic."""
         desk = self.desks.get(key)
@@ -535,6 +567,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
                 desk.close(NotReady("The topic was created again."))
             desk = self.desks[key] = Desk(self, Ledger(key, log), is_written=False)
         desk.was_asked = True
+        self.wake(key)
         return desk
 
     def _desk_of(self, state: Subscription) -> Desk | None:
@@ -552,6 +585,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         """Return a subscription in use, loaded from the table if necessary. Raises `NotReady`."""
         live = self.live.get(key)
         if live is not None:
+            self.wake(key)
             return live
         self._check_settled(key)
         state = self.fold.table.subscriptions.get(key)
@@ -567,6 +601,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         dispatcher = self._dispatcher_for(state, self.forgot_ms)
         live = self.live[state.key] = LiveSubscription(self, state, dispatcher, self._next_era())
         live.desk = self._desk_of(state)
+        self.wake(state.key)
         return live
 
     def _dispatcher_for(self, state: Subscription, forgot_ms: int) -> Dispatcher:
@@ -593,6 +628,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         live = self.live.pop(key, None)
         if live is None:
             return
+        self.queue_timers.cancel(key)
         if live.index > self.partition.applied:
             self._ending[key] = live.index
         live.refuse_all(NotReady("The coordinator starts over."))

@@ -7,6 +7,7 @@ A poll and its reply name them only when they have changed; otherwise a digest s
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -102,6 +103,11 @@ class Readers:
         if report is None or not (has_room or report.until_ms <= now_ms):
             return None
         return self._reports.pop(report.request.consumer)
+
+    @property
+    def due_ms(self) -> float:
+        """The time at which the oldest report stops waiting."""
+        return next((report.until_ms for report in self._reports.values()), math.inf)
 
     def refuse_all(self, error: AegisError) -> None:
         reports = self._reports

@@ -53,6 +53,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         self.filing = Filing(env)
         env.parts.register(
             jobs=[(LOGS_KEPT_MS, self._logs.clear)],
+            on_metadata=self._topics_changed,
             handlers={
                 messages.OpenSubscription: self._open,
                 messages.PollSubscription: self._poll,
@@ -79,6 +80,10 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             is_deleted=self._is_deleted,
             release=lambda: self._env.table.release,
         )
+
+    def _topics_changed(self) -> None:
+        for coordinator in self:
+            coordinator.wake_all()
 
     def _is_deleted(self, log: LogId) -> bool:
         """Whether a log is deleted. Numbers of logs only rise, so old metadata knows which ones it

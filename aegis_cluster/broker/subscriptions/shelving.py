@@ -50,12 +50,19 @@ class LongDelays:
         self._coordinator = coordinator
         self._post_index = NO_INDEX
         """The newest frame with a `Post`."""
+        self._with_many: dict[Key, None] = {}
+        """The subscriptions that had many delayed messages at their last tick."""
+
+    def note(self, live: LiveSubscription) -> None:
+        """Remember a subscription that may have messages to shelve."""
+        if live.dispatcher.has_many_delayed:
+            self._with_many[live.state.key] = None
 
     def crowded(self) -> list[LiveSubscription]:
         """Return the subscriptions that have messages to shelve."""
-        many = (
-            live for live in self._coordinator.live.values() if live.dispatcher.has_many_delayed
-        )
+        lives = filter(None, map(self._coordinator.live.get, self._with_many))
+        many = [live for live in lives if live.dispatcher.has_many_delayed]
+        self._with_many = {live.state.key: None for live in many}
         return [live for live in many if live.dispatcher.has_delay_over(LONG_MS, live.now_ms)]
 
     @property
@@ -70,6 +77,7 @@ class LongDelays:
             delayed = live.dispatcher.take_delayed(LONG_MS, AT_ONCE, live.now_ms)
             live.append(shelve(live.state, delayed))
             self._post_index = live.index
+            self._coordinator.wake(live.state.key)
             live.serve()
 
     def posted(self, index: int, then: Callable[[], None]) -> None:

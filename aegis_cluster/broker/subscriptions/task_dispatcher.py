@@ -6,6 +6,7 @@ nor a worker. A cancelled task is never delivered, and uses no limit.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heapify
 from itertools import takewhile
@@ -300,6 +301,16 @@ class TaskDispatcher(Dispatcher):
         for key in self.by_key.expire(now_ms):
             self._turns.wake(key)
         return super().expire(now_ms, log_ms)
+
+    @property
+    def due_ms(self) -> float:
+        return min(
+            super().due_ms,
+            self.whole.next_ms,
+            self.by_key.next_ms,
+            next(iter(self._doubted.values()), math.inf),
+            math.inf if self._turns.lowest == LOW else self._catch_up_ms,
+        )
 
     def shorten_delays(self, ms: int) -> None:
         super().shorten_delays(ms)

@@ -161,6 +161,8 @@ class Fetcher:
         self._log_starts: dict[TopicPartition, int] = {}
         self._chunks: deque[_Chunk] = deque()
         self.buffer_bytes_max = BUFFER_BYTES_MAX
+        self.wait_s = WAIT_MS / 1000
+        """How long a leader may wait for records before it answers a poll without any."""
         self._buffered = 0
         self._failure: AegisError | None = None
         self.failure_of: TopicPartition | None = None
@@ -487,7 +489,7 @@ class Fetcher:
         for session in self._sessions:
             if session.is_due:
                 size = max(self._share(), PARTITION_BYTES_MIN * max(1, len(session.named)))
-                session.poll(WAIT_MS / 1000, min(size, FETCH_BYTES_MAX))
+                session.poll(self.wait_s, min(size, FETCH_BYTES_MAX))
 
     @property
     def _asked(self) -> int:

@@ -87,6 +87,12 @@ class SubscriptionCalls:
             self.cluster, request, deadline, ask_s=ask_s, missing=missing, parts=parts
         )
 
+    async def ask_once(self, request: SubscriptionRequest[R], deadline: float) -> R:
+        """Send a request to the known coordinator, without repeating it after a failure."""
+        if (endpoint := self._endpoint()) is None:
+            raise Unavailable("The subscription's coordinator is not known.")
+        return await self.cluster.ask(endpoint, request, deadline)
+
     @property
     def connection(self) -> object:
         """Identifies the present connection to the coordinator; None while there is none."""
@@ -107,11 +113,15 @@ class SubscriptionCalls:
                 link.begin(request.api, request, deadline=deadline, done=lambda _: None)
 
     def _link(self) -> Link | None:
+        endpoint = self._endpoint()
+        return None if endpoint is None else self.cluster.link(endpoint)
+
+    def _endpoint(self) -> str | None:
         info = self.cluster.metadata.topics.get(SUBSCRIPTIONS_TOPIC)
         if info is None:
             return None
         address = self.cluster.metadata.address_of(info, self._number(len(info.partitions)))
-        return None if address is None else self.cluster.link(address.control)
+        return None if address is None else address.control
 
     def _number(self, partitions: int) -> int:
         return DescribeSubscription(*self.key).partition_of(partitions)

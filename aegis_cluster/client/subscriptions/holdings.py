@@ -118,6 +118,10 @@ class Holdings:
         """The number of further messages that the consumer may hold."""
         return self._at_most - self.waiting - len(self._in_hand)
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self.waiting or self._in_hand)
+
     def is_stuck(self, now: float) -> bool:
         """Whether the program has as many messages as it may, and has not settled any lately."""
         return len(self._in_hand) >= self._at_most and not self._ahead(now)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -33,10 +34,34 @@ EVERY_S_MAX: Final = 7.5
 """A coordinator forgets a consumer after ten seconds of silence."""
 
 
+class Wakeup:
+    """Lets the keeper sleep while its worker has no job."""
+
+    def __init__(self) -> None:
+        self._wake: Callable[[], object] | None = None
+
+    async def wait(self, has_locks: Callable[[], object]) -> None:
+        """Wait for `notify`, unless there are locks already."""
+        event = asyncio.Event()
+        self._wake = partial(asyncio.get_running_loop().call_soon_threadsafe, event.set)
+        try:
+            if not has_locks():  # only now, so that no job can begin unnoticed
+                await event.wait()
+        finally:
+            self._wake = None
+
+    def notify(self) -> None:
+        """Wake the keeper after a job has got its lock. Any thread may call this."""
+        if (wake := self._wake) is not None:
+            with suppress(RuntimeError):  # its event loop is closed
+                wake()
+
+
 async def keep_locks(
     background: BackgroundThread,
     consumer: SubscriptionSession,
     locks_at: Callable[[float], list[MessageLock]],
+    wakeup: Wakeup,
 ) -> None:
     """Extend locks until cancelled.
 
@@ -51,13 +76,16 @@ async def keep_locks(
         now = loop.time()
         era = consumer.era
         locks = sorted(locks_at(now))[:SUBSCRIPTION_IN_FLIGHT_MAX]
+        if not locks:
+            await wakeup.wait(lambda: locks_at(loop.time()))
+            extended_at = loop.time()
+            continue
         if now < extended_at + every_s - 0.001 and era == known_in:
             continue
         extended_at = now
-        if locks:
-            calls = SubscriptionCalls(background.cluster, *consumer.calls.key)
-            # It changes no stored state, so its number does not matter.
-            request = SettleMessages(*consumer.key, NUMBER_MAX, marks([(EXTEND, locks)]))
-            with suppress(AegisError):  # the consumer tells the program of outages
-                await calls.ask(request, now + every_s)
-                known_in = era
+        calls = SubscriptionCalls(background.cluster, *consumer.calls.key)
+        # It changes no stored state, so its number does not matter.
+        request = SettleMessages(*consumer.key, NUMBER_MAX, marks([(EXTEND, locks)]))
+        with suppress(AegisError):  # the consumer tells the program of outages
+            await calls.ask(request, now + every_s)
+            known_in = era

@@ -40,6 +40,8 @@ PATIENCE_S: Final = 60.0
 ROOM_S: Final = 0.05
 """Pause before a report is sent again. Coordinators up to release 0.2 do not wait for room."""
 FETCH_S: Final = 1.0
+IDLE_FETCH_S: Final = 20.0
+"""The wait of a fetch grows to this time while no message comes."""
 LOOK_BACK_S: Final = 1.0
 """The shortest time between two requests about lost messages."""
 
@@ -159,12 +161,14 @@ class AheadReader:
 
     async def _read_some(self) -> None:
         """Report the next messages of any partition."""
-        deadline = min(self._again_at.values(), default=self._loop.time() + FETCH_S)
+        wait_s = self._fetcher.wait_s
+        deadline = min(self._again_at.values(), default=self._loop.time() + wait_s)
         try:
             fetched = await self._fetcher.next_batches(deadline)
         except OffsetOutOfRange as error:
             await self._meet_loss(error)
             return
+        self._fetcher.wait_s = min(2 * wait_s, IDLE_FETCH_S) if fetched is None else FETCH_S
         if fetched is None or fetched[0].partition not in self._reported:
             return
         partition, batches = fetched

@@ -35,7 +35,7 @@ from aegis_cluster.client.subscriptions.hooks import HOOKS, await_in_hooks, call
 from aegis_cluster.client.subscriptions.isolation import Isolation
 from aegis_cluster.client.subscriptions.job import JOB, Job
 from aegis_cluster.client.subscriptions.leftovers import Leftovers, frames_of, kill_awaited_programs
-from aegis_cluster.client.subscriptions.lock_keeper import keep_locks
+from aegis_cluster.client.subscriptions.lock_keeper import Wakeup, keep_locks
 from aegis_cluster.client.subscriptions.settling import ACK, EXPIRE, EXTEND, RESULTS_BYTES, Result
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.user_functions import as_is, as_outcome, begin, call, is_async
@@ -215,6 +215,7 @@ class Runner:
         self._results_bytes = 0
         self._changed = asyncio.Event()
         """Set when a handler has ended, or a job is settled."""
+        self._keeper = Wakeup()
         self._stopping = asyncio.Event()
         self._is_aborted = False
         self._failure: BaseException | None = None
@@ -234,7 +235,7 @@ class Runner:
         if self._watcher is not None:
             self._watcher.started(self, subscription)
         background = self._engine.background
-        keeping = background.spawn(keep_locks(background, consumer, self._locks_at))
+        keeping = background.spawn(keep_locks(background, consumer, self._locks_at, self._keeper))
         watch(keeping, self.break_down)
         try:
             with self._isolation.joined(self):
@@ -398,6 +399,7 @@ class Runner:
             job = self._held[message.lock] = Job(message, threads)
             self._running[job] = None
             job.task = self._handlers.start_awaited(self._work(job, is_suspect))
+        self._keeper.notify()
 
     async def _until_changed(self) -> None:
         self._changed.clear()

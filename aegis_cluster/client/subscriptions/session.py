@@ -64,7 +64,9 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import Record
 
 POLL_S: Final = 3.0
-"""The longest duration of a poll. The coordinator delays its reply for up to half of this time."""
+"""The usual duration of a poll. The coordinator delays its reply for up to half of this time."""
+IDLE_POLL_S: Final = 40.0
+"""Polls grow to this duration while none gets a message. A message still ends a poll at once."""
 SILENCE_S: Final = 10.0
 """The program is told if polls fail for this time."""
 BEAT_S: Final = 1.0
@@ -147,6 +149,7 @@ class SubscriptionSession:
         self._is_paused = False
         self._polls = 0
         self._polled_at = 0.0
+        self._poll_s = POLL_S
         self._want = 0
         """The smallest number of messages that the present poll has requested."""
         self._answered = 0
@@ -172,6 +175,8 @@ class SubscriptionSession:
         """When the locks of unread messages were last extended."""
         self._room = asyncio.Event()
         """Set when the consumer may be able to take more messages."""
+        self._has_messages = asyncio.Event()
+        """Set when there may be locks to look after."""
         self.on_undecodable: Callable[[str, BaseException], None] = lambda *_: None
         self.on_failure: Callable[[AegisError], None] = lambda _: None
         self.on_cancelled: Callable[[Collection[tuple[int, int]]], list[MessageLock]] = lambda _: []
@@ -422,6 +427,9 @@ class SubscriptionSession:
         """Extend the locks of messages that the program will handle next, and give back messages
         that it does not ask for."""
         while True:
+            if self._held.is_empty and not self._runs:
+                self._has_messages.clear()
+                await self._has_messages.wait()
             await asyncio.sleep(self._held.moment_s)
             now = self._loop.time()
             self._held.forget_lost(now)
@@ -506,6 +514,11 @@ class SubscriptionSession:
             bool(self._asked and self._held.waiting),
             self._digest,
         )
+        if want and self._poll_s > POLL_S:
+            with contextlib.suppress(AegisError):  # short polls look for the next coordinator
+                return await self.calls.ask_once(poll, self._loop.time() + self._poll_s)
+            self._poll_s = POLL_S
+            deadline = self._loop.time() + SILENCE_S
         return await self.calls.ask(poll, deadline, ask_s=POLL_S)
 
     def _hear(self, reply: Polled) -> None:
@@ -533,10 +546,15 @@ class SubscriptionSession:
         reading = self._ahead_reader.partitions if is_same else reply.reading
         self._ahead_reader.tell(reading, restart=is_new)
         self.notices.limited(reply.limits)
-        # After a blocked event loop, the reply may be old. The locks count from the poll then.
+        # After a blocked event loop, the reply may be old. The locks count from its sending then.
         now = self._loop.time()
-        since = now if now - self._polled_at < POLL_S else self._polled_at
+        sent_at = self._polled_at + (reply.waited_ms or 0) / 1000
+        since = now if now - sent_at < POLL_S else sent_at
         self._runs += [(run, since) for run in reply.runs]
+        if reply.runs:
+            self._has_messages.set()
+        is_idle = bool(reply.waited_ms and self._asked) and not reply.runs
+        self._poll_s = min(2 * self._poll_s, IDLE_POLL_S) if is_idle else POLL_S
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
         if self._has_tasks and not reply.rules.is_limited:
             # Short tasks also have to last until the next reply, or the workers would idle.

@@ -248,6 +248,7 @@ class Polled(Message):
     has_tasks: the queue keeps the states of its topic's tasks.
     cancelled: tasks that the consumer must not begin, or has to interrupt; it confirms that with
         `HEARD`.
+    waited_ms: how long the poll has waited. Nodes before release 0.6 do not say so.
     """
 
     reading: tuple[Number, ...]
@@ -260,6 +261,7 @@ class Polled(Message):
     scans: tuple[tuple[Number, bool], ...] = ()
     has_tasks: bool = False
     cancelled: tuple[tuple[Log, Number], ...] = ()
+    waited_ms: Number | None = None
 
 
 class Offer(Message):

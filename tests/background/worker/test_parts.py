@@ -78,8 +78,8 @@ def test_a_worker_gives_its_options_to_the_queue_and_to_the_run(world):
         (10, 0, 0, [1, 3.5, 6, 8.5, 10.5]),
         (600, 0, 0, [1, 8.5, 10.5]),
         (600, 0, 2, [1, 2, 3, 10]),
-        (600, 4.5, 0, [5, 10]),
-        (2, 9.9, 0, [10, 10.5, 11, 11.5]),
+        (600, 4.5, 0, [5.5, 10.5]),
+        (2, 9.8, 0, [10.3, 10.8, 11.3, 11.8]),
     ],
 )
 def test_locks_are_extended_four_times_in_their_life_and_soon_at_a_new_coordinator(
@@ -101,8 +101,10 @@ def test_locks_are_extended_four_times_in_their_life_and_soon_at_a_new_coordinat
 
         monkeypatch.setattr(lock_keeper, "SubscriptionCalls", lambda _: Mock(ask=ask))
         loop.call_later(9.7, setattr, consumer, "era", "second")
+        wakeup = lock_keeper.Wakeup()
+        loop.call_later(idle_s, wakeup.notify)
         keeping = lock_keeper.keep_locks(
-            Mock(), consumer, lambda now: [3, 1, 2] * (now > begun + idle_s)
+            Mock(), consumer, lambda now: [3, 1, 2] * (now >= begun + idle_s), wakeup
         )
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(keeping, 11.9)

@@ -6,12 +6,14 @@ neither does that to a cancelled one.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.subscriptions.commands import (
     HERE,
+    LEAVING,
     Claim,
     Filed,
     Post,
@@ -107,6 +109,8 @@ class Desk:
         """The facts up to this version have left the ledger."""
         self.file_ms = 0
         """When its facts are filed next."""
+        self.sweep_ms = 0
+        """When it is swept next."""
         self.is_sending = False
         """Whether facts, or the whole ledger, are on their way to another log."""
         self.was_asked = True
@@ -118,6 +122,15 @@ class Desk:
     @property
     def is_here(self) -> bool:
         return self.ledger.stand.state == HERE
+
+    @property
+    def due_ms(self) -> float:
+        """When its regular work is due next, unless a request or a command comes first."""
+        if self._ending or self.ledger.facts or self.ledger.stand.state == LEAVING:
+            return 0
+        if self.watchers or self.ledger.claims or self.was_asked or not self.is_written:
+            return min(self.sweep_ms, self.watchers.due_ms)
+        return math.inf
 
     @property
     def log_ms(self) -> int:
@@ -167,6 +180,7 @@ class Desk:
     def appended(self, commands: Sequence[SubscriptionCommand], index: LogIndex) -> None:
         """Apply the ledger's commands of a new frame, and tell the watchers."""
         self.index = index
+        self.coordinator.wake(self.key)
         for command in commands:
             if isinstance(command, Stand | Record | Filed):
                 self.ledger.apply(command)
@@ -320,6 +334,7 @@ class Desk:
             self.check_room()
             view = self._finish(view, state)
         self._ending.append((exchange, view, self.coordinator.now_ms + exchange.wait_ms // 2))
+        self.coordinator.wake(self.key)
         self.answer_ends()
 
     def _finish(self, view: TaskView, state: str) -> TaskView:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from heapq import nlargest
 from typing import TYPE_CHECKING, Any, Final
@@ -62,7 +62,7 @@ class TaskRequests:
         self._filing = subscriptions.filing
         self._shelves = shelves
         env.parts.register(
-            jobs=[(EVERY_MS, self.tick), (SWEEP_MS, self._sweep)],
+            jobs=[(EVERY_MS, self.tick)],
             handlers={
                 messages.UseTasks: self._use,
                 messages.BindTasks: self._bind,
@@ -269,38 +269,46 @@ class TaskRequests:
 
     # ---- regular work
 
-    def _desks(self) -> list[tuple[SubscriptionCoordinator, Desk]]:
-        current = (it for it in self._subscriptions if it.desks and it.is_current)
-        return [
-            (coordinator, desk) for coordinator in current for desk in coordinator.desks.values()
-        ]
-
     def tick(self) -> None:
-        for coordinator, desk in self._desks():
-            desk.watchers.tick(coordinator.now_ms)
-            desk.answer_ends()
-            if desk.is_here:
-                self._filing.file(desk)
-            else:
-                passing.send(self._env, self._filing, desk)
+        for coordinator in self._subscriptions:
+            timers = coordinator.task_timers
+            if timers and coordinator.is_current:
+                for key in timers.pop_due(coordinator.now_ms, len(timers)):
+                    if (desk := coordinator.desks.get(key)) is not None:
+                        self._visit(coordinator, desk)
 
-    def _sweep(self) -> None:
+    def _visit(self, coordinator: SubscriptionCoordinator, desk: Desk) -> None:
+        """Do the regular work for the tasks of one queue, and schedule the next visit."""
+        desk.watchers.tick(coordinator.now_ms)
+        desk.answer_ends()
+        if desk.is_here:
+            self._filing.file(desk)
+        else:
+            passing.send(self._env, self._filing, desk)
+        if desk.sweep_ms <= coordinator.now_ms or coordinator.is_deleted(desk.ledger.stand.log):
+            desk.sweep_ms = coordinator.now_ms + SWEEP_MS
+            try:
+                self._sweep(coordinator, desk)
+                desk.was_asked = False
+            except Refused:
+                coordinator.task_timers.schedule(desk.key, desk.sweep_ms)
+        if (due_ms := desk.due_ms) < math.inf:
+            coordinator.task_timers.schedule(desk.key, int(due_ms))
+
+    def _sweep(self, coordinator: SubscriptionCoordinator, desk: Desk) -> None:
         """Do what no request or command asks for, since tasks can also be lost or skipped."""
-        for coordinator, desk in self._desks():
-            stand = desk.ledger.stand
-            is_deleted = coordinator.is_deleted(desk.ledger.stand.log)
-            with suppress(Refused):  # the next sweep tries again
-                if is_deleted and desk.is_written:
-                    desk.append([replace(stand, state=DELETED)])
-                if is_deleted or not (desk.is_written or desk.watchers or desk.was_asked):
-                    desk.close(_no_topic(desk.key.topic))
-                    del coordinator.desks[desk.key]
-                elif desk.is_here:
-                    desk.sweep()
-                    if desk.watchers and desk.key in coordinator.live:
-                        placed = {key: 0 for key in desk.watchers.next_keys() if position_in(key)}
-                        self._look_at(desk, placed, lambda _: None)
-            desk.was_asked = False
+        stand = desk.ledger.stand
+        is_deleted = coordinator.is_deleted(stand.log)
+        if is_deleted and desk.is_written:
+            desk.append([replace(stand, state=DELETED)])
+        if is_deleted or not (desk.is_written or desk.watchers or desk.was_asked):
+            desk.close(_no_topic(desk.key.topic))
+            del coordinator.desks[desk.key]
+        elif desk.is_here:
+            desk.sweep()
+            if desk.watchers and desk.key in coordinator.live:
+                placed = {key: 0 for key in desk.watchers.next_keys() if position_in(key)}
+                self._look_at(desk, placed, lambda _: None)
 
 
 def _has_news(view: messages.TaskView, seen: int) -> bool:

@@ -6,6 +6,7 @@ misses an end. If a request or a reply is lost, it is told to begin again.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
@@ -106,6 +107,10 @@ class Watchers:
         for key in keys:
             self.by_key[key] = self.by_key.pop(key)
         return keys
+
+    @property
+    def due_ms(self) -> float:
+        return min((watcher.until_ms for watcher in self._watchers.values()), default=math.inf)
 
     def tick(self, now_ms: int) -> None:
         for watcher in [it for it in self._watchers.values() if it.until_ms <= now_ms]:
