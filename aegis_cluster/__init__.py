@@ -79,6 +79,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import (
         SubscriptionListing as SubscriptionListing,
     )
+    from aegis_cluster.client.subscriptions.postponing import Postpone as Postpone
     from aegis_cluster.client.subscriptions.replay import DeadLetter as DeadLetter
     from aegis_cluster.client.tasks.status import TaskAttempt as TaskAttempt
     from aegis_cluster.client.tasks.status import TaskStatus as TaskStatus
@@ -139,6 +140,7 @@ _names, _find = lazy_imports(
         "client.subscriptions.hooks": "add_job_hook remove_job_hook",
         "client.subscriptions.persistent": "LeasedMessage ParkedMessage PersistentConfig"
         " PersistentSubscription Strategy SubscriptionDescription SubscriptionListing",
+        "client.subscriptions.postponing": "Postpone",
         "client.subscriptions.replay": "DeadLetter",
         "client.tasks.status": "TaskAttempt TaskStatus",
         "client.tasks.task": "Task",

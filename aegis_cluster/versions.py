@@ -468,7 +468,14 @@ REBUILDS: Final = Addition(
 )
 RELEASED_IDS: Final = Addition("requests", "a producer releases its transactional id", 6, True)
 MANY_GROUPS: Final = Addition("requests", "the members and offsets of many groups at once", 6, True)
-POLL_WAITS: Final = Addition("replies to polls of a queue", "how long the poll has waited", 6, True)
+POLL_WAITS: Final = Addition(
+    "replies about queues", "how long a poll has waited; the lowest unfinished offset", 6, True
+)
+QUEUE_CONTROLS: Final = Addition(
+    "commands in `__subscriptions`, its snapshots and requests",
+    "paused queues; `keep_unfinished`; the offsets of shelved tasks; keys that are learned late",
+    6,
+)
 ISSUED_KEYS: Final = Addition(
     "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
 )

@@ -73,7 +73,7 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in self.lazy.items()])
+            formatter.write_dl([(name, text) for name, (_, text) in self.lazy.items() if text])
 
     def invoke(self, ctx: click.Context) -> Any:
         # Here, because further up click itself would turn it into a failure.
@@ -105,9 +105,9 @@ COMMANDS: Final = {
         "consumers.group_commands:group",
         "List, describe, reset and delete consumer groups.",
     ),
-    "subscription": (
-        "consumers.subscription_commands:subscription",
-        "Manage queues (subscriptions).",
+    "queue": (
+        "consumers.queue_commands:queue",
+        "Manage, pause and purge queues, and their failed messages.",
     ),
     "worker": (
         "worker_command:worker",
@@ -142,8 +142,9 @@ COMMANDS: Final = {
     "log": ("nodes.log_commands:log", "Inspect a node's files, and save damaged ones."),
     "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),
     "completion": ("completion:completion", "Print a script that lets a shell complete commands."),
+    "subscription": ("consumers.queue_commands:subscription", ""),
 }
-"""The commands of every day come first."""
+"""The commands of every day come first. Earlier names have no summary, and are not listed."""
 
 
 @click.group(
@@ -256,7 +257,7 @@ _LISTERS: Final = {
     "TopicNotFound": "topic",
     "GroupNotFound": "group",
     "NoOpenTransaction": "txn",
-    "SubscriptionNotFound": "subscription",
+    "SubscriptionNotFound": "queue",
 }
 """The commands that list what an unknown name could have meant."""
 

@@ -11,7 +11,7 @@ import click
 _SAME: Final = (
     ("publish", "produce", "send", "pub", "put", "write"),
     ("consume", "read", "subscribe", "sub", "tail", "cat"),
-    ("subscription", "queue", "queues"),
+    ("queue", "queues", "subscriptions"),
     ("txn", "transaction", "transactions"),
     ("up", "run", "start", "serve"),
     ("down", "stop"),
@@ -58,5 +58,6 @@ def _inner_commands(context: click.Context) -> Iterator[tuple[str, str]]:
     root = context.command
     assert isinstance(root, click.Group)
     for group in root.list_commands(context):
-        for name in getattr(root.get_command(context, group), "commands", ()):
-            yield group, name
+        command = root.get_command(context, group)
+        if isinstance(command, click.Group) and not command.hidden:
+            yield from ((group, name) for name in command.commands)

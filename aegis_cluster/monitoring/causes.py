@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.monitoring.explain.findings import Finding, counted, explanation, seconds
-from aegis_cluster.monitoring.states import waiting_in_words
+from aegis_cluster.monitoring.states import expiry_in_words, waiting_in_words
 
 if TYPE_CHECKING:
     from aegis_cluster.monitoring.explain.findings import Explanation
@@ -51,6 +51,12 @@ def explain_consumer(consumer: ConsumerSummary, others: Sequence[ConsumerSummary
 
 def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Iterator[Finding]:
     """What a consumer's own offsets and members do not tell. None of it blocks."""
+    if warning := expiry_in_words(consumer.tasks):
+        yield Finding(
+            "expiring",
+            f"The {consumer.label} {warning}.",
+            f"`{_queue_command(consumer, 'update')} --keep-unfinished` prevents that.",
+        )
     if error := consumer.last_error:
         ago = seconds(round(1000 * error.age_seconds))
         yield Finding("last_error", f"Its last error, {ago} ago: {error}")
@@ -77,7 +83,7 @@ def retiring(consumer: ConsumerSummary) -> str:
     """The command that removes a consumer from the monitoring."""
     topic, _, name = consumer.name.partition("/")
     words = {
-        "queue": ["subscription", "delete", topic, name],
+        "queue": ["queue", "delete", topic, name],
         "schedule": ["schedule", "delete", topic, name],
         "outbox": ["group", "delete", f"cdc-outbox/{consumer.name}"],
         "debezium": ["group", "delete", f"cdc-debezium/{consumer.name}"],
@@ -111,7 +117,9 @@ def _state(consumer: ConsumerSummary) -> Finding:
     do = _ADVICE.get(consumer.cause, "")
     if consumer.state == "failed" and consumer.last_error:
         what += f" {consumer.last_error}"
-    if consumer.state == "stopped":
+    if consumer.cause == "queue_paused":
+        do = f"`{_queue_command(consumer, 'resume')}` ends the pause."
+    elif consumer.state == "stopped":
         do = (
             "Start it, or see in its log why its process ends. If it is retired, run"
             f" `{retiring(consumer)}`."
@@ -129,14 +137,18 @@ def _state(consumer: ConsumerSummary) -> Finding:
     return Finding(consumer.cause, what, do, blocks, (consumer.client,) if consumer.client else ())
 
 
+def _queue_command(consumer: ConsumerSummary, verb: str) -> str:
+    topic, _, name = consumer.name.partition("/")
+    return shlex.join(["aegis", "queue", verb, topic, name])
+
+
 def _given_up(consumer: ConsumerSummary) -> Iterator[Finding]:
     if (tasks := consumer.tasks) and (tasks.parked or tasks.dead):
-        topic, _, name = consumer.name.partition("/")
         yield Finding(
             "given_up",
             f"It has {counted(tasks.parked, 'parked task')} and"
             f" {counted(tasks.dead or 0, 'dead letter')}.",
-            f"`{shlex.join(['aegis', 'subscription', 'replay', topic, name])}` runs them again.",
+            f"`{_queue_command(consumer, 'replay')}` runs them again.",
         )
 
 

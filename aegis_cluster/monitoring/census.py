@@ -206,7 +206,8 @@ class Census:
             except AegisError:
                 return self._unanswered(subject)
             dead = await self._dead(subject, state.rules.dead_letter)
-            return await readers.of_queue(subject, rows.get(subject), state, dead)
+            oldest_ms = self.letter_counts.oldest_ms(subject.topic, subject.name) if dead else None
+            return await readers.of_queue(subject, rows.get(subject), state, dead, oldest_ms)
 
         subjects = [Subject("queue", queue.topic, queue.name) for queue in queues]
         return [facts for facts in await together(measure, subjects) if facts]

@@ -48,6 +48,11 @@ class LetterCounts:
             return None, "The dead letters are still being counted."
         return (known.found.total, None) if known.found and not known.error else (None, known.error)
 
+    def oldest_ms(self, topic: str, name: str) -> int | None:
+        """Return when the oldest counted letter was written."""
+        known = self._known.get((topic, name))
+        return known.found.oldest_ms if known and known.found else None
+
     async def _count(self, key: tuple[str, str]) -> None:
         cluster = self._session.cluster
         why = ""

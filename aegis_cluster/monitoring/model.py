@@ -43,7 +43,9 @@ class Behind(NamedTuple):
 
 class Tasks(Struct, frozen=True):
     """The tasks of a queue. `waiting`: neither running nor delayed for a retry. `dead`: null while
-    the dead letters are not counted. `oldest_seconds`: the age of the oldest that is not done."""
+    the dead letters are not counted. `oldest_seconds`: the age of the oldest that is not done.
+    `expires_seconds`: the time until retention may delete an unfinished or failed task, and
+    `retention_used`: the share of the retention that has passed for it; null if none can expire."""
 
     waiting: int
     running: int
@@ -51,6 +53,8 @@ class Tasks(Struct, frozen=True):
     parked: int
     dead: int | None
     oldest_seconds: float | None
+    expires_seconds: float | None = None
+    retention_used: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +66,7 @@ class Facts:
     missing: why its lag lacks a part.
     commit_s: the age of its last commit.
     is_stored: the cluster has its position, and so knows it without reports.
+    is_paused: it is a queue that delivers nothing.
     """
 
     subject: Subject
@@ -75,6 +80,7 @@ class Facts:
     missing: str = ""
     commit_s: float | None = None
     is_stored: bool = False
+    is_paused: bool = False
 
     def seen_by(self, permits: Permits) -> Facts | None:
         """The facts for a user of a gateway, which has collected them with its own key."""

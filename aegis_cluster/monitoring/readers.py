@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.ids import TopicPartition
@@ -17,6 +17,13 @@ if TYPE_CHECKING:
     from aegis_cluster.monitoring.stillness import Stillness
     from aegis_cluster.wire.messages.reports import Reported, Subject
     from aegis_cluster.wire.messages.subscriptions import SubscriptionState
+
+
+class _Expiry(NamedTuple):
+    """The time that retention leaves to a record, and the share that has passed."""
+
+    left_s: float
+    used: float
 
 
 class Readers:
@@ -138,7 +145,12 @@ class Readers:
     # ---- queues
 
     async def of_queue(
-        self, subject: Subject, row: Reported | None, state: SubscriptionState, dead: int | None
+        self,
+        subject: Subject,
+        row: Reported | None,
+        state: SubscriptionState,
+        dead: int | None,
+        oldest_letter_ms: int | None = None,
     ) -> Facts:
         mark = state.token, [(it.position, it.ahead, it.parked) for it in state.progress]
         youngest_s = state.running[-1].for_ms / 1000 if state.running else 0.0
@@ -165,6 +177,9 @@ class Readers:
         ages = [it.seconds for it in behind]
         oldest_s = max(filter(None, ages), default=None if None in ages else 0.0)
         parked = sum(it.parked for it in state.progress)
+        expiries = await self._expiries(subject.topic, state, behind, oldest_letter_ms)
+        left_s = min((expiry.left_s for expiry in expiries), default=None)
+        used = max((expiry.used for expiry in expiries), default=None)
         return Facts(
             subject,
             row,
@@ -172,9 +187,39 @@ class Readers:
             tuple(behind),
             reads=(subject.topic,),
             writes=(state.rules.dead_letter,) if state.rules.dead_letter else (),
-            tasks=Tasks(max(0, waiting), running, delayed, parked, dead, oldest_s),
+            tasks=Tasks(max(0, waiting), running, delayed, parked, dead, oldest_s, left_s, used),
             is_stored=True,
+            is_paused=state.rules.paused,
         )
+
+    async def _expiries(
+        self,
+        topic: str,
+        state: SubscriptionState,
+        behind: list[Behind],
+        oldest_letter_ms: int | None,
+    ) -> list[_Expiry]:
+        """Return when the oldest work of a queue expires, in each partition and in the letters."""
+        if state.rules.keep_unfinished:
+            return []
+        ages = [(topic, row.seconds) for row in behind if row.records]
+        for done in state.progress:
+            is_older = done.lowest is not None and done.lowest < done.position  # parked or replayed
+            if is_older and done.partition < len(behind):
+                found = await self._behind(
+                    TopicPartition(topic, done.partition), done.lowest or 0, 0
+                )
+                ages.append((topic, found.seconds))
+        if oldest_letter_ms is not None:
+            ages.append((state.rules.dead_letter, (self._ages.time_ms() - oldest_letter_ms) / 1000))
+        expiries = []
+        for name, age_s in ages:
+            info = self._survey.infos.get(name)
+            if info and info.settings.deletes and info.settings.retention_ms and age_s is not None:
+                kept_s = info.settings.retention_ms / 1000
+                left_s = round(max(0.0, kept_s - age_s), 3)
+                expiries.append(_Expiry(left_s, round(1 - left_s / kept_s, 3)))
+        return expiries
 
 
 def _by_member(behind: list[Behind], group: GroupDescription | None) -> list[Behind]:

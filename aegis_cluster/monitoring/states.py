@@ -12,7 +12,7 @@ from aegis_cluster.monitoring.model import ConsumerSummary, LastError, TopicLag,
 from aegis_cluster.wire.messages.reports import SILENT, Report
 
 if TYPE_CHECKING:
-    from aegis_cluster.monitoring.model import Behind, Facts
+    from aegis_cluster.monitoring.model import Behind, Facts, Tasks
 
 STUCK_S = 30.0
 """A consumer is stuck if it has not moved for this long, while a record has waited."""
@@ -22,6 +22,8 @@ CRASHED_S: Final = 900.0
 """Groups and queues do not report their end, so a crash explains their stop only for this long."""
 _COMMIT_S: Final = 5.0
 """A consumer that crashes may commit what it has done so much later."""
+EXPIRING_SHARE: Final = 0.75
+"""A queue needs attention once an unfinished task has used this share of its retention."""
 
 OBSTACLES: Final = {
     "no_leader": "{} has no leader.",
@@ -55,13 +57,14 @@ def judged(facts: Facts, stuck_s: float | None = None) -> ConsumerSummary:
     verdict = _verdict(facts, report, processes, STUCK_S if stuck_s is None else stuck_s)
     is_left = verdict.state == "stopped" and bool(lag or lag_s or verdict.cause == "overtaken")
     has_given_up = bool(tasks and (tasks.parked or tasks.dead))
+    is_at_risk = has_given_up or bool(expiry_in_words(tasks))
     fault = row and row.fault
     by_topic = groupby(sorted(facts.behind, key=lambda it: it.topic), lambda it: it.topic)
     return ConsumerSummary(
         kind_of(facts),
         name_of(facts.subject),
         *verdict,
-        needs_attention=verdict.state in ("stuck", "failed") or is_left or has_given_up,
+        needs_attention=verdict.state in ("stuck", "failed") or is_left or is_at_risk,
         processes=processes,
         client=report.client or None,
         lag=lag,
@@ -88,6 +91,14 @@ def waiting_in_words(kind: str, lag: int | None, lag_s: float | None) -> str:
         return "nothing waits"
     age = f", the oldest for {seconds(round(1000 * lag_s))}" if lag_s else ""
     return counted(lag, _WAITING.get(kind, "record"), "wait") + age
+
+
+def expiry_in_words(tasks: Tasks | None) -> str:
+    """Such as "loses work to retention in 5 h"; "" if that is not near."""
+    if tasks is None or (tasks.retention_used or 0) < EXPIRING_SHARE:
+        return ""
+    left_ms = round(1000 * (tasks.expires_seconds or 0))
+    return f"loses work to retention {f'in {seconds(left_ms)}' if left_ms else 'now'}"
 
 
 def _lag(rows: Sequence[Behind], *, is_partial: bool = False) -> tuple[int | None, float | None]:
@@ -126,6 +137,8 @@ def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _V
     if facts.unknown:
         cause = "not_asked" if facts.unknown == NOT_ASKED else "no_answer"
         return _Verdict("unknown", cause, facts.unknown)
+    if facts.is_paused:
+        return _Verdict("stopped", "queue_paused", "It is paused.")
     if row and report.state == SILENT:
         silence = f"{report.client} has not reported for {seconds(row.silent_ms)}"
         why = f"{silence}: its event loop is blocked, or it is frozen or cut off."

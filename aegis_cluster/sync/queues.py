@@ -72,6 +72,10 @@ class LeasedMessage(Settled, persistent.LeasedMessage[PayloadT]):  # type: ignor
         """See `aegis_cluster.LeasedMessage.ack`."""
         self._portal.run(self._inner.ack(result=result, timeout=timeout))
 
+    def postpone(self, delay: Seconds, *, timeout: Timeout = None) -> None:  # type: ignore[override]
+        """See `aegis_cluster.LeasedMessage.postpone`."""
+        self._portal.run(self._inner.postpone(delay, timeout=timeout))
+
     def progress(self, value: object, *, timeout: Timeout = None) -> None:  # type: ignore[override]
         """See `aegis_cluster.LeasedMessage.progress`."""
         self._portal.run(self._inner.progress(value, timeout=timeout))
@@ -91,14 +95,18 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
 
     ack = blocking(persistent.PersistentSubscription.ack)
     nack = blocking(persistent.PersistentSubscription.nack)
+    postpone = blocking(persistent.PersistentSubscription.postpone)
     park = blocking(persistent.PersistentSubscription.park)
     extend = blocking(persistent.PersistentSubscription.extend)
+    create = blocking(persistent.PersistentSubscription.create)
     describe = blocking(persistent.PersistentSubscription.describe)
     lag = blocking(persistent.PersistentSubscription.lag)
     parked = blocking(persistent.PersistentSubscription.parked)
     replay_parked = blocking(persistent.PersistentSubscription.replay_parked)
     dead_letters = blocking(persistent.PersistentSubscription.dead_letters)
     replay_dead_letters = blocking(persistent.PersistentSubscription.replay_dead_letters)
+    pause = blocking(persistent.PersistentSubscription.pause)
+    resume = blocking(persistent.PersistentSubscription.resume)
     reset = blocking(persistent.PersistentSubscription.reset)
     update = blocking(persistent.PersistentSubscription.update)
     delete = blocking(persistent.PersistentSubscription.delete)

@@ -184,6 +184,7 @@ class Api(IntEnum):
     SUBSCRIPTION_DEAD_LETTERS = 91
     SUBSCRIPTION_RESET = 92
     SUBSCRIPTION_REPLAY_LETTERS = 93
+    SUBSCRIPTION_HOLDS = 99
     # 84 is not used; an unreleased version had it.
 
     TASK_USE = 150

@@ -292,8 +292,7 @@ _SHARE_GROUPS: Final = (
     ),
     Difference(
         "a record that has used up its deliveries",
-        "Its last delivery is alone in its fetch. Then it is parked, until `aegis subscription"
-        " replay`.",
+        "Its last delivery is alone in its fetch. Then it is parked, until `aegis queue replay`.",
         "Is dropped.",
     ),
     Difference(

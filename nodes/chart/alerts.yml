@@ -178,6 +178,13 @@ groups:
         annotations:
           summary: The queue {{ $labels.consumer }} has parked tasks or dead letters.
           description: Run `aegis explain queue {{ $labels.consumer }}`.
+      - alert: AegisTasksExpiring
+        expr: max by (job, kind, consumer) (aegis_queue_retention_used_ratio) >= 0.75
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Retention will delete unfinished or failed tasks of the queue {{ $labels.consumer }}.
+          description: Run `aegis explain queue {{ $labels.consumer }}`.
       - alert: AegisConsumerLagUnknown
         expr: min by (job, kind, consumer) (aegis_consumer_lag_unknown) > 0
         for: 15m

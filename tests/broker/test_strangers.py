@@ -158,6 +158,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.SUBSCRIPTION_LEAVE: ["t", "s", "token", "c"],
     Api.SUBSCRIPTION_DESCRIBE: ["t", "s"],
     Api.SUBSCRIPTION_LIST: [0],
+    Api.SUBSCRIPTION_HOLDS: [0, [["t", 1, 0]]],
     Api.SUBSCRIPTION_PARKED: ["t", "s", 0, 0, 10],
     Api.SUBSCRIPTION_REPLAY: ["t", "s", [[1, 0]]],
     Api.SUBSCRIPTION_REPLAY_LETTERS: ["t", "s", "x", 1, 1, 0, [[0, 0, [1, 0], 1, None]], 1, 0],

@@ -38,6 +38,8 @@ def all_commands(group: click.Group = app.app, *path: str) -> Iterator[tuple[str
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         assert command is not None
+        if command.hidden:
+            continue
         if isinstance(command, click.Group):
             yield from all_commands(command, *path, name)
         else:
@@ -73,7 +75,7 @@ def test_the_help_imports_no_command_and_fits_a_terminal() -> None:
         "aegis_cluster.cli.output.terminal",
         "aegis_cluster.cli.app",
     ]
-    for name in app.COMMANDS:
+    for name in app.COMMANDS.keys() - {"subscription"}:
         assert any(line.startswith(f"  {name} ") for line in done.stdout.splitlines())
     assert max(map(len, done.stdout.splitlines()[:-1])) <= 80
 

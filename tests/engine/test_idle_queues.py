@@ -24,13 +24,16 @@ TIMERS = [
 
 def count_calls(monkeypatch):
     calls = Counter()
-    for owner, name in TIMERS:
 
-        def counted(*args, method=getattr(owner, name)):
+    def counted(method):
+        def call(*args):
             calls[method.__qualname__] += 1
             return method(*args)
 
-        monkeypatch.setattr(owner, name, counted)
+        return call
+
+    for owner, name in TIMERS:
+        monkeypatch.setattr(owner, name, counted(getattr(owner, name)))
     return calls
 
 

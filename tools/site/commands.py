@@ -20,7 +20,9 @@ def with_markdown(command: click.Command) -> click.Command:
     if isinstance(found, click.Group):
         context = click.Context(found)
         inner = {name: found.get_command(context, name) for name in found.list_commands(context)}
-        found.commands = {name: with_markdown(one) for name, one in inner.items() if one}
+        found.commands = {
+            name: with_markdown(one) for name, one in inner.items() if one and not one.hidden
+        }
     return found
 
 

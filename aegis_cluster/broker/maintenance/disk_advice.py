@@ -23,7 +23,7 @@ _FOR_INTERNAL: Final = {
     LATER_TOPIC: "It holds delayed messages, which `aegis later list` shows; `aegis topic delete"
     " NAME` drops those of a topic, and `aegis later cancel ID` one.",
     GROUPS_TOPIC: "It holds consumer groups; remove some with `aegis group delete NAME`.",
-    SUBSCRIPTIONS_TOPIC: "It holds queues; remove some with `aegis subscription delete`.",
+    SUBSCRIPTIONS_TOPIC: "It holds queues; remove some with `aegis queue delete`.",
     AUDIT_TOPIC: f"Shorten it with `aegis topic alter {AUDIT_TOPIC} --retention DURATION`.",
 }
 
@@ -52,4 +52,7 @@ def _how_to_shrink(topic: TopicInfo) -> str:
         return f"Delete or truncate some of its streams, or remove all with {delete}."
     if not topic.settings.deletes:
         return f"It is compacted, so retention does not apply; remove it with {delete}."
-    return f"Run `aegis topic alter {topic.name} --retention DURATION`, or {delete}."
+    return (
+        f"Run `aegis topic alter {topic.name} --retention DURATION`, or {delete}. What a queue with"
+        " keep_unfinished still needs goes only by `--retention-bytes` or `aegis queue purge`."
+    )

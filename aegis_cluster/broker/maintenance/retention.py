@@ -9,6 +9,8 @@ Partitions with few writes also have to delete their old records. So a segment o
 the time limit. If even the newest record is too old, the log starts at its end, and the LOG_START
 frame begins the next segment. The cluster's own logs are cut to their snapshots in the same way.
 
+Queues with `keep_unfinished` hold back the deletion by age, but not that by size; see `holds`.
+
 A follower whose disk is full lags, so it does not get that frame. It asks its leader for the start.
 
 The rules it protects: the start of a log never moves back under any leader. Only data is deleted
@@ -25,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.broker.maintenance.ages import all_older, untouched_for
+from aegis_cluster.broker.maintenance.holds import HoldChecker
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, PeerViolation, Refused
 from aegis_cluster.ids import METADATA_LOG, RecordOffset
@@ -67,6 +70,7 @@ class Retention:
         """The logs whose snapshots may need more than the reserve has for them."""
         self._overdue: list[Partition] | None = None
         """At a stop, the replicas that still have something to delete."""
+        self._holds = HoldChecker(env, self._delete_aged)
         env.parts.register(jobs=[(EVERY_MS, self.tick)], overdue=self._delete_overdue)
 
     def tick(self) -> None:
@@ -83,6 +87,7 @@ class Retention:
             if not (has_changed or partition.leads or len(partition.log.segments) > 1):
                 continue  # a follower with nothing to delete
             self._check(partition)
+        self._holds.ask()
         self._keep_room()
 
     def _check(self, partition: Partition) -> None:
@@ -103,8 +108,10 @@ class Retention:
             if env.has(partition) and partition.integrity.is_usable:
                 before = partition.replica.log.last_index, len(partition.log.segments)
                 self._check(partition)
+                self._holds.ask()
                 after = partition.replica.log.last_index, len(partition.log.segments)
                 is_deciding = self._overdue is not None and partition.has_unfinished
+                is_deciding |= self._holds.is_asking
                 if before != after or is_deciding or _is_cutting(partition):
                     left.append(partition)
         self._overdue = left
@@ -162,7 +169,33 @@ class Retention:
     def _decide(self, partition: Partition, settings: TopicSettings) -> None:
         if settings.retention_ms is None and settings.retention_bytes is None:
             return
-        self._set_start(partition, self._wanted_start(partition, settings))
+        start = self._wanted_start(partition, settings)
+        if start > partition.log_start_offset and self._holds.is_needed:
+            by_size = self._wanted_start(partition, settings, by_age=False)
+            if start > by_size:
+                self._holds.add(partition)
+            start = by_size
+        self._set_start(partition, start)
+
+    def _delete_aged(self, partition: Partition, needed: int | None) -> bool:
+        """Delete old records below the offset that queues need. Returns whether others remain."""
+        topic = self._env.topic_of(partition.log_id)
+        is_usable = self._env.has(partition) and partition.serving and partition.integrity.is_usable
+        if topic is None or not (is_usable and topic.settings.deletes):
+            return False
+        try:
+            start = self._wanted_start(partition, topic.settings)
+        except Corruption as error:
+            partition.integrity.damage_met(error)
+            return False
+        if needed is None or needed >= start:
+            self._set_start(partition, start)
+            return False
+        if topic.settings.kind != "topic":  # the events of one append stay together
+            firsts = (segment.header.before.offset for segment in partition.log.segments)
+            needed = max((first for first in firsts if first <= needed), default=0)
+        self._set_start(partition, RecordOffset(needed))
+        return True
 
     def _cut_to_snapshot(self, partition: Partition) -> None:
         """Delete what the snapshot covers, so that the cluster's own logs stay short."""
@@ -176,7 +209,9 @@ class Retention:
             with suppress(Refused):  # the next check tries again
                 partition.set_log_start(start)
 
-    def _wanted_start(self, partition: Partition, settings: TopicSettings) -> RecordOffset:
+    def _wanted_start(
+        self, partition: Partition, settings: TopicSettings, *, by_age: bool = True
+    ) -> RecordOffset:
         """Return the offset of the first segment to keep; the end of the log if there is none."""
         segments = partition.log.segments
         kept_bytes = sum(segment.end for segment in segments)
@@ -184,10 +219,10 @@ class Retention:
             kept_bytes -= segment.end
             if following.header.before.index > partition.applied or not (
                 self._is_too_much(kept_bytes, settings)
-                or self._is_too_old(partition, segment, following, settings)
+                or (by_age and self._is_too_old(partition, segment, following, settings))
             ):
                 return segment.header.before.offset
-        if self._is_all_too_old(partition, settings):
+        if by_age and self._is_all_too_old(partition, settings):
             return partition.high_watermark
         return segments[-1].header.before.offset if segments else RecordOffset(0)
 

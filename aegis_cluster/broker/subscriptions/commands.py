@@ -256,11 +256,20 @@ class Shelved(NamedTuple):
 
 
 class Shelve(Command, frozen=True, tag="shelve"):
-    """Count these open messages as shelved. A `Post` in the same frame has them."""
+    """Count these open messages as shelved. A `Post` in the same frame has them.
+
+    is_tracked: their offsets stay known, and they do not count as settled.
+    """
 
     key: Key
     log: LogId
     offsets: tuple[int, ...]
+    is_tracked: bool = False
+    omits_empty_end = True
+
+
+TRACKED: Final = "+"
+"""Ends the name of the shelf in a `Return` of messages whose offsets are tracked."""
 
 
 class Return(Command, frozen=True, tag="return"):

@@ -122,7 +122,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             live = self._load_live(created(command))
             past = periods.at_creation(command, left, self.partition.time.now())
             live.append([command, *self._if_finalized(past)])
-        elif given and live.state.rules != command.rules:
+        elif given and live.state.rules._replace(paused=command.rules.paused) != command.rules:
             self.refuse_at(live.index, exchange, _other_rules(live.state, command.rules))
             return
         state = live.state
@@ -147,9 +147,13 @@ class SubscriptionCoordinator(LiveSubscriptions):
     def configure(self, exchange: Exchange, key: Key, rules: Rules) -> None:
         """Change the rules of a subscription. They also apply to delivered messages."""
         live = self.known(key)
-        if live.state.rules != rules:  # programs send their rules at every start
+        before = live.state.rules
+        if before != rules:  # programs send their rules at every start
             live.append([Configure(key, rules)])
-            self.restart_dispatch(live)
+            if before._replace(paused=rules.paused, keep_unfinished=rules.keep_unfinished) == rules:
+                live.era = self._next_era()  # so that consumers give back what they have read ahead
+            else:
+                self.restart_dispatch(live)
         live.answer(exchange, [live.state.token, list(rules.stored)])
         live.serve()
 

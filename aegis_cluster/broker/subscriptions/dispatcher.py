@@ -238,7 +238,8 @@ class Dispatcher:
         """Add the messages of a range that an earlier coordinator knew but never delivered."""
         progress = self.state.of(log)
         for index, offset in enumerate(range(start, stop)):
-            if offset not in progress.open and not progress.is_settled(offset):
+            is_delivered = offset in progress.open or offset in progress.shelved
+            if not (is_delivered or progress.is_settled(offset)):
                 key = None if keys is None else (keys[index],)
                 self._ready.add(log, offset, offset + 1, key)
 

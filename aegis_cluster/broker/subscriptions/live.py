@@ -112,7 +112,9 @@ class LiveSubscription:
     def limits(self, *, is_starved: bool) -> list[str]:
         """Return the limits that hold messages back. is_starved: a consumer waits in vain."""
         limits = []
-        if self.dispatcher.ready and not self.dispatcher.room:
+        if self.state.rules.paused:
+            limits.append("paused")
+        elif self.dispatcher.ready and not self.dispatcher.room:
             limits.append("unsettled")
         elif self.tasks is not None:
             limits += self.tasks.troubles(is_starved=is_starved)
@@ -366,7 +368,8 @@ class LiveSubscription:
         waiting.sort(key=lambda consumer: consumer.wait_ms)
         for index, consumer in enumerate(waiting):
             letters = self.dispatcher.take_dead_letters(consumer.name, self.now_ms)
-            share = -(-self.dispatcher.ready // (len(waiting) - index))
+            ready = 0 if self.state.rules.paused else self.dispatcher.ready
+            share = -(-ready // (len(waiting) - index))
             runs = self.dispatcher.take(consumer.name, min(consumer.poll.want, share))
             handed: list[messages.Run] = []
             if runs:

@@ -79,6 +79,8 @@ def take(
 
     whole: also take the rest of the last one's batch.
     """
+    if dispatcher.state.rules.paused:
+        return []
     queue = run_queue_of(dispatcher)
     room = min(dispatcher.room, SUBSCRIPTION_IN_FLIGHT_MAX)
     count = min(count, room)

@@ -27,6 +27,19 @@ class Ranges:
         self._firsts[low:high] = [first]
         self._ends[low:high] = [end]
 
+    def remove(self, first: int, end: int) -> None:
+        """Remove the numbers of [first, end)."""
+        low = bisect_right(self._ends, first)
+        high = bisect_left(self._firsts, end)
+        if low < high:
+            rests = [(self._firsts[low], first), (end, self._ends[high - 1])]
+            self._firsts[low:high] = [start for start, stop in rests if start < stop]
+            self._ends[low:high] = [stop for start, stop in rests if start < stop]
+
+    def next_missing(self, number: int) -> int:
+        """Return the lowest number from this one on that is not in the set."""
+        return self._ends[bisect_right(self._ends, number)] if number in self else number
+
     def overlaps(self, first: int, end: int) -> bool:
         """Whether any number of [first, end) is in the set."""
         index = bisect_right(self._ends, first)
@@ -45,6 +58,11 @@ class Ranges:
     def keep_last(self, count: int) -> None:
         """Remove the lowest ranges, if there are more than so many."""
         del self._firsts[:-count], self._ends[:-count]
+
+    @property
+    def first(self) -> int | None:
+        """The lowest number, or None for an empty set."""
+        return self._firsts[0] if self._firsts else None
 
     @property
     def end(self) -> int:

@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from functools import partial
 from heapq import nsmallest
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
@@ -14,6 +14,7 @@ from aegis_cluster.basics.quantities import Rate
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.subscriptions.commands import STRATEGIES, Create, Rules, key_of
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator, pairs
+from aegis_cluster.broker.subscriptions.holds import holds_of
 from aegis_cluster.broker.subscriptions.losses import losses_below
 from aegis_cluster.broker.subscriptions.offers import answer_poll
 from aegis_cluster.broker.subscriptions.table import LogProgress
@@ -69,6 +70,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.ResetSubscription: self._reset,
                 messages.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
             },
+            peer_handlers={messages.AskHolds: self.answers(_holds)},
         )
 
     def make(self, partition: Partition, clients_are_gone: bool) -> SubscriptionCoordinator:
@@ -114,6 +116,9 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             raise PeerViolation(f"There is no strategy {rules.strategy[:40]!r}.")
         if request.rules is not None and request.rules.needs_tasks:
             self._check_limits(request.rules)
+        has_controls = versions.may_write(versions.QUEUE_CONTROLS, self._env.table.release)
+        if request.rules is not None and request.rules.needs_controls and not has_controls:
+            raise NotReady("This node has not heard yet that the cluster is finalized.")
         match request.mode, rules:
             case "look", _:
                 coordinator.look(exchange, key)
@@ -234,11 +239,14 @@ def _progress(
         shelved = progress.shelf.messages
         position = progress.settled_below
         ahead = progress.ahead.count + progress.position - position
-        counts = len(progress.open) + shelved, len(progress.parked), progress.replayed + shelved
+        unsettled = len(progress.open) + shelved + progress.shelved.count
+        replayed = progress.replayed + shelved + progress.shelved.count_in(0, progress.position)
+        counts = unsettled, len(progress.parked), replayed
         losses = losses_below(
             live.state.of(log), starts.get(partition, 0), partial(live.is_held, log)
         )
-        yield messages.PartitionProgress(partition, position, ahead, *counts, *losses)
+        lowest = progress.lowest_needed
+        yield messages.PartitionProgress(partition, position, ahead, *counts, *losses, lowest)
 
 
 def _consumers(live: LiveSubscription) -> Iterator[messages.ConsumerState]:
@@ -274,6 +282,11 @@ def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -
         if not coordinator.is_orphan(state)
     ]
     return [rows]
+
+
+def _holds(coordinator: SubscriptionCoordinator, request: messages.AskHolds) -> messages.Holds:
+    queues = coordinator.fold.table.subscriptions.values()
+    return holds_of(filterfalse(coordinator.is_orphan, queues), request.logs)
 
 
 def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:

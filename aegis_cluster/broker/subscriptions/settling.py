@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.subscriptions.commands import Fail, Failure, Later, Park, Run
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, SUBSCRIPTION_TRACES_MAX
-from aegis_cluster.wire.messages.subscriptions import HEARD, LOST
+from aegis_cluster.wire.messages.subscriptions import HEARD, LOST, POSTPONED
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
@@ -50,7 +50,8 @@ def settle(
     for mark in marks:
         log = mark.log
         held = _held(dispatcher, mark, outcome)
-        if mark.kind == RELEASE or (mark.kind == "ack" and mark.reason):
+        is_unseen = mark.kind == RELEASE and mark.reason != POSTPONED
+        if is_unseen or (mark.kind == "ack" and mark.reason):
             dispatcher.never_started(log, held)
         match mark.kind:
             case "ack":

@@ -6,6 +6,9 @@ message is open again, so no other reader of its topic notices anything.
 
     open ──Shelve, Post──▶ outbox ──shipment──▶ `__later+` ──shipment──▶ Return ──▶ open
 
+A task must not count as settled, nor a message that retention has to spare. So their queues *track*
+the shelved offsets, as ranges.
+
 The rule it protects: each step is one frame or one shipment, so a message returns exactly once.
 """
 
@@ -15,7 +18,16 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.subscriptions.commands import CODEC, Post, Posted, Return, Shelve, Shelved
+from aegis_cluster import versions
+from aegis_cluster.broker.subscriptions.commands import (
+    CODEC,
+    TRACKED,
+    Post,
+    Posted,
+    Return,
+    Shelve,
+    Shelved,
+)
 from aegis_cluster.errors import Throttled
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
 from aegis_cluster.wire.batch import encode_batch
@@ -63,6 +75,8 @@ class LongDelays:
         lives = filter(None, map(self._coordinator.live.get, self._with_many))
         many = [live for live in lives if live.dispatcher.has_many_delayed]
         self._with_many = {live.state.key: None for live in many}
+        if not versions.may_write(versions.QUEUE_CONTROLS, self._coordinator.release()):
+            many = [live for live in many if not _needs_tracking(live)]
         return [live for live in many if live.dispatcher.has_delay_over(LONG_MS, live.now_ms)]
 
     @property
@@ -75,7 +89,7 @@ class LongDelays:
         if self._may_post and (crowded := self.crowded()):
             live = max(crowded, key=lambda live: live.dispatcher.delayed)
             delayed = live.dispatcher.take_delayed(LONG_MS, AT_ONCE, live.now_ms)
-            live.append(shelve(live.state, delayed))
+            live.append(shelve(live.state, delayed, is_tracked=_needs_tracking(live)))
             self._post_index = live.index
             self._coordinator.wake(live.state.key)
             live.serve()
@@ -114,18 +128,26 @@ class LongDelays:
         return stamp.index
 
 
-def shelve(state: Subscription, delayed: Iterable[tuple[int, LogId, int]]) -> list[Shelve | Post]:
+def _needs_tracking(live: LiveSubscription) -> bool:
+    return live.desk is not None or live.state.rules.keep_unfinished
+
+
+def shelve(
+    state: Subscription, delayed: Iterable[tuple[int, LogId, int]], *, is_tracked: bool = False
+) -> list[Shelve | Post]:
     """Return the commands for these messages, each with its remaining delay, log and offset."""
     groups: defaultdict[Group, list[Shelved]] = defaultdict(list)
     offsets: defaultdict[LogId, list[int]] = defaultdict(list)
     for delay_ms, log, offset in sorted(delayed):
         progress = state.of(log)
         count, not_counted, _, key = progress.open[offset]
-        shelf = progress.shelf.name or state.token
+        shelf = (progress.shelf.name or state.token) + (TRACKED if is_tracked else "")
         message = Shelved(offset, count, not_counted, key, progress.is_replayed(offset))
         groups[-(-delay_ms // STEP_MS) * STEP_MS, state.key, log, shelf].append(message)
         offsets[log].append(offset)
-    shelves = [Shelve(state.key, log, tuple(sorted(its))) for log, its in offsets.items()]
+    shelves = [
+        Shelve(state.key, log, tuple(sorted(of_log)), is_tracked) for log, of_log in offsets.items()
+    ]
     return [*shelves, _post(groups)]
 
 

@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
+from heapq import nlargest
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -24,6 +25,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
     DELETED,
     REPLAYED,
+    TRACKED,
     Change,
     Configure,
     Create,
@@ -80,6 +82,7 @@ TRANSACTIONS: Final = "burials"  # as snapshots have it since release 0.1
 FAILURES: Final = "failures"
 TAKEN_BACK: Final = "taken back"
 SHELF: Final = "shelf"
+SHELVED: Final = "shelved"
 RETURNED: Final = "returned"
 OUTBOX: Final = "outbox"
 REMEMBERED: Final = "remembered"
@@ -173,6 +176,8 @@ class LogProgress:
         again.
     failures: those of open messages that wait for their dead letters.
     returned: the open messages that were shelved, and never replayed.
+    shelved: the offsets of shelved messages that are tracked. These are neither open nor settled,
+        and `shelf` does not count them.
     """
 
     position: int = 0
@@ -182,6 +187,7 @@ class LogProgress:
     failures: dict[int, Failure] = field(default_factory=dict)
     shelf: Shelf = field(default_factory=Shelf)
     returned: dict[int, None] = field(default_factory=dict)
+    shelved: Ranges = field(default_factory=Ranges)
 
     def copy(self) -> LogProgress:
         parked = self.parked.copy()
@@ -189,11 +195,15 @@ class LogProgress:
         ahead = self.ahead.copy()
         opened = dict(self.open)
         returned = dict(self.returned)
-        return LogProgress(self.position, ahead, opened, parked, failures, self.shelf, returned)
+        shelved = self.shelved.copy()
+        return LogProgress(
+            self.position, ahead, opened, parked, failures, self.shelf, returned, shelved
+        )
 
     def is_settled(self, offset: int) -> bool:
         """Whether an offset was acknowledged, parked or skipped, and is not open again."""
-        return (offset < self.position or offset in self.ahead) and offset not in self.open
+        was_settled = offset < self.position or offset in self.ahead
+        return was_settled and offset not in self.open and offset not in self.shelved
 
     def unsettled_in(self, first: int, end: int) -> int:
         """Return the number of offsets in [first, end) that were never settled."""
@@ -221,10 +231,23 @@ class LogProgress:
         lowest = self.shelf.lowest if self.shelf.messages else self.position
         return min(self.position, lowest, *self.returned)
 
+    def last_unsettled(self, count: int) -> list[int]:
+        """Return the highest offsets that are open or shelved and tracked, in rising order."""
+        spans = (reversed(range(first, end)) for first, end in list(self.shelved)[::-1])
+        shelved = islice(chain.from_iterable(spans), count)
+        return nlargest(count, chain(self.open, shelved))[::-1]
+
+    @property
+    def lowest_needed(self) -> int:
+        """The lowest offset whose message is unfinished or parked, or has yet to come."""
+        parked = next((offset for offset, _ in self.parked.after(-1)), None)
+        lowest = (self.settled_below, min(self.open, default=None), self.shelved.first, parked)
+        return min(offset for offset in lowest if offset is not None)
+
     @property
     def seen_end(self) -> int:
         """The lowest offset above everything that was ever delivered or settled."""
-        return max(self.position, self.ahead.end, max(self.open, default=-1) + 1)
+        return max(self.position, self.ahead.end, self.shelved.end, max(self.open, default=-1) + 1)
 
     @property
     def replayed(self) -> int:
@@ -268,6 +291,8 @@ class LogProgress:
             _remove(self.failures, first, end)
         if self.returned:
             _remove(self.returned, first, end)
+        if self.shelved:
+            self.shelved.remove(first, end)
         if end > self.position:
             self.ahead.add(max(first, self.position), end)
             self.position = self.ahead.take_prefix(self.position)
@@ -283,15 +308,26 @@ class LogProgress:
         for offset in offsets:
             self.finish(offset, offset + 1)
 
+    def shelve_tracked(self, offsets: Sequence[int], token: str) -> None:
+        """Move delayed messages out of memory, except for their offsets."""
+        self.shelf = self.shelf._replace(name=self.shelf.name or token)
+        for offset in offsets:
+            if self.open.pop(offset, None) is not None:
+                self.shelved.add(offset, offset + 1)
+
     def returning(self, command: Return) -> list[Shelved]:
         """Return the messages that a command opens."""
+        if command.shelf == self.shelf.name + TRACKED:
+            return [message for message in command.messages if message.offset in self.shelved]
         is_ours = command.shelf == self.shelf.name
         return [m for m in command.messages if is_ours and self.is_settled(m.offset)]
 
     def take_return(self, command: Return, time_ms: int) -> None:
         for offset, count, not_counted, key, is_replayed in self.returning(command):
             self.open[offset] = Delivery(count, not_counted, time_ms, key)
-            if not is_replayed:
+            if offset in self.shelved:
+                self.shelved.remove(offset, offset + 1)
+            elif not is_replayed:
                 self.returned[offset] = None
         if command.shelf == self.shelf.name:
             left = max(0, self.shelf.messages - len(command.messages))
@@ -375,7 +411,7 @@ class Subscription:
     @property
     def shelved(self) -> int:
         """The number of further unsettled messages, which wait on disk."""
-        return sum(progress.shelf.messages for progress in self.progress.values())
+        return sum(log.shelf.messages + log.shelved.count for log in self.progress.values())
 
     @property
     def is_any_delayed(self) -> bool:
@@ -435,6 +471,8 @@ class Subscription:
                 progress = self.of(command.log)
                 failed = filter(progress.open.__contains__, command.offsets)
                 progress.failures.update(dict.fromkeys(failed, command.failure))
+            case Shelve(is_tracked=True):
+                self.of(command.log).shelve_tracked(command.offsets, self.token)
             case Shelve():
                 self.of(command.log).shelve(command.offsets, self.token)
             case Return() if command.log in self.progress:
@@ -663,6 +701,9 @@ class SubscriptionTable:
         if kind == AHEAD:
             for first, end in rows:
                 progress.ahead.add(first, end)
+        elif kind == SHELVED:
+            for first, end in rows:
+                progress.shelved.add(first, end)
         elif kind == OPEN:
             for offset, *delivery in rows:
                 progress.open[offset] = Delivery(*delivery)
@@ -749,7 +790,9 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
             opened = [[offset, *message] for offset, message in sorted(progress.open.items())]
             parked = [[offset, *message] for offset, message in sorted(progress.parked.items())]
             ahead = [list(span) for span in progress.ahead]
-            for kind, rows in ((AHEAD, ahead), (OPEN, opened), (PARKED, parked)):
+            shelved = [list(span) for span in progress.shelved]
+            kinds = ((AHEAD, ahead), (OPEN, opened), (PARKED, parked), (SHELVED, shelved))
+            for kind, rows in kinds:
                 for start in range(0, len(rows), SLICE_ROWS):
                     yield [kind, subscription.key, log, rows[start : start + SLICE_ROWS]]
             if progress.shelf.name:

@@ -138,11 +138,6 @@ class TaskDispatcher(Dispatcher):
         ):
             self._turns.lowest = LOW
 
-    @property
-    def has_many_delayed(self) -> bool:
-        """A shelved task would count as finished."""
-        return self.ledger is None and super().has_many_delayed
-
     def troubles(self, *, is_starved: bool) -> list[str]:
         """Return the limits of its memory that hold messages back."""
         if self._has_many_results:

@@ -22,7 +22,7 @@ from aegis_cluster.monitoring import causes, lookup
 from aegis_cluster.monitoring.census import INCOMPLETE, Found, census_of
 from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
 from aegis_cluster.monitoring.model import KINDS, ConsumerSummary
-from aegis_cluster.monitoring.states import judged
+from aegis_cluster.monitoring.states import expiry_in_words, judged
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -114,13 +114,14 @@ def troubled_consumers(view: dict[str, Any]) -> Iterator[str]:
 
 
 def _trouble(it: ConsumerSummary) -> str:
-    return f"{it.label} {_given_up(it) or causes.state_in_words(it)}"
+    what = expiry_in_words(it.tasks) or _given_up(it) or causes.state_in_words(it)
+    return f"{it.label} {what}"
 
 
 def _given_up(it: ConsumerSummary) -> str:
     """Its parked and dead tasks, if only they need attention."""
     is_well = it.state in ("running", "starting") or (it.cause == "no_process" and not it.lag)
-    if not (it.tasks and is_well):
+    if not (it.tasks and is_well and (it.tasks.parked or it.tasks.dead)):
         return ""
     return f"has given up {counted(it.tasks.parked + (it.tasks.dead or 0), 'task')}"
 
@@ -155,12 +156,14 @@ def _show(consumers: Sequence[ConsumerSummary], empty: str, told: int | None = N
     show(columns, map(_row, consumers), empty=empty)
     for it in (it for it in consumers if it.tasks):
         assert it.tasks is not None
-        _, running, _, parked, dead, _ = msgspec.structs.astuple(it.tasks)
+        _, running, _, parked, dead, *_ = msgspec.structs.astuple(it.tasks)
         if running or parked or dead:
             known = "an unknown number" if dead is None else f"{dead:,}"
             say(f"{it.name} has {running:,} running, {parked:,} parked and {known} dead.")
     for it in [it for it in consumers if it.needs_attention][:told]:
         why = f"It {given_up}." if (given_up := _given_up(it)) else it.why
+        if expiry := expiry_in_words(it.tasks):
+            why += f" It {expiry}."
         error = f" Last error: {str(it.last_error).removesuffix('.')}." if it.last_error else ""
         say(f"{it.name}: {why}{error} See `{causes.explaining(it)}`.", colour="yellow")
 

@@ -134,6 +134,4 @@ def _show(described: GroupDescription, lag: GroupLag) -> None:
     ]
     show(("topic", "partition", "position", "lag"), rows)
     for topic in described.share_topics:
-        say(
-            f"This share group has a queue: `aegis subscription describe {topic} {described.name}`."
-        )
+        say(f"This share group has a queue: `aegis queue describe {topic} {described.name}`.")

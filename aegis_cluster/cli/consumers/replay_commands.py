@@ -1,4 +1,4 @@
-"""`aegis subscription dead | replay`: list dead letters, and send them and parked messages back."""
+"""`aegis queue dead | replay`: list dead letters, and send them and parked messages back."""
 
 from __future__ import annotations
 
@@ -121,11 +121,11 @@ async def dead(
     as_json: bool,
     **options: Any,
 ) -> None:
-    """Show the dead letters of the subscription NAME of TOPIC that were not replayed, and why.
+    """Show the dead letters of the queue NAME of TOPIC that were not replayed, and why.
 
     \b
     Example:
-      aegis subscription dead mails senders --error TimeoutError --traceback
+      aegis queue dead mails senders --error TimeoutError --traceback
     """
     chosen = Filter(**options)
     count = 0
@@ -171,16 +171,16 @@ def _as_json(letter: DeadLetter) -> dict[str, Any]:
 async def replay(
     engine: StreamingEngine, topic: str, name: str, only: str | None, **options: Any
 ) -> Output:
-    """Deliver dead letters and parked messages of the subscription NAME of TOPIC again.
+    """Deliver dead letters and parked messages of the queue NAME of TOPIC again.
 
     Each goes back once, so the command may be repeated after a failure. Other readers of TOPIC do
     not get them again, unless retention has removed a message and its letter has to be published.
 
     \b
     Examples:
-      aegis subscription replay orders billing
-      aegis subscription replay orders billing --message 0/1234
-      aegis subscription replay mails senders --error TimeoutError --since 2h
+      aegis queue replay orders billing
+      aegis queue replay orders billing --message 0/1234
+      aegis queue replay mails senders --error TimeoutError --since 2h
     """
     chosen = Filter(**options)
     handle = engine.persistent_subscription(topic, name)

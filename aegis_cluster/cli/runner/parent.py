@@ -22,7 +22,7 @@ from aegis_cluster.basics.concurrency.backoff import Backoff, Restarts
 from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
 from aegis_cluster.cli.app import FAILED, WRONG_USAGE, CommandFailed
 from aegis_cluster.cli.output.terminal import note
-from aegis_cluster.cli.runner.processes import Child, OwnProcess, Process
+from aegis_cluster.cli.runner.processes import OVERLAP, Child, OwnProcess, Process
 from aegis_cluster.cli.runner.program import SIGNALLED
 from aegis_cluster.cli.runner.scoreboard import Settings, until
 from aegis_cluster.cli.runner.signals import Signals
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
 RESTARTS: Final = Backoff(0.1, 10.0)
 CALM_S: Final = 10.0
 """After a child has been ready for this time, the pauses begin again."""
-OVERLAP: Final = 4
-"""With those that finish their last jobs, at most so many times `--processes` run."""
 REAP_S: Final = 0.5
 
 Start = Callable[[Settings], Process]
@@ -183,6 +181,11 @@ class Parent:
     async def _start_after(self, predecessor: Child | None, restarts: Restarts) -> Child:
         """Start a child, which loads the program and then waits for `let_start`."""
         while True:
+            if len(self._children) >= OVERLAP * self._count:
+                text = (
+                    "%d processes finish their last jobs. The next one starts when one has ended."
+                )
+                log.warning(text, len(self._children))
             await until(lambda: len(self._children) < OVERLAP * self._count)
             try:
                 return self._supervised(self._start_child(self._settings), predecessor)

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cli.runner.scoreboard import RunningJob, Settings
     from aegis_cluster.cli.runner.settler import Settler
 
+OVERLAP: Final = 4
+"""With those that finish their last jobs, at most so many times `--processes` run."""
 SILENT_S: Final = 10.0
 """A process is unhealthy after this time without a heartbeat."""
 TAKE_OVER_S: Final = 3.0
@@ -204,7 +206,9 @@ class Child:
     def _give_orders(self) -> None:
         self.predecessors = [child for child in self.predecessors if not child.has_ended]
         taken = Counter(job.queue.key for child in self.predecessors for job in child.jobs)
-        self.process.board.write_orders(Orders(self.may_start, self._is_dismissed, dict(taken)))
+        is_last = len(self.predecessors) + 1 >= OVERLAP
+        orders = Orders(self.may_start, self._is_dismissed, dict(taken), is_last)
+        self.process.board.write_orders(orders)
 
     async def supervise(self) -> None:
         """Enforce the limits until the process has ended, and settle the jobs that timed out."""

@@ -163,7 +163,13 @@ class Reporter:
         if len(self.status.tracebacks) < TRACEBACKS_MAX:
             self.status.tracebacks[job.place] = texts_of(error)[1]
             self._board.write_status()
-        self._leave("has a stuck job", logging.WARNING)
+        self._leave_if_stuck()
+
+    def _leave_if_stuck(self) -> None:
+        """Leave for a stuck job, but not while that would end all work, unless many are stuck."""
+        must_stay = self._board.orders.is_last and len(self.status.tracebacks) < TRACEBACKS_MAX
+        if self.has_stuck_jobs and not must_stay:
+            self._leave("has a stuck job", logging.WARNING)
 
     def holds_back_queues(self) -> None:
         self._leave("holds back its queues for a job that has to run alone")
@@ -178,6 +184,7 @@ class Reporter:
         orders = self._board.read_orders()
         if orders.is_dismissed:
             self._leave("has to restart")
+        self._leave_if_stuck()
         if orders.taken != before.taken:
             for runner in list(self._queues):
                 runner.wake()

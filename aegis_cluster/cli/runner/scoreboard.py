@@ -108,11 +108,13 @@ class Orders(msgspec.Struct, frozen=True):
     may_start: it may go on after it has loaded the program.
     is_dismissed: it has to finish its jobs, and end.
     taken: the number of jobs that its predecessors still run, by `Queue.key`.
+    is_last: no successor can start before a predecessor has ended.
     """
 
     may_start: bool = False
     is_dismissed: bool = False
     taken: dict[str, int] = {}
+    is_last: bool = False
 
 
 class RunningJob(NamedTuple):

@@ -169,6 +169,8 @@ class Fetcher:
         """The partition that has caused the failure; None: it concerns several."""
         self._closed = False
         self._warning = RepeatedWarning(log)
+        self.on_log_start: Callable[[], None] = lambda: None
+        """Called when `take_log_starts` has news."""
         self.on_crash: Callable[[AegisError], None] = lambda _: None
         self._tasks = Tasks(self.broke_down)
         self._sessions = FetchSessions(self, cluster.link, self._tasks, isolation, ANSWER_S)
@@ -513,6 +515,7 @@ class Fetcher:
         cursor.failures = 0
         if cursor.log_start != outcome.log_start:
             cursor.log_start = self._log_starts[cursor.partition] = outcome.log_start
+            self.on_log_start()
         if frames:
             try:
                 self._take_frames(cursor, frames, outcome)

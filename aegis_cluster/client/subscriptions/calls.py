@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from msgspec.structs import replace
 
+from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import (
     COORDINATOR_REPLY_S,
     ask_coordinator,
@@ -154,6 +155,25 @@ class SubscriptionCalls:
         rules = replace(before.rules, **{name: getattr(wanted, name) for name in names})
         request = OpenSubscription(*self.key, "update", "", rules, (), True, tuple(names))
         return await self.ask(request, deadline)
+
+    async def set_paused(self, deadline: float, *, is_paused: bool) -> None:
+        """Pause or resume the subscription. Raises `SubscriptionNotFound`."""
+        opened = await self.open("look", deadline)
+        if is_paused:
+            await self.require_controls("Paused queues", deadline)
+        # Older nodes do not know the rule, and have no paused queue.
+        if (
+            versions.may_write(versions.QUEUE_CONTROLS, self.cluster.metadata.release)
+            or opened.rules.paused
+        ):
+            await self.update(opened, replace(opened.rules, paused=is_paused), ["paused"], deadline)
+
+    async def require_controls(self, what: str, deadline: float) -> None:
+        """Raise `UnsupportedVersion` while a node may run a release without `QUEUE_CONTROLS`."""
+        if not versions.may_write(versions.QUEUE_CONTROLS, self.cluster.metadata.release):
+            await self.cluster.refresh([], deadline)
+        if not await self.cluster.may_write(versions.QUEUE_CONTROLS, deadline):
+            raise versions.not_finalized(what, self.cluster.metadata.release)
 
     async def parked(
         self, after: tuple[int, int], count: int, deadline: float

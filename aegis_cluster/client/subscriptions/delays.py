@@ -9,11 +9,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.errors import AegisError, ConfigError, Misuse
+from aegis_cluster.limits import NACK_DELAY_MS_MAX
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.record_reader import RecordReader
@@ -21,6 +24,14 @@ if TYPE_CHECKING:
 LOOK_UP_S: Final = 1.0
 """The longest wait for the age of the messages, and for the present settings."""
 CLOCKS_MS: Final = 60_000
+
+
+def delay_ms_of(delay: Seconds) -> int:
+    """Convert the delay that a program has given. Raises `Misuse`."""
+    delay_ms = round(arguments.seconds(delay, "delay") * 1000)
+    if not 0 <= delay_ms <= NACK_DELAY_MS_MAX:
+        raise Misuse(f"delay = {delay}: a message may wait for 0 s to 30 days (2592000).")
+    return delay_ms
 
 
 async def check_delay(
@@ -50,7 +61,7 @@ async def check_delay(
         raise ConfigError(
             f"A delay of {duration_text(delay_ms)} is longer than {topic} keeps the message: its"
             f" retention of {duration_text(retention_ms)} ends in {duration_text(left_ms)}. Nothing"
-            " was changed. Use a shorter delay, raise the retention, or publish the message again.",
+            " was changed. Use a shorter delay, raise the retention, or set keep_unfinished.",
             key="delay",
             at_most=left_ms / 1000,
         )

@@ -43,6 +43,10 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 
 RATE: Final = Kind(RATE_ALLOWED, lambda value: str(Rate.of(value)), is_kept=True)
+IF_NEW: Final = "if_new"
+KEEPING: Final = Kind(
+    f'true, false or "{IF_NEW}"', lambda value: value if value == IF_NEW else BOOLEAN.parse(value)
+)
 
 
 class Strategy(StrEnum):
@@ -89,6 +93,9 @@ class PersistentConfig(Options):
     rate_limit, rate_limit_per_key: the most attempts that begin in any span of a period, such as
         `"100/m"`. Messages without a key count only for the whole queue.
     result_ttl: how long the results of tasks are kept; None: only who waits already gets them.
+    keep_unfinished: retention by age deletes no message that is unfinished or parked, and no dead
+        letter that was neither replayed nor dismissed. `"if_new"`: true for a subscription that is
+        created now, if the cluster can store that; an existing one stays as it is.
     start: where a new subscription begins. If a partition does not have the offset, it begins at
         the nearer end.
 
@@ -109,6 +116,7 @@ class PersistentConfig(Options):
     rate_limit: str | None = option(RATE)
     rate_limit_per_key: str | None = option(RATE)
     result_ttl: Seconds | None = option(duration(1, TASK_KEPT_MS_MAX), "1d")
+    keep_unfinished: bool | str = option(KEEPING, default=False)
 
     @property
     def ack_timeout_ms(self) -> int:
@@ -129,6 +137,7 @@ class PersistentConfig(Options):
             self.rate_limit or "",
             self.rate_limit_per_key or "",
             plain_value(self, "result_ttl", 0),
+            self.keep_unfinished is True,
         )
 
 
@@ -145,6 +154,7 @@ class PersistentChanges(TypedDict, total=False):
     rate_limit: str | None
     rate_limit_per_key: str | None
     result_ttl: Seconds | None
+    keep_unfinished: bool | Literal["if_new"]
 
 
 class PersistentOptions(PersistentChanges, total=False):
@@ -156,8 +166,14 @@ class PersistentOptions(PersistentChanges, total=False):
     on_mismatch: Literal["raise", "update"]
 
 
-RULE_OF: Final = dict(zip(PersistentChanges.__annotations__, Rules.__struct_fields__, strict=True))
+_OPTION_RULES: Final = [name for name in Rules.__struct_fields__ if name != "paused"]
+RULE_OF: Final = dict(zip(PersistentChanges.__annotations__, _OPTION_RULES, strict=True))
 """The stored options, with their names in `Rules`."""
+
+
+def binding(config: PersistentConfig, names: Iterable[str]) -> list[str]:
+    """Return those of the named options that also apply to an existing subscription."""
+    return [name for name in names if name != "keep_unfinished" or config.keep_unfinished != IF_NEW]
 
 
 def differing(stored: Rules, config: PersistentConfig, names: Iterable[str]) -> dict[str, str]:
@@ -166,7 +182,7 @@ def differing(stored: Rules, config: PersistentConfig, names: Iterable[str]) -> 
     present = config_from(stored)
     return {
         name: f"{name} is {getattr(present, name)} and not {getattr(config, name)}"
-        for name in names
+        for name in binding(config, names)
         if name in RULE_OF and getattr(stored, RULE_OF[name]) != getattr(rules, RULE_OF[name])
     }
 
@@ -215,8 +231,9 @@ class SubscriptionDescription:
     lost: the number of messages that retention has removed while they were unsettled or parked,
         since the last `reset`; `skipped` of them no longer count in `lag` or `parked`.
     limits: the names of those that hold messages back: `"unsettled"`, `"look_ahead"`, `"parked"`,
-        `"consumers"`, or that of an option such as `"rate_limit"`.
+        `"consumers"`, `"paused"`, or that of an option such as `"rate_limit"`.
     has_tasks: it keeps the states of its topic's tasks.
+    paused: see `PersistentSubscription.pause`.
     """
 
     topic: str
@@ -236,6 +253,7 @@ class SubscriptionDescription:
     skipped: int = 0
     limits: tuple[str, ...] = ()
     has_tasks: bool = False
+    paused: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,6 +308,7 @@ async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDes
         skipped=state.skipped,
         limits=state.limits,
         has_tasks=state.has_tasks,
+        paused=state.rules.paused,
     )
 
 
@@ -321,4 +340,5 @@ def config_from(rules: Rules) -> PersistentConfig:
         rate_limit=rules.rate_limit or None,
         rate_limit_per_key=rules.rate_limit_per_key or None,
         result_ttl=duration_text(rules.result_ttl_ms) if rules.result_ttl_ms else None,
+        keep_unfinished=rules.keep_unfinished,
     )

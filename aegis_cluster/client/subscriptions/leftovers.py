@@ -92,7 +92,7 @@ class Leftovers:
     """Waits for what the jobs of one worker leave behind.
 
     programs: returns those that count whatever their age, since a job may have handed work to an
-        older one. That is affordable only where the process can be replaced.
+        older one. That is affordable only after a time limit, and where the process is replaced.
     """
 
     def __init__(self, programs: Callable[[], list[psutil.Process]] | None) -> None:
@@ -127,9 +127,9 @@ class Leftovers:
         await self.wait_for_calls(job)
 
     def _programs_of(self, job: Job) -> list[psutil.Process]:
-        if self._programs is not None:
-            return list(self._look(self._programs))
-        found = self._look(descendants)
+        found = self._look(self._programs or descendants)
+        if self._programs is not None and not job.is_cancelled:
+            return list(found)
         age_s = self._loop.time() - job.begun
         return [process for process in found if system.age_s(process) <= age_s + LOOK_S]
 

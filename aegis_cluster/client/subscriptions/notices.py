@@ -30,9 +30,10 @@ LIMIT_OPTIONS: Final = ("limit", "limit_per_key", "rate_limit", "rate_limit_per_
 """The limits that a user has asked for, which are no trouble."""
 LIMITS: Final = {
     **{
-        name: (f"Messages wait for its {name}.", "`aegis subscription update` changes that option.")
+        name: (f"Messages wait for its {name}.", "`aegis queue update` changes that option.")
         for name in LIMIT_OPTIONS
     },
+    "paused": ("It is paused, so no message is delivered.", "`aegis queue resume` ends the pause."),
     "backlog": (
         f"The waiting messages have {SUBSCRIPTION_LANES_MAX:,} keys, or are several million, which"
         " is the limit, so later messages wait whatever their key or priority.",

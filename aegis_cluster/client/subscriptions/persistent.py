@@ -14,7 +14,7 @@ from contextlib import aclosing, closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 
-from aegis_cluster.basics import arguments
+from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.failure import Failure, end_block
 from aegis_cluster.basics.options import check_names, given, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
@@ -30,8 +30,9 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.dead_letters import write_dead_letters
-from aegis_cluster.client.subscriptions.delays import check_delay
+from aegis_cluster.client.subscriptions.delays import check_delay, delay_ms_of
 from aegis_cluster.client.subscriptions.descriptions import (
+    IF_NEW,
     RULE_OF,
     ParkedMessage,
     PersistentChanges,
@@ -41,6 +42,7 @@ from aegis_cluster.client.subscriptions.descriptions import (
     SubscriptionConsumer,
     SubscriptionDescription,
     SubscriptionListing,
+    binding,
     describe,
     differing,
     listed,
@@ -67,10 +69,15 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.host import process_end, python_internals
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, NACK_DELAY_MS_MAX, TASK_PROGRESS_BYTES_MAX
+from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, TASK_PROGRESS_BYTES_MAX
 from aegis_cluster.security.acl.model import Operation
 from aegis_cluster.wire.messages.reports import Subject
-from aegis_cluster.wire.messages.subscriptions import DeleteSubscription, ResetSubscription, Start
+from aegis_cluster.wire.messages.subscriptions import (
+    POSTPONED,
+    DeleteSubscription,
+    ResetSubscription,
+    Start,
+)
 from aegis_cluster.wire.messages.tasks import NoteProgress
 
 if TYPE_CHECKING:
@@ -169,12 +176,17 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     ) -> None:
         """Have the message delivered again, after `delay` at the earliest. After `max_deliveries`,
         it becomes a dead letter, or is parked. Raises `ConfigError`, and changes nothing, if the
-        topic's `retention` ends before the delay.
+        topic's `retention` ends before the delay, and the queue lacks `keep_unfinished`.
 
         reason: a text or an exception, for the dead letter.
         retry: False: this was its last attempt.
         """
         await self.subscription.nack(self, delay, reason=reason, retry=retry, timeout=timeout)
+
+    async def postpone(self, delay: Seconds, *, timeout: Timeout = None) -> None:
+        """Have the message delivered again after `delay`, without using an attempt. A handler can
+        also raise `Postpone`. Raises `ConfigError` as `nack` does."""
+        await self.subscription.postpone(self, delay, timeout=timeout)
 
     async def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
         """Put the message aside for manual inspection. `replay_parked` delivers it again."""
@@ -212,6 +224,7 @@ class _MessageInThread(LeasedMessage):
 
     ack = _blocking(LeasedMessage.ack)
     nack = _blocking(LeasedMessage.nack)
+    postpone = _blocking(LeasedMessage.postpone)
     park = _blocking(LeasedMessage.park)
     extend = _blocking(LeasedMessage.extend)
     progress = _blocking(LeasedMessage.progress)
@@ -424,14 +437,18 @@ class PersistentSubscription(Generic[ModelT]):
                 # Partitions differ in length, so that some may not have this offset.
                 starts.append(Start(info.partitions[number].log_id, min(max(low, start), high)))
         await self._prepare(config, deadline)
-        opened = await self.calls.open("have", deadline, config.rules, tuple(starts))
+        rules = config.rules
+        if config.keep_unfinished == IF_NEW:  # this must not finalize a single node
+            release = cluster.metadata.release
+            rules.keep_unfinished = versions.may_write(versions.QUEUE_CONTROLS, release)
+        opened = await self.calls.open("have", deadline, rules, tuple(starts))
         if not (others := differing(opened.rules, config, self._named)):
             return opened
         why = f"Subscription {self.name} of {self.topic} exists with other options:"
         why += f" {', '.join(others.values())}."
         if config.on_mismatch != "update":
             raise ConfigError(
-                f"{why} Leave them out to take it as it is, or change them with `aegis subscription"
+                f"{why} Leave them out to take it as it is, or change them with `aegis queue"
                 ' update` or on_mismatch="update".',
                 key=RULE_OF[next(iter(others))],
             )
@@ -442,6 +459,8 @@ class PersistentSubscription(Generic[ModelT]):
         """Check that the cluster can store the options, and create the topic for dead letters."""
         if config.rules.needs_tasks:
             await require_tasks(self._session.cluster, deadline, "The limits of queues")
+        if config.rules.keep_unfinished:
+            await self.calls.require_controls("Queues with keep_unfinished", deadline)
         if config.dead_letter is None:
             return
         cluster = self._session.cluster
@@ -574,19 +593,27 @@ class PersistentSubscription(Generic[ModelT]):
         self._report(reason)
         if not (error or retry):
             error = "Its consumer has rejected it."
-        delay_ms = 0 if delay is None else round(arguments.seconds(delay, "delay") * 1000)
-        if not 0 <= delay_ms <= NACK_DELAY_MS_MAX:
-            raise Misuse(f"delay = {delay}: a message may wait for 0 s to 30 days (2592000).")
-        if delay_ms and self._consumer is not None:
+        delay_ms = 0 if delay is None else delay_ms_of(delay)
+        await self._settle_delayed(
+            Decision("nack", delay_ms, error, trace, not retry, class_of(reason)), messages, timeout
+        )
+
+    @fixes(messages=fixed_items)
+    async def postpone(self, messages: Several, delay: Seconds, *, timeout: Timeout = None) -> None:
+        """See `LeasedMessage.postpone`."""
+        decision = Decision("release", delay_ms_of(delay), POSTPONED)
+        await self._settle_delayed(decision, messages, timeout)
+
+    async def _settle_delayed(
+        self, decision: Decision, messages: Several, timeout: Timeout
+    ) -> None:
+        consumer = self._consumer
+        if decision.delay_ms and consumer and not consumer.opened.rules.keep_unfinished:
             messages = [messages] if isinstance(messages, LeasedMessage) else list(messages)
             locks = [message.lock for message in messages]
             deadline = self._session.deadline(timeout)
-            await check_delay(
-                self._consumer.calls, self._consumer.reader, locks, delay_ms, deadline
-            )
-        await self._settle(
-            Decision("nack", delay_ms, error, trace, not retry, class_of(reason)), messages, timeout
-        )
+            await check_delay(consumer.calls, consumer.reader, locks, decision.delay_ms, deadline)
+        await self._settle(decision, messages, timeout)
 
     @fixes(messages=fixed_items)
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
@@ -654,6 +681,11 @@ class PersistentSubscription(Generic[ModelT]):
     def calls(self) -> SubscriptionCalls:
         """Sends the requests. It is for this package, and may change with any release."""
         return SubscriptionCalls(self._session.cluster, self.topic, self.name)
+
+    async def create(self, *, timeout: Timeout = None) -> None:
+        """Create the subscription unless it exists, without becoming its consumer. With
+        `keep_unfinished`, that keeps the messages which come before the first worker."""
+        await self._open(self._session.deadline(timeout))
 
     async def describe(self, *, timeout: Timeout = None) -> SubscriptionDescription:
         """Return the queue's options, progress and consumers at this moment. Raises
@@ -739,7 +771,7 @@ class PersistentSubscription(Generic[ModelT]):
             raise Misuse("Nothing to update was given; for example max_deliveries=10.")
         check_names(changes, list(RULE_OF))
         wanted = given(PersistentConfig, config, changes)
-        named = list(changes or RULE_OF)
+        named = binding(wanted, changes or RULE_OF)
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)
         opened = await self.calls.open("look", deadline)
@@ -751,6 +783,19 @@ class PersistentSubscription(Generic[ModelT]):
         if config is not None and (reset := differing(opened.rules, wanted, sorted(by_default))):
             why = "update(PersistentConfig(…)) has reset %s of %s. Keywords keep the other options."
             log.warning(why, ", ".join(reset), self.name)
+
+    async def pause(self, *, timeout: Timeout = None) -> None:
+        """Deliver no messages to any consumer until `resume`, also after restarts.
+
+        Running handlers finish, and new messages are accepted and wait. Within a second, consumers
+        give back the messages that they have fetched ahead. Raises `SubscriptionNotFound`, and
+        `UnsupportedVersion` before `finalize`.
+        """
+        await self.calls.set_paused(self._session.deadline(timeout), is_paused=True)
+
+    async def resume(self, *, timeout: Timeout = None) -> None:
+        """End a `pause`, if there is one. Raises `SubscriptionNotFound`."""
+        await self.calls.set_paused(self._session.deadline(timeout), is_paused=False)
 
     async def reset(self, to: StartAt, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
         """Set the positions of the subscription while it has no consumers. Returns the new ones.

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.calls import pack_keys
@@ -40,8 +41,8 @@ PATIENCE_S: Final = 60.0
 ROOM_S: Final = 0.05
 """Pause before a report is sent again. Coordinators up to release 0.2 do not wait for room."""
 FETCH_S: Final = 1.0
-IDLE_FETCH_S: Final = 20.0
-"""The wait of a fetch grows to this time while no message comes."""
+IDLE_FETCHES: Final = Backoff(FETCH_S, 20.0, jitter=0)
+"""The wait of a fetch grows while no message comes."""
 LOOK_BACK_S: Final = 1.0
 """The shortest time between two requests about lost messages."""
 
@@ -86,6 +87,9 @@ class AheadReader:
         self._starts: dict[int, int] = {}
         """The first offset of each partition, up to which the losses are known."""
         self._look_back_at = 0.0
+        self._empty_reads = 0
+        self._owes_look = False
+        """Whether the last call of `_look_back` came too early."""
 
     def tell(self, partitions: tuple[int, ...], *, restart: bool) -> None:
         """Read these partitions.
@@ -102,7 +106,7 @@ class AheadReader:
         """Read and report until cancelled. After an error, a new call starts over."""
         info = await self._calls.cluster.topic(self._calls.topic, self._deadline())
         self._fetcher = Fetcher(self._calls.cluster, required=[self._calls.topic])
-        self._wake = self._fetcher.wake
+        self._wake = self._fetcher.on_log_start = self._fetcher.wake
         self._reported.clear()
         self._has_changed.set()
         try:
@@ -161,14 +165,16 @@ class AheadReader:
 
     async def _read_some(self) -> None:
         """Report the next messages of any partition."""
-        wait_s = self._fetcher.wait_s
-        deadline = min(self._again_at.values(), default=self._loop.time() + wait_s)
+        deadline = min(self._again_at.values(), default=self._loop.time() + self._fetcher.wait_s)
+        if self._owes_look:
+            deadline = min(deadline, self._look_back_at)
         try:
             fetched = await self._fetcher.next_batches(deadline)
         except OffsetOutOfRange as error:
             await self._meet_loss(error)
             return
-        self._fetcher.wait_s = min(2 * wait_s, IDLE_FETCH_S) if fetched is None else FETCH_S
+        self._empty_reads = self._empty_reads + 1 if fetched is None else 0
+        self._fetcher.wait_s = IDLE_FETCHES.pause_s(self._empty_reads)
         if fetched is None or fetched[0].partition not in self._reported:
             return
         partition, batches = fetched
@@ -204,7 +210,8 @@ class AheadReader:
     async def _look_back(self) -> None:
         """Tell of lost messages that are put off or parked, which nobody would read for long."""
         now = self._loop.time()
-        if now < self._look_back_at:
+        self._owes_look = now < self._look_back_at
+        if self._owes_look:
             return
         self._look_back_at = now + LOOK_BACK_S
         self._calls.cluster.renew_aside(now)  # `nack` needs the present retention

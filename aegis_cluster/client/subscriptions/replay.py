@@ -135,12 +135,14 @@ class LetterCount(NamedTuple):
 
     written: those below `ends`, which is right while `basis` is the same.
     total: also those that no worker has written yet.
+    oldest_ms: when the oldest was written.
     """
 
     total: int
     written: int
     ends: list[int]
     basis: object
+    oldest_ms: int | None = None
 
 
 class DeadLetters:
@@ -195,11 +197,18 @@ class DeadLetters:
         if before is None or before.basis != basis or state.taken_back is None:
             before = LetterCount(0, 0, [span.first for span in spans], basis)
         written = before.written
+        times = [] if before.oldest_ms is None else [before.oldest_ms]
         for span, first in zip(spans, before.ends, strict=True):
             async with aclosing(self._pages_in(span._replace(first=first))) as pages:
-                written += sum([len(await self._fresh(page)) async for page in pages])
+                async for page in pages:
+                    fresh = await self._fresh(page)
+                    written += len(fresh)
+                    times += [
+                        round(stored.letter.died_at.timestamp() * 1000) for stored in fresh[:1]
+                    ]
         ends = [span.end for span in spans]
-        return LetterCount(written + state.counts.dead_letters, written, ends, basis)
+        total = written + state.counts.dead_letters
+        return LetterCount(total, written, ends, basis, min(times, default=None))
 
     async def replay(self, where: Callable[[DeadLetter], object] | None) -> Replayed:
         """Send back those that were not replayed yet, and that `where` accepts."""
@@ -233,7 +242,7 @@ class DeadLetters:
         if topic == HIDDEN_TOPIC:
             raise Forbidden(
                 f"This user may not see the dead-letter topic of queue {self._calls.name!r}. An"
-                " administrator finds its name with `aegis subscription describe`, and allows"
+                " administrator finds its name with `aegis queue describe`, and allows"
                 " `read` on it."
             )
         await self._cluster.refresh([topic, self._calls.topic], self._deadline_of())

@@ -36,6 +36,7 @@ from aegis_cluster.client.subscriptions.isolation import Isolation
 from aegis_cluster.client.subscriptions.job import JOB, Job
 from aegis_cluster.client.subscriptions.leftovers import Leftovers, frames_of, kill_awaited_programs
 from aegis_cluster.client.subscriptions.lock_keeper import Wakeup, keep_locks
+from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.subscriptions.settling import ACK, EXPIRE, EXTEND, RESULTS_BYTES, Result
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.user_functions import as_is, as_outcome, begin, call, is_async
@@ -505,7 +506,10 @@ class Runner:
         self._changed.set()
 
     def _cancel(self, positions: Collection[tuple[int, int]]) -> list[MessageLock]:
-        """Interrupt the handlers of cancelled tasks, and return the locks of all that are here."""
+        """Interrupt the handlers of cancelled tasks, and return the locks of all that are here.
+
+        A handler in a blocking call keeps its slot, and is stuck only after its time limit.
+        """
         jobs = [
             job for job in (*self._held.values(), *self._stuck) if job.message.lock[:2] in positions
         ]
@@ -515,9 +519,9 @@ class Runner:
                 job.message.task.is_cancelled = True
             if job in self._running and job.begun and not job.is_late:
                 job.is_late = True
-                job.due = self._loop.time() + GRACE_S
-                self._alarm.ring_by(job.due)
+                job.due += GRACE_S
                 _interrupt(job)
+                self._loop.call_later(GRACE_S, _interrupt_thread, job)
         return [job.message.lock for job in jobs]
 
     def _end(self, job: Job, error: BaseException | None) -> None:
@@ -531,6 +535,8 @@ class Runner:
             self._acknowledge_soon(job)
         elif job.is_late:
             self._settling.start(self._fail(job, self._late(job, error)))
+        elif isinstance(error, Postpone) and not job.is_settled:
+            self._settling.start(self._postpone(job, error.delay))
         elif error is not None and self._is_aborted:
             self._give_back(job)
         elif error is not None:
@@ -608,6 +614,16 @@ class Runner:
         finally:
             self._forget([message.lock])
 
+    async def _postpone(self, job: Job, delay_s: float) -> None:
+        try:
+            await job.message.postpone(delay_s)
+        except ConfigError as refusal:  # retention would delete it meanwhile
+            await self._fail(job, refusal)
+        except AegisError as refusal:
+            log.warning("The job %s may come again without its delay. %s", job, refusal)
+        finally:
+            self._forget([job.message.lock])
+
     def _give_back(self, job: Job) -> None:
         self._consumer.give_back([job.message.lock])
         self._forget([job.message.lock])
@@ -658,7 +674,7 @@ class Runner:
         job.due, error = math.inf, self._late(job, None)
         if job.call is not None:
             error.add_note(f"It could not be interrupted here:\n{job.call.stack().rstrip()}")
-            _interrupt(job)  # it may wait for a program by now, at the end of `with Popen`
+            _interrupt_thread(job)
         else:
             error.add_note("Its handler, or a thread or program that it may have started, went on.")
         if tracing.tracer is not None:
@@ -714,6 +730,12 @@ class Runner:
 
 def _cause_of(job: Job) -> str:
     return "cancellation" if job.is_cancelled else "time_limit"
+
+
+def _interrupt_thread(job: Job) -> None:
+    """Interrupt a thread again, which may wait for a program by now, at the end of `with Popen`."""
+    if job.call is not None:
+        _interrupt(job)
 
 
 def _interrupt(job: Job) -> None:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.in_flight import stop_counting
@@ -65,8 +66,8 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 3.0
 """The usual duration of a poll. The coordinator delays its reply for up to half of this time."""
-IDLE_POLL_S: Final = 40.0
-"""Polls grow to this duration while none gets a message. A message still ends a poll at once."""
+IDLE_POLLS: Final = Backoff(POLL_S, 40.0, jitter=0.1)
+"""Polls grow longer while none gets a message. A message still ends a poll at once."""
 SILENCE_S: Final = 10.0
 """The program is told if polls fail for this time."""
 BEAT_S: Final = 1.0
@@ -149,7 +150,8 @@ class SubscriptionSession:
         self._is_paused = False
         self._polls = 0
         self._polled_at = 0.0
-        self._poll_s = POLL_S
+        self._empty_polls = 0
+        """How many polls in a row have waited in vain."""
         self._want = 0
         """The smallest number of messages that the present poll has requested."""
         self._answered = 0
@@ -514,10 +516,11 @@ class SubscriptionSession:
             bool(self._asked and self._held.waiting),
             self._digest,
         )
-        if want and self._poll_s > POLL_S:
+        if want and self._empty_polls:
+            until = self._loop.time() + IDLE_POLLS.pause_s(self._empty_polls)
             with contextlib.suppress(AegisError):  # short polls look for the next coordinator
-                return await self.calls.ask_once(poll, self._loop.time() + self._poll_s)
-            self._poll_s = POLL_S
+                return await self.calls.ask_once(poll, until)
+            self._empty_polls = 0
             deadline = self._loop.time() + SILENCE_S
         return await self.calls.ask(poll, deadline, ask_s=POLL_S)
 
@@ -554,7 +557,7 @@ class SubscriptionSession:
         if reply.runs:
             self._has_messages.set()
         is_idle = bool(reply.waited_ms and self._asked) and not reply.runs
-        self._poll_s = min(2 * self._poll_s, IDLE_POLL_S) if is_idle else POLL_S
+        self._empty_polls = self._empty_polls + 1 if is_idle else 0
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
         if self._has_tasks and not reply.rules.is_limited:
             # Short tasks also have to last until the next reply, or the workers would idle.

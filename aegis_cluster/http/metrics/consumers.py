@@ -33,6 +33,10 @@ def consumer_metrics(found: Found) -> Iterator[Metric]:
     )
     tasks = Metric("aegis_queue_tasks", "Number of a queue's tasks in each state.")
     oldest = Metric("aegis_queue_oldest_task_seconds", "Age of the oldest task that is not done.")
+    used = Metric(
+        "aegis_queue_retention_used_ratio",
+        "Share of the retention that has passed for its oldest unfinished or failed task.",
+    )
     for facts in found.facts:
         consumer = judged(facts)
         labels = {"kind": consumer.kind, "consumer": consumer.name, **_resources(facts.subject)}
@@ -54,9 +58,12 @@ def consumer_metrics(found: Found) -> Iterator[Metric]:
                     tasks.add(count, **labels, state=name)
             if counts.oldest_seconds is not None:
                 oldest.add(round(counts.oldest_seconds, 3), **labels)
+            if counts.retention_used is not None:
+                used.add(counts.retention_used, **labels)
     listed = Metric("aegis_consumers_listed", "0 while consumers may be missing here.")
     listed.add(int(found.unknown is None))
-    yield from (state, processes, lag, lag_s, unknown, overtaken, error, tasks, oldest, listed)
+    yield from (state, processes, lag, lag_s, unknown, overtaken, error, tasks, oldest, used)
+    yield listed
 
 
 def _resources(subject: Subject) -> dict[str, str]:

@@ -36,20 +36,21 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.records import FoundOffsets
 
 
-async def _done(change: Awaitable[None], name: str, done: str) -> Response:
+async def done(change: Awaitable[None], name: str, verb: str) -> Response:
+    """Answer a change, or say whether it may have happened."""
     try:
         await change
     except AegisError as error:
         problem = problem_of(error, is_write=True)
         return answer(problem, problem.error_code)
-    return answer(shapes.Done(name, done))
+    return answer(shapes.Done(name, verb))
 
 
 async def create_topic(watch: Watch, call: Call) -> Response:
     (topic,) = await call.written(shapes.NewTopic)
     options = asdict(topic)
     name = options.pop("name")
-    return await _done(call.engine.create_topic(name, TopicConfig(**options)), name, "created")
+    return await done(call.engine.create_topic(name, TopicConfig(**options)), name, "created")
 
 
 async def alter_topic(watch: Watch, call: Call) -> Response:
@@ -58,11 +59,11 @@ async def alter_topic(watch: Watch, call: Call) -> Response:
     config = TopicConfig(**asdict(changes))
     if config == TopicConfig():
         raise Misuse("No setting is changed.")
-    return await _done(call.engine.alter_topic(name, config), name, "altered")
+    return await done(call.engine.alter_topic(name, config), name, "altered")
 
 
 async def delete_topic(watch: Watch, call: Call) -> Response:
-    return await _done(call.engine.delete_topic(call.topic_name), call.topic_name, "deleted")
+    return await done(call.engine.delete_topic(call.topic_name), call.topic_name, "deleted")
 
 
 # ---- groups
@@ -113,13 +114,13 @@ async def reset(watch: Watch, call: Call) -> Response:
     cluster = call.engine.cluster
     deadline = call.engine.deadline(None)
     committing = commit_positions(cluster, group.name, targets, logs, deadline)
-    return await _done(committing, group.name, "reset")
+    return await done(committing, group.name, "reset")
 
 
 async def _group(call: Call) -> GroupDescription:
     group = await call.engine.group(in_path(call.request, "group")).describe()
     if group.type == "share":
-        raise Misuse("A share group has no offsets; `aegis subscription reset` moves its queues.")
+        raise Misuse("A share group has no offsets; `aegis queue reset` moves its queues.")
     return group
 
 

@@ -24,6 +24,7 @@ from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.calls import answer, problem_of
 from aegis_cluster.http.responses import in_path
 from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui.administration import done
 from aegis_cluster.http.ui.contents import Codec, content_of, shown
 from aegis_cluster.http.ui.parameters import count, page, visibility, wanted
 from aegis_cluster.http.ui.watch import SURVEY_S
@@ -104,6 +105,7 @@ def _row(queue: SubscriptionDescription) -> shapes.QueueRow:
         queue.held,
         queue.delayed,
         queue.config.dead_letter,
+        paused=queue.paused,
     )
 
 
@@ -132,6 +134,7 @@ async def describe(watch: Watch, call: Call) -> shapes.Queue:
             "max_deliveries": config.max_deliveries,
             "strategy": config.strategy,
             "ordered": config.ordered,
+            "keep_unfinished": config.keep_unfinished,
             **{name: getattr(config, name) for name in LIMIT_OPTIONS if getattr(config, name)},
             **({"result_ttl": config.result_ttl} if queue.has_tasks else {}),
         },
@@ -156,6 +159,16 @@ async def running(watch: Watch, call: Call) -> shapes.RunningJobs:
     is_cut = len(state.running) == RUNNING_LISTED_MAX
     unknown = f"Only the oldest {RUNNING_LISTED_MAX:,} jobs are listed." if is_cut else None
     return shapes.RunningJobs(len(jobs), page(call, jobs), unknown)
+
+
+async def pause(watch: Watch, call: Call) -> Response:
+    handle = _handle(call, Operation.READ)
+    return await done(handle.pause(), handle.name, "paused")
+
+
+async def resume(watch: Watch, call: Call) -> Response:
+    handle = _handle(call, Operation.READ)
+    return await done(handle.resume(), handle.name, "resumed")
 
 
 # ---- messages that have failed

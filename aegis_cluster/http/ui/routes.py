@@ -79,8 +79,9 @@ _SEE, _READ, _WRITE = (
     Right(operation, Kind.TOPIC, "topic")
     for operation in (Operation.DESCRIBE, Operation.READ, Operation.WRITE)
 )
-_SEE_QUEUE, _READ_QUEUE = (
-    Right(operation, Kind.QUEUE, "queue") for operation in (Operation.DESCRIBE, Operation.READ)
+_SEE_QUEUE, _READ_QUEUE, _ALTER_QUEUE = (
+    Right(operation, Kind.QUEUE, "queue")
+    for operation in (Operation.DESCRIBE, Operation.READ, Operation.ALTER)
 )
 _SEE_NODES: Final = Right(Operation.DESCRIBE)
 _ANY: Final = Open.TO_USERS
@@ -190,6 +191,14 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         row(
             "queue", f"GET {_QUEUE}", _SEE_QUEUE, queues.describe,
             "A queue. It also needs `describe` on the topic.", shapes.Queue,
+        ),
+        row(
+            "pause", f"POST {_QUEUE}/pause", _ALTER_QUEUE, queues.pause,
+            "Pause a queue. It also needs `read` on the queue and its topic.", shapes.Done,
+        ),
+        row(
+            "resume", f"POST {_QUEUE}/resume", _ALTER_QUEUE, queues.resume,
+            "Resume a queue. It also needs `read` on the queue and its topic.", shapes.Done,
         ),
         row(
             "dead", f"GET {_QUEUE}/dead", _READ_QUEUE, queues.dead,

@@ -203,7 +203,7 @@ class NewTopic(TopicOptions, kw_only=True):
 
 
 class Done(Struct):
-    """A topic or group, and what was done with it."""
+    """A topic, group or queue, and what was done with it."""
 
     name: str
     done: str
@@ -398,6 +398,7 @@ class QueueRow(Struct):
     dead_letter_topic: str | None = None
     dead_letters: int | None = None
     unknown: str | None = None
+    paused: bool = False
 
 
 class Queues(Struct):

@@ -152,5 +152,5 @@ def _waiting(state: SubscriptionDescription) -> Iterator[Finding]:
             "parked",
             f"{counted(state.parked, 'message')} {are(state.parked)} parked, and not delivered"
             " until a replay.",
-            f"`aegis subscription replay {state.topic} {state.name}` delivers them again.",
+            f"`aegis queue replay {state.topic} {state.name}` delivers them again.",
         )

@@ -88,6 +88,8 @@ def _is_idle(live: LiveSubscription, state: NodeState) -> bool:
     is_ready = queue.has_ready if isinstance(queue, KeyQueues) else len(queue)
     if live.tasks is not None:
         is_ready = live.tasks.can_deliver
+    if live.state.rules.paused:
+        return not (dispatcher.held or dispatcher.dead_letters)
     if is_ready or dispatcher.held or dispatcher.dead_letters:
         return False
     return all(

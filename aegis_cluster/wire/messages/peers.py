@@ -135,6 +135,7 @@ RELAYED: Final = frozenset(
         Api.VERIFY_TRANSACTION,
         Api.TRANSACTION_OWNER,
         Api.LATER_SHIP,
+        Api.SUBSCRIPTION_HOLDS,
         Api.QUOTA_BOOK,
         Api.AUDIT_RECORD,
     }

@@ -65,6 +65,7 @@ class Rules(Message):
     dead_letter: a topic, or empty.
     strategy: `round_robin` or `pinned`. The limits are 0 or "" if there are none; see
         `versions.TASKS`.
+    keep_unfinished, paused: see `versions.QUEUE_CONTROLS`.
     """
 
     ack_timeout_ms: Annotated[int, Meta(ge=ACK_TIMEOUT_MS_MIN, le=ACK_TIMEOUT_MS_MAX)]
@@ -77,6 +78,13 @@ class Rules(Message):
     rate_limit: Token = ""
     rate_limit_per_key: Token = ""
     result_ttl_ms: Annotated[int, Meta(ge=0, le=TASK_KEPT_MS_MAX)] = TASK_RESULT_MS_DEFAULT
+    keep_unfinished: bool = False
+    paused: bool = False
+
+    @property
+    def needs_controls(self) -> bool:
+        """Whether it has a rule that releases before `versions.QUEUE_CONTROLS` lack."""
+        return self.keep_unfinished or self.paused
 
     @property
     def is_limited(self) -> bool:
@@ -101,6 +109,8 @@ class StoredRules(NamedTuple):
         parked.
     ordered: messages with the same key are handled one after the other.
     limit, rate_limit: for the whole queue; 0 and "" mean none.
+    keep_unfinished: retention by age spares what the queue still needs.
+    paused: no message is delivered.
     """
 
     ack_timeout_ms: int
@@ -113,6 +123,8 @@ class StoredRules(NamedTuple):
     rate_limit: str = ""
     rate_limit_per_key: str = ""
     result_ttl_ms: int = TASK_RESULT_MS_DEFAULT
+    keep_unfinished: bool = False
+    paused: bool = False
 
     @property
     def has_key_limits(self) -> bool:
@@ -124,8 +136,11 @@ class StoredRules(NamedTuple):
 
     @property
     def stored(self) -> tuple[Any, ...]:
-        """Its fields, without those that release 0.4 lacks if they have their defaults."""
-        return self[:5] if self == StoredRules(*self[:5]) else tuple(self)
+        """Its fields, without those that release 0.4 or 0.5 lacks if they have their defaults."""
+        for count in (5, 10):
+            if self == StoredRules(*self[:count]):  # type: ignore[arg-type]
+                return self[:count]
+        return tuple(self)
 
     @property
     def keyed(self) -> bool:
@@ -366,6 +381,8 @@ GONE: Final = "gone"
 """The same for those that compaction has replaced."""
 TOO_LATE: Final = "expired"
 """The same for tasks that have expired."""
+POSTPONED: Final = "postponed"
+"""The reason of a `release` by a handler, whose start counts for rate limits."""
 HEARD: Final = "cancelled"
 """The reason of an `extend` for cancelled tasks that are being interrupted."""
 
@@ -448,6 +465,7 @@ class PartitionProgress(Message):
     ahead: number of settled messages above it.
     lost_unread, lost_open, lost_parked: messages below the start in the request that were never
         delivered, were to be delivered again, or are parked. Nodes before release 0.3 send none.
+    lowest: the lowest offset that is unfinished or parked; since release 0.6.
     """
 
     partition: Number
@@ -459,6 +477,7 @@ class PartitionProgress(Message):
     lost_unread: Number | None = None
     lost_open: Number = 0
     lost_parked: Number = 0
+    lowest: Number | None = None
 
     def lag(self, end: int, start: int = 0) -> int:
         """The number of unsettled messages in [start, end), without parked ones."""
@@ -666,3 +685,28 @@ class ListSubscriptions(ListRequest[ListedSubscriptions]):
 
     api = Api.SUBSCRIPTION_LIST
     home = SUBSCRIPTIONS_TOPIC
+
+
+class AgedLog(Message):
+    """A log with records that are older than its retention.
+
+    start: its first offset.
+    """
+
+    topic: TopicName
+    log: Log
+    start: Number
+
+
+class Holds(Message):
+    """The lowest offset that a queue still needs, for each log that has one."""
+
+    lowest: tuple[Start, ...]
+
+
+class AskHolds(ListRequest[Holds]):
+    """Ask which records the queues in one partition of `__subscriptions` keep from retention."""
+
+    api = Api.SUBSCRIPTION_HOLDS
+    home = SUBSCRIPTIONS_TOPIC
+    logs: tuple[AgedLog, ...]

@@ -89,7 +89,7 @@ def test_librdkafka_accepts_releases_and_rejects_and_our_commands_show_it(kafka_
         (listed,), _ = json.JSONDecoder().raw_decode(aegis("subscription list --json"))
         assert (listed["topic"], listed["name"], listed["parked"]) == ("jobs", "workers", 1)
         assert "rdkafka@127.0.0.1" in aegis("subscription describe jobs workers")
-        assert "aegis subscription describe jobs workers" in aegis("group describe workers")
+        assert "aegis queue describe jobs workers" in aegis("group describe workers")
         for kind in ("subscription", "group"):
             assert "1 message is parked" in aegis(f"explain {kind} workers --watch 1ms")
         aegis("subscription replay jobs workers")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from heapq import nlargest
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -192,7 +191,7 @@ class TaskRequests:
                     log,
                     min([it.position, *it.open]),
                     it.seen_end,
-                    tuple(nlargest(OPEN_LISTED // len(progress), it.open)[::-1]),
+                    tuple(it.last_unsettled(OPEN_LISTED // len(progress))),
                 )
                 for log, it in progress.items()
             ]

@@ -55,6 +55,9 @@ def _look_into(queue: Queue, log: LogId, offset: int, view: TaskView) -> None:
         if offset in progress.parked:
             view.state = FAILED
             view.attempts = progress.parked[offset].count
+        elif offset in progress.shelved:
+            view.state = RETRYING
+            view.attempts = max((fact.attempt for fact in view.facts), default=0)
         elif progress.is_settled(offset):
             view.state = EXPIRED
         return

@@ -1,7 +1,7 @@
 // Queues, and the messages that their workers have given up.
 
 import { api, json, parseExactly, post, withQuery } from "../lib/api.js";
-import { h, patch } from "../lib/dom.js";
+import { fill, h, patch } from "../lib/dom.js";
 import { explanations } from "../lib/explanation.js";
 import { UNKNOWN, count, duration, number, withUnits } from "../lib/format.js";
 import { icon } from "../lib/icons.js";
@@ -19,7 +19,8 @@ const PAGE_SIZE = 50;
 
 const deadCount = ({ dead_letters, unknown }) => h("span", { title: unknown }, number(dead_letters));
 
-function state({ topic, name, consumers, lag }) {
+function state({ topic, name, consumers, lag, paused }) {
+  if (paused) return badge("Paused", "warn");
   if (consumers) return badge("Active", "good");
   return lag ? [badge("No workers", "warn"), " ", explainLink("subscription", `${topic}/${name}`)] : badge("Idle");
 }
@@ -136,18 +137,35 @@ function workers(queue) {
   ];
 }
 
+/** The buttons that act on a whole queue. */
+function controls({ topic, name, paused }, reload) {
+  const ask = (title, text, action, send) => () => dialog(title, h("p", text), action, async () => {
+    const said = await send(api`/queues/${topic}/${name}`);
+    reload();
+    return said;
+  });
+  const pause = ask("Pause this queue", `No worker gets a message of ${name} until it is resumed. Running handlers finish, and new messages wait.`, "Pause the queue",
+    (url) => post(`${url}/pause`, {}).then(() => "The queue is paused."));
+  const resume = ask("Resume this queue", `The workers of ${name} get its messages again.`, "Resume the queue",
+    (url) => post(`${url}/resume`, {}).then(() => "The queue is resumed."));
+  return [paused && badge("Paused", "warn"), paused ? button("Resume", resume) : button("Pause", pause)];
+}
+
 export function queue(page, topic, name) {
-  const [why, people] = [explanations(page, "subscription"), h("div.stack")];
+  const [why, people, actions] = [explanations(page, "subscription"), h("div.stack"), h("div.actions")];
+  let wasPaused;
   const summary = live(page, api`/queues/${topic}/${name}`, (queue) => {
     if (queue.lag) why.of([`${topic}/${name}`]); // it stays, or the page would jump with each message
     patch(people, workers(queue));
+    if (queue.paused !== wasPaused) fill(actions, controls(queue, () => summary.reload()));
+    wasPaused = queue.paused;
     return figures(["Workers", number(queue.consumers)], ["Unsettled", number(queue.lag)], ["In work", number(queue.held)],
       ["Waiting for a retry", number(queue.delayed)], ["Parked", number(queue.parked), queue.parked ? "warn" : ""],
       ["Dead letters", deadCount(queue), queue.dead_letters ? "bad" : ""]);
   }, 1000);
   const tab = page.query.get("tab");
   return [
-    heading(name, { under: [link(to`/queues`, "Queues"), " / ", topicLink(topic)] }),
+    heading(name, { under: [link(to`/queues`, "Queues"), " / ", topicLink(topic)], actions }),
     summary,
     why,
     plots(page, { topic, queue: name }),

@@ -1,4 +1,4 @@
-"""`aegis subscription list | describe | update | parked | reset | delete`, and their group."""
+"""`aegis queue`, and its commands that list, describe, change and delete queues."""
 
 from __future__ import annotations
 
@@ -40,20 +40,24 @@ _PARKED_ROW: Final = "{:<9}  {:<10}  {:<10}  {}"
 
 
 @click.group()
-def subscription() -> None:
-    """List, describe, update, reset and delete queues; replay failed messages."""
+def queue() -> None:
+    """Manage, pause and purge queues, and their failed messages."""
 
 
-@subscription.command("list")
-@click.option("--topic", help="Only subscriptions of this topic.")
+subscription = click.Group("subscription", help="The earlier name of `aegis queue`.", hidden=True)
+subscription.commands = queue.commands
+
+
+@queue.command("list")
+@click.option("--topic", help="Only queues of this topic.")
 @on_cluster()
 async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
     """List queues (persistent subscriptions) with their lag.
 
     \b
     Examples:
-      aegis subscription list
-      aegis subscription list --topic orders --json
+      aegis queue list
+      aegis queue list --topic orders --json
     """
     limit = min(LAG_S, engine.request_timeout)
 
@@ -74,22 +78,22 @@ async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
     return values, partial(show, ("topic", "name", *counts), rows, empty=empty)
 
 
-@subscription.command()
+@queue.command()
 @click.argument("topic")
 @click.argument("name")
 @on_cluster()
 async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
-    """Show the settings, the consumers and the progress of the subscription NAME of TOPIC.
+    """Show the settings, the consumers and the progress of the queue NAME of TOPIC.
 
     \b
     Example:
-      aegis subscription describe orders billing
+      aegis queue describe orders billing
     """
     state = await engine.persistent_subscription(topic, name).describe()
     return _as_json(state), partial(_show, state)
 
 
-@subscription.command()
+@queue.command()
 @click.argument("topic")
 @click.argument("name")
 @click.option(
@@ -110,17 +114,22 @@ async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
 @click.option(
     "--result-ttl", callback=as_seconds, metavar="DURATION", help="How long results are kept."
 )
+@click.option(
+    "--keep-unfinished/--no-keep-unfinished",
+    default=None,
+    help="Retention by age spares unfinished and failed messages.",
+)
 @on_cluster()
 async def update(
     engine: StreamingEngine, topic: str, name: str, no_dead_letter: bool, **options: Any
 ) -> Output:
-    """Change the named options of the subscription NAME of TOPIC, and keep the others.
+    """Change the named options of the queue NAME of TOPIC, and keep the others.
 
     Running workers use them within a second.
 
     \b
     Example:
-      aegis subscription update orders billing --max-deliveries 10
+      aegis queue update orders billing --max-deliveries 10
     """
     changes = {option: value for option, value in options.items() if value is not None}
     if no_dead_letter and changes.setdefault("dead_letter", None) is not None:
@@ -138,7 +147,39 @@ async def update(
     return _as_json(state), partial(_show, state)
 
 
-@subscription.command()
+@queue.command()
+@click.argument("topic")
+@click.argument("name")
+@on_cluster()
+async def pause(engine: StreamingEngine, topic: str, name: str) -> Output:
+    """Deliver no messages of the queue NAME of TOPIC until it is resumed.
+
+    Running handlers finish. New messages are accepted, and wait.
+
+    \b
+    Example:
+      aegis queue pause orders billing
+    """
+    await engine.persistent_subscription(topic, name).pause()
+    return {"topic": topic, "name": name, "paused": True}, f"paused {name}"
+
+
+@queue.command()
+@click.argument("topic")
+@click.argument("name")
+@on_cluster()
+async def resume(engine: StreamingEngine, topic: str, name: str) -> Output:
+    """End the pause of the queue NAME of TOPIC.
+
+    \b
+    Example:
+      aegis queue resume orders billing
+    """
+    await engine.persistent_subscription(topic, name).resume()
+    return {"topic": topic, "name": name, "paused": False}, f"resumed {name}"
+
+
+@queue.command()
 @click.argument("topic")
 @click.argument("name")
 @click.option("--count", type=click.IntRange(min=1), help="How many to show, from the first on.")
@@ -148,11 +189,11 @@ async def update(
 async def parked(
     engine: StreamingEngine, topic: str, name: str, count: int | None, as_json: bool
 ) -> None:
-    """Show the messages that the subscription NAME of TOPIC has parked, and why.
+    """Show the messages that the queue NAME of TOPIC has parked, and why.
 
     \b
     Example:
-      aegis subscription parked orders billing --count 20
+      aegis queue parked orders billing --count 20
     """
     handle = engine.persistent_subscription(topic, name)
     messages = each_parked(handle.calls, count, lambda: engine.deadline(None))
@@ -179,39 +220,39 @@ async def print_parked(messages: AsyncIterator[ParkedMessage], *, as_json: bool)
         note("No message is parked.")
 
 
-subscription.add_command(dead)
-subscription.add_command(replay)
+queue.add_command(dead)
+queue.add_command(replay)
 
 
-@subscription.command()
+@queue.command()
 @click.argument("topic")
 @click.argument("name")
 @start_option
 @on_cluster()
 async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -> Output:
-    """Restart the subscription NAME of TOPIC from another position; it must have no consumers.
+    """Restart the queue NAME of TOPIC from another position; it must have no consumers.
 
     Delivery counts start again at 0, and the list of parked messages is emptied.
 
     \b
     Examples:
-      aegis subscription reset orders billing --to earliest
-      aegis subscription reset orders billing --to 2026-01-31T12:00:00Z
+      aegis queue reset orders billing --to earliest
+      aegis queue reset orders billing --to 2026-01-31T12:00:00Z
     """
     with both_readings(start):
         return positions_output(await engine.persistent_subscription(topic, name).reset(start))
 
 
-@subscription.command()
+@queue.command()
 @click.argument("topic")
 @click.argument("name")
 @on_cluster()
 async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
-    """Delete the subscription NAME of TOPIC, its progress and its list of parked messages.
+    """Delete the queue NAME of TOPIC, its progress and its list of parked messages.
 
     \b
     Example:
-      aegis subscription delete orders billing
+      aegis queue delete orders billing
     """
     await engine.persistent_subscription(topic, name).delete()
     return {"deleted": name}, f"deleted {name}"
@@ -250,6 +291,8 @@ def _show(state: SubscriptionDescription) -> None:
         say(f"Limits: {', '.join(limits)}.")
     if state.has_tasks:
         say(f"It keeps the states of tasks, and their results for {config.result_ttl or '0s'}.")
+    if config.keep_unfinished:
+        say("Retention by age spares its unfinished and failed messages.")
     if state.lost:
         say(f"Lost to retention: {counted(state.lost, 'message')}, {state.skipped:,} skipped.")
     say(*(limit_in_words(name)[0] for name in state.limits), "")
@@ -271,6 +314,8 @@ def _as_json(state: SubscriptionDescription) -> dict[str, Any]:
         "strategy": str(config.strategy),
         "ordered": config.ordered,
         **{name: getattr(config, name) for name in (*LIMIT_OPTIONS, "result_ttl")},
+        "keep_unfinished": config.keep_unfinished,
+        "paused": state.paused,
         "has_tasks": state.has_tasks,
         "coordinator": state.coordinator,
         "partitions": [

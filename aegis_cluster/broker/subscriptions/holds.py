@@ -1,0 +1,41 @@
+"""Computes the offsets that queues with `keep_unfinished` still need.
+
+Nothing is stored for a hold: it follows from the queue's progress. So it ends with the queue or
+the option, and is the same after a failover or a restore. `broker.maintenance.holds` asks.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from aegis_cluster.wire.messages.subscriptions import AgedLog, Holds, Start
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.ids import LogId
+
+
+def holds_of(queues: Iterable[Subscription], logs: Sequence[AgedLog]) -> Holds:
+    """Return the lowest offset that any of the queues needs in each log."""
+    by_topic: defaultdict[str, list[AgedLog]] = defaultdict(list)
+    for aged in logs:
+        by_topic[aged.topic].append(aged)
+    lowest: dict[LogId, int] = {}
+    for queue in queues:
+        if queue.rules.keep_unfinished:
+            for log, offset in _needed_by(queue, by_topic):
+                lowest[log] = min(offset, lowest.get(log, offset))
+    return Holds(tuple(Start(log, offset) for log, offset in lowest.items()))
+
+
+def _needed_by(
+    queue: Subscription, by_topic: defaultdict[str, list[AgedLog]]
+) -> Iterator[tuple[LogId, int]]:
+    for aged in by_topic[queue.key.topic]:
+        progress = queue.progress.get(aged.log)
+        yield aged.log, 0 if progress is None else progress.lowest_needed
+    for aged in by_topic[queue.rules.dead_letter]:
+        replayed = queue.taken_back.get(aged.log)
+        yield aged.log, aged.start if replayed is None else replayed.next_missing(aged.start)

@@ -1,0 +1,132 @@
+"""Retention by age spares what a queue with `keep_unfinished` still needs."""
+
+import asyncio
+
+import pytest
+
+from aegis_cluster import ConfigError
+from aegis_cluster.broker.subscriptions import dispatcher
+from aegis_cluster.broker.subscriptions import requests as broker_requests
+from aegis_cluster.errors import NotReady
+from tests.engine.test_queue_controls import restart_all, run, world  # noqa: F401
+
+# ruff: noqa: F811
+
+EXPIRY_S = 12
+"""More than the retention, and the pause between two questions to the coordinators."""
+
+
+def keeping(engine, **options):
+    return engine.persistent_subscription("jobs", "workers", keep_unfinished=True, **options)
+
+
+async def start_after_expiry(engine, topic="jobs"):
+    await engine.alter_topic(topic, retention="2s")
+    await asyncio.sleep(EXPIRY_S)
+    return (await engine.offsets(topic))[0].log_start
+
+
+@pytest.mark.parametrize("end", ["option", "deletion", "reset"])
+def test_waiting_messages_stay_through_a_restart_until_the_hold_ends(run, world, end):
+    async def work(engine, queue):
+        await engine.publish_many("jobs", range(5))
+        async with keeping(engine) as jobs:
+            for _ in range(2):
+                await (await anext(jobs)).ack()
+        assert await start_after_expiry(engine) == 2
+        restart_all(world)
+        assert await start_after_expiry(engine) == 2
+        match end:
+            case "option":
+                await queue.update(keep_unfinished=False)
+            case "deletion":
+                await queue.delete()
+            case "reset":
+                await queue.reset("latest")
+        assert await start_after_expiry(engine) == 5
+
+    run(work)
+
+
+@pytest.mark.parametrize("state", ["parked", "retrying", "shelved"])
+def test_a_message_stays_until_it_is_done(run, state, monkeypatch):
+    if state == "shelved":
+        monkeypatch.setattr(dispatcher, "SUBSCRIPTION_UNSETTLED_MAX", 10)
+
+    async def work(engine, queue):
+        await engine.alter_topic("jobs", retention="2s")
+        async with keeping(engine) as jobs:
+            await engine.publish_many("jobs", range(3))
+            first, second, third = [await anext(jobs) for _ in range(3)]
+            await jobs.ack([first, third])
+            await (second.park() if state == "parked" else second.nack(EXPIRY_S + 2))
+            assert await start_after_expiry(engine) == 1
+            await jobs.replay_parked()
+            again = await anext(jobs)
+            assert again.payload == 1
+            await again.ack()
+            assert await start_after_expiry(engine) == 3
+            assert (await queue.describe()).lost == 0
+
+    run(work)
+
+
+def test_a_dead_letter_stays_until_it_is_replayed(run):
+    async def work(engine, queue):
+        async with keeping(engine, dead_letter="dead") as jobs:
+            await engine.publish("jobs", "poison")
+            await (await anext(jobs)).nack(retry=False)
+            assert await start_after_expiry(engine) == 1
+            assert await start_after_expiry(engine, "dead") == 0
+            assert await jobs.replay_dead_letters() == 1
+            assert (await anext(jobs)).payload == "poison"
+            assert await start_after_expiry(engine, "dead") >= 1
+
+    run(work)
+
+
+def test_the_limit_of_the_size_still_applies(run):
+    async def work(engine, queue):
+        await engine.alter_topic("jobs", retention="8s", retention_bytes="1kB")
+        async with keeping(engine):
+            pass
+        for _ in range(4):
+            await engine.publish("jobs", "x" * 2_000)
+            await asyncio.sleep(3)
+        assert 0 < await start_after_expiry(engine) < 4
+
+    run(work)
+
+
+def test_nothing_is_deleted_by_age_while_a_coordinator_does_not_answer(run, monkeypatch):
+    def refuse(*_):
+        raise NotReady("Not now.")
+
+    async def work(engine, queue):
+        async with queue:
+            pass
+        await engine.publish("jobs", 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(broker_requests, "holds_of", refuse)
+            assert await start_after_expiry(engine) == 0
+        assert await start_after_expiry(engine) == 1
+
+    run(work)
+
+
+def test_if_new_leaves_an_existing_queue_as_it_is(run):
+    async def is_keeping(engine, name, **options):
+        async with engine.persistent_subscription("jobs", name, **options) as jobs:
+            return (await jobs.describe()).config.keep_unfinished
+
+    async def work(engine, queue):
+        assert await is_keeping(engine, "old") is False
+        assert await is_keeping(engine, "old", keep_unfinished="if_new") is False
+        assert await is_keeping(engine, "new", keep_unfinished="if_new") is True
+        assert await is_keeping(engine, "new", keep_unfinished="if_new") is True
+        with pytest.raises(ConfigError, match="keep_unfinished is False"):
+            await is_keeping(engine, "old", keep_unfinished=True)
+        with pytest.raises(ConfigError, match="if_new"):
+            await is_keeping(engine, "old", keep_unfinished="always")
+
+    run(work)
