@@ -157,6 +157,8 @@ WITH = {
     "StreamingEngine.alter_topic.timeout": {"retention": "1d"},
     "Channel.alter.timeout": {"retention": "1d"},
     "PersistentSubscription.update.timeout": {"max_deliveries": 9},
+    "LeasedMessage.postpone.timeout": {"delay": 1},
+    "PersistentSubscription.postpone.timeout": {"delay": 1},
     "Subscriber.seek.timeout": {"offset": Offset.LATEST},
     "EventStore.append_many.timeout": {"events": {"t": [Event("Done", {})]}},
     "EventStore.append.timeout": {"events": [Event("Done", {})]},

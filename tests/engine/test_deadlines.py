@@ -186,7 +186,8 @@ def _asking_commands() -> dict[str, click.Command]:
             for inner in command.list_commands(context):
                 child = command.get_command(context, inner)
                 assert child is not None
-                walk(child, f"{name} {inner}".strip())
+                if not child.hidden:
+                    walk(child, f"{name} {inner}".strip())
         elif any("--bootstrap" in option.opts for option in command.params):
             found[name] = command
 
@@ -218,12 +219,14 @@ ARGUMENTS: dict[str, list[str]] = {
     "node undrain": ["node-1"],
     "partition recover": ["t/0"],
     "publish": ["t", "--file", "input.txt"],
-    "subscription dead": ["t", "s"],
-    "subscription delete": ["t", "s"],
-    "subscription describe": ["t", "s"],
-    "subscription parked": ["t", "s"],
-    "subscription replay": ["t", "s"],
-    "subscription reset": ["t", "s", "--to", "earliest"],
+    "queue dead": ["t", "s"],
+    "queue delete": ["t", "s"],
+    "queue describe": ["t", "s"],
+    "queue pause": ["t", "s"],
+    "queue resume": ["t", "s"],
+    "queue parked": ["t", "s"],
+    "queue replay": ["t", "s"],
+    "queue reset": ["t", "s", "--to", "earliest"],
     "cdc run": ["feed.toml"],
     "cdc verify": ["feed.toml"],
     "cdc snapshot": ["users"],
@@ -255,7 +258,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "user add": ["ann"],
     "user remove": ["ann"],
     "schedule delete": ["t", "s"],
-    "subscription update": ["t", "s", "--max-deliveries", "3"],
+    "queue update": ["t", "s", "--max-deliveries", "3"],
     "user show": ["ann"],
     "user token add": ["ann"],
     "user token remove": ["3f9c01ab77de"],

@@ -104,6 +104,21 @@ def test_each_user_gets_the_consumers_and_errors_that_it_may_see():
     look(test)
 
 
+def test_a_queue_is_paused_and_resumed_by_who_may_alter_it():
+    async def test(site, _):
+        await site.engine.create_topic("jobs")
+        await site.engine.persistent_subscription("jobs", "q").create()
+        reading = "read topic jobs", "read queue q"
+        reader = await site.user("reader", *reading)
+        operator = await site.user("operator", *reading, "alter queue q")
+        assert (await reader(f"POST /ui/api{QUEUE}/pause", {})).status == 403
+        for verb, is_paused in (("pause", True), ("resume", False)):
+            assert (await ask(operator, f"POST {QUEUE}/{verb}", {}))["done"] == f"{verb}d"
+            assert (await ask(reader, QUEUE))["paused"] is is_paused
+
+    look(test)
+
+
 def test_tasks_are_shown_to_readers_and_cancelled_by_writers():
     async def echo(job):
         return job.payload

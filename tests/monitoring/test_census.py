@@ -452,6 +452,47 @@ def view_of(consumers):
     return {"consumers": msgspec.to_builtins(list(consumers))}
 
 
+@pytest.mark.parametrize("state", ["waiting", "parked", "dead"])
+def test_a_queue_warns_before_retention_takes_its_work(cluster, capsys, state):
+    async def fill(engine):
+        options = {"dead_letter": "dead"} if state == "dead" else {}
+        async with engine.persistent_subscription("mails", "send", **options) as mails:
+            await engine.publish("mails", 1)
+            if state != "waiting":
+                await (await anext(mails)).nack(retry=False)
+        await engine.alter_topic(options.get("dead_letter", "mails"), retention="20s")
+
+    def update(engine):
+        return engine.persistent_subscription("mails", "send").update(keep_unfinished=True)
+
+    def status():
+        show_consumers(view_of(look(cluster).values()))
+        return " ".join(capsys.readouterr().out.split())
+
+    cluster.topics("mails", partitions=1)
+    cluster.run("app", fill)
+    cluster.sleep(6)
+    assert "retention" not in status()
+    cluster.sleep(10)
+    assert "It loses work to retention in" in status()
+    tasks = look(cluster)["mails/send"].tasks
+    assert 0.75 < tasks.retention_used < 1
+    assert 0 < tasks.expires_seconds < 5
+    cluster.run("app", update)
+    assert look(cluster)["mails/send"].tasks.retention_used is None
+
+
+def test_a_paused_queue_is_stopped_and_not_stuck(cluster):
+    cluster.topics("mails", partitions=1)
+    cluster.start("app", running(Worker("mails", "send", print)))
+    cluster.sleep(2)
+    cluster.run("app", lambda engine: engine.persistent_subscription("mails", "send").pause())
+    cluster.run("app", lambda engine: engine.publish("mails", 1))
+    cluster.sleep(STUCK_S + 5)
+    found = look(cluster)["mails/send"]
+    assert (found.state, found.cause, found.lag) == ("stopped", "queue_paused", 1)
+
+
 def test_the_status_says_why_a_running_queue_needs_attention(cluster, capsys):
     async def handle(job):
         raise KeyError("address")

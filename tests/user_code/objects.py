@@ -386,7 +386,8 @@ def settled_by(call, source):
         if call == "extend":
             form.call(job.ack)
         else:
-            form.call(getattr(jobs, call), give([job]), then=give.spoil)
+            delay = [60] if call == "postpone" else []
+            form.call(getattr(jobs, call), give([job]), *delay, then=give.spoil)
         with pytest.raises(LockLost):
             form.call(jobs.extend, give([job]), then=give.spoil)
 
@@ -406,6 +407,7 @@ def an_event(form):
 for call in ("ack", "nack", "park", "extend"):
     row("setting", f"PersistentSubscription.{call}", effect=None)(settled_by(call, a_job))
     row("setting", f"EventConsumer.{call}", effect=None)(settled_by(call, an_event))
+row("setting", "PersistentSubscription.postpone", effect=None)(settled_by("postpone", a_job))
 
 
 @row("setting", "PersistentSubscription.replay_parked", effect=[])
