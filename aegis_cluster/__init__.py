@@ -26,6 +26,10 @@ if TYPE_CHECKING:
     from aegis_cluster.background import Setup as Setup
     from aegis_cluster.background.scheduling.schedule import Schedule as Schedule
     from aegis_cluster.background.scheduling.schedule import Scheduler as Scheduler
+    from aegis_cluster.background.task_queue.function import TaskFunction as TaskFunction
+    from aegis_cluster.background.task_queue.handle import BlockingTaskHandle as BlockingTaskHandle
+    from aegis_cluster.background.task_queue.handle import TaskHandle as TaskHandle
+    from aegis_cluster.background.task_queue.queue import TaskQueue as TaskQueue
     from aegis_cluster.background.worker import Worker as Worker
     from aegis_cluster.backup.summary import BackupInfo as BackupInfo
     from aegis_cluster.client.health import Health as Health
@@ -81,6 +85,7 @@ if TYPE_CHECKING:
     )
     from aegis_cluster.client.subscriptions.postponing import Postpone as Postpone
     from aegis_cluster.client.subscriptions.replay import DeadLetter as DeadLetter
+    from aegis_cluster.client.tasks.outbox_task import OutboxTask as OutboxTask
     from aegis_cluster.client.tasks.status import TaskAttempt as TaskAttempt
     from aegis_cluster.client.tasks.status import TaskStatus as TaskStatus
     from aegis_cluster.client.tasks.task import Task as Task
@@ -156,6 +161,10 @@ _names, _find = lazy_imports(
         "ids": "TopicPartition",
         "background.scheduling.schedule": "Schedule Scheduler",
         "security.keys": "ClientKeys",
+        "background.task_queue.function": "TaskFunction",
+        "background.task_queue.handle": "BlockingTaskHandle TaskHandle",
+        "background.task_queue.queue": "TaskQueue",
+        "client.tasks.outbox_task": "OutboxTask",
         "background.worker": "Worker",
     },
 )

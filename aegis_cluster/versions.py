@@ -527,6 +527,11 @@ TASKS: Final = Addition(
     "tasks with their states and results; the limits of queues, and their recent starts",
     5,
 )
+STAGED_TASKS: Final = Addition(
+    "messages in `__later+`, and requests about tasks",
+    "tasks that are enqueued in a transaction; a name that stands for another task",
+    6,
+)
 FINGERPRINTS: Final = Addition(
     "snapshots of aggregates; notes of projections; a processor's topology",
     "fingerprints of functions, version 2; the settings of the stream `$fingerprints`",

@@ -54,13 +54,14 @@ CLIENTS = (
     "client.session", "client.delivery", "client.running_code", "client.message",
     "client.fixed_messages",
     "client.topics", "client.health", "client.read", "client.publish",
-    "client.subscriptions.record_reader", "client.tasks", "client.subscriptions",
+    "client.subscriptions.record_reader", "client.tasks",
+    "client.publish.transaction", "client.publish.producer", "client.subscriptions",
     "client", "kafka", "schemas", "query", "backup", "node.founding",
     "engine.embedded", "engine.shared_directory", "engine.calls", "engine.channel",
     "engine", "databases", "background.worker", "event",
     "background", "background.scheduling",
     "monitoring.explain", "cdc", "stream", "monitoring",
-    "sync", "integrations", "http", "testing", "bench", "cli",
+    "sync", "background.task_queue", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",
 )  # fmt: skip
 LAYERS = (*BOTH_SIDES, *NODES, *CLIENTS)

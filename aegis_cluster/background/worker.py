@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Generic, Unpack
 
@@ -68,13 +69,24 @@ class Worker(Part, Generic[ModelT]):
 
     async def run(self, engine: StreamingEngine) -> None:
         """Open the queue, and handle its messages; see `PersistentSubscription.run`."""
-        async with self._queue(arguments.engine(engine, "Worker")) as jobs:
-            await jobs.run(self.handler, **self._of_run)
+        async with AsyncExitStack() as block:
+            handler = await self._prepare(arguments.engine(engine, "Worker"), block)
+            jobs = await block.enter_async_context(self._queue(engine))
+            await jobs.run(handler, **self._of_run)
 
     def as_service(self) -> Service:
         """Return the object by which a `Background` runs this worker."""
         name = f"Worker {self.name} of {self.topic}"
-        return _WorkerService(name, self._queue, self.handler, RunConfig(**self._of_run))
+        return _WorkerService(name, self._queue, self._prepare, RunConfig(**self._of_run))
+
+    async def _prepare(
+        self, engine: StreamingEngine, block: AsyncExitStack
+    ) -> Callable[[Any], object]:
+        """Return the handler, before the queue is opened.
+
+        block: closed when the worker has ended.
+        """
+        return self.handler
 
     def _queue(self, engine: StreamingEngine) -> PersistentSubscription[ModelT]:
         return engine.persistent_subscription(self.topic, self.name, **self._of_queue)
@@ -88,15 +100,16 @@ class _WorkerService(Service):
         self,
         name: str,
         queue: Callable[[StreamingEngine], PersistentSubscription[Any]],
-        handler: Callable[[Any], object],
+        prepare: Callable[[StreamingEngine, AsyncExitStack], Awaitable[Callable[[Any], object]]],
         config: RunConfig,
     ) -> None:
         super().__init__(name)
         self._queue = queue
-        self._handler = handler
+        self._prepare = prepare
         self._config = config
 
     async def start(self, engine: StreamingEngine) -> None:
+        self._handler = await self._prepare(engine, self.block)
         jobs = self._queue(engine)
         jobs._check_concurrency(self._config)
         self.running = await self.block.enter_async_context(jobs)

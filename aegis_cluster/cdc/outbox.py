@@ -5,6 +5,9 @@ same database transaction. So it inserts the message into a table. The feed capt
 router publishes it together with the feed's offset in one transaction of the cluster. Deletes are
 ignored, so the program may delete a row at once.
 
+A row with an `OutboxTask` is enqueued before that transaction commits. The task's ID makes a
+repeat harmless.
+
 A snapshot repeats rows that are already in the feed, and another router may have published them. So
 the router searches the feed for them (`outbox_memory`).
 """
@@ -23,6 +26,7 @@ from aegis_cluster.cdc.outbox_order import OldRowsFirst
 from aegis_cluster.cdc.publisher import UNFIT, FeedPublisher
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.message import Message
+from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import ConfigError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.wire.copies import copy_value
 
@@ -167,8 +171,12 @@ class OutboxRouter(FeedPublisher):
         """Publish a row. Returns False if it went to the dead-letter topic."""
         change, topic, message = prepared
         try:
-            await self._make(topic)
-            await tx.send(topic, message)
+            if (task := PlannedTask.from_json(message.payload)) is not None:
+                await self._make(task.topic)
+                await task.enqueue(self._engine.session, self._engine.deadline(None))
+            else:
+                await self._make(topic)
+                await tx.send(topic, message)
         except UNFIT as error:
             dead_letter = self._config.dead_letter
             if dead_letter is None:

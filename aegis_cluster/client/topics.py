@@ -171,6 +171,16 @@ async def create_named_topic(
             _warn_of_differences(cluster.metadata.topic(name), chosen)
 
 
+async def provide_topic(session: Session, name: str) -> None:
+    """Create a topic at its first use. Only one that this engine does not know costs a request."""
+    cluster = session.cluster
+    deadline = session.deadline(None)
+    await cluster.look_up([name], deadline)
+    if name not in cluster.metadata.topics:
+        await create_named_topic(session, name, TopicConfig(), deadline)
+        await cluster.look_up([name], deadline)  # another process may have been faster
+
+
 def _warn_of_differences(topic: TopicInfo, chosen: TopicConfig) -> None:
     """Log the options that were asked for, and that an existing topic does not have."""
     wanted = chosen.settings()

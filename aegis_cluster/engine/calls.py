@@ -62,6 +62,7 @@ if TYPE_CHECKING:
         SubscriptionListing,
     )
     from aegis_cluster.client.tasks.options import TaskOptions
+    from aegis_cluster.client.tasks.outbox_task import OutboxTask
     from aegis_cluster.client.tasks.status import TaskState, TaskStatus
     from aegis_cluster.client.tasks.task import Task
     from aegis_cluster.client.topic_description import TopicDescription
@@ -493,11 +494,14 @@ class EngineCalls:
         with tracing.tracer.sending(topic):
             return await sending
 
-    def task(self, id: str) -> Task:
-        """The handle of a task that any process has enqueued. This sends no request."""
-        from aegis_cluster.client.tasks.task import Task
+    def task(self, id: str | OutboxTask) -> Task:
+        """The handle of a task that any process has enqueued. This sends no request.
 
-        return Task(self.session, id)
+        id: with an `OutboxTask`, `result`, `wait` and `cancel` first wait until it is enqueued.
+        """
+        from aegis_cluster.client.tasks.outbox_task import handle_of
+
+        return handle_of(self.session, id)
 
     async def list_tasks(
         self,

@@ -19,6 +19,7 @@ from aegis_cluster.client.portal import (
 from aegis_cluster.client.publish import pending, producer, transaction
 from aegis_cluster.client.publish.posting import LoopPosting, Posting
 from aegis_cluster.sync.messages import Receipt
+from aegis_cluster.sync.tasks import Task
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -61,6 +62,7 @@ class Transaction(ThreadPosting[transaction.Transaction]):
 
     send = returning(Pending, transaction.Transaction.send)
     send_many = blocking(transaction.Transaction.send_many)
+    enqueue = returning(Task, transaction.Transaction.enqueue)
     drain = blocking(transaction.Transaction.drain)
     outcome = blocking(transaction.Transaction.outcome)
     buffered_bytes = reads(transaction.Transaction.buffered_bytes)

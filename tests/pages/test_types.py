@@ -30,6 +30,25 @@ Worker("jobs", "workers", print, concurency=2)
 Worker("jobs", "workers", lambda job: job.payload.uper(), type=str)
 StreamProcessor(None, "app", on_error="skipp")
 Background(Engine.connect(), 7)
+
+from aegis_cluster import TaskQueue
+
+tasks = TaskQueue("reports")
+@tasks.task(max_deliveries=3)
+async def build(month: int) -> list[str]: return []
+@tasks.task
+def count(text: str) -> int: return 1
+tasks.task(max_delivries=3)
+async def main() -> None:
+    lines: list[str] = await (await build.using(delay="1h").enqueue(month=5)).result()
+    await build.enqueue(month="May")
+    await build.enqueue(year=5)
+    await build.using(key="ann").enqueue()
+    text: str = await (await build.enqueue(5)).result()
+    number: int = count.enqueue_blocking("a").result() + await (await count.enqueue("a")).result()
+    count.enqueue_blocking(b"a")
+    count.enqueue_blocking("a").result().upper()
+    build.outbox_task("May")
 """
 
 
@@ -62,7 +81,24 @@ def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
     ]
     wrong = [f"{file}:{line}: {what}" for file, line, what in found if file != "mistakes.py"]
     assert not wrong, "\n".join(wrong)
-    assert {line for _, line, _ in found} == {4, 5, 6, 7, 12, 13, 14, 15}
+    assert {line for _, line, _ in found} == {
+        4,
+        5,
+        6,
+        7,
+        12,
+        13,
+        14,
+        15,
+        24,
+        27,
+        28,
+        29,
+        30,
+        32,
+        33,
+        34,
+    }
 
 
 @pytest.mark.release

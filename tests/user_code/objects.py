@@ -9,12 +9,13 @@
 `then` and `give.spoil` run right after the call.
 """
 
+import inspect
 import sqlite3
 from contextlib import ExitStack, closing
 
 import pytest
 
-from aegis_cluster import Checkpoint, EventFilter, KafkaHeaders, Message, Schedule
+from aegis_cluster import Checkpoint, EventFilter, KafkaHeaders, Message, Schedule, TaskQueue
 from aegis_cluster.cdc import (
     CDCConfig,
     DebeziumConfig,
@@ -106,6 +107,22 @@ def enqueue_with_id(form, value, then):
     channel = form.engine.channel(topic := form.topic())
     form.call(channel.enqueue, value, id="named", then=then)
     return first_job(form, topic)[1].payload
+
+
+@row("value", "Transaction.enqueue")
+def enqueue_in_transaction(form, value, then):
+    topic = form.topic()
+    with ExitStack() as block:
+        task = form.call(transaction(form, block).enqueue, topic, value, then=then)
+    return form.call(task.status).payload
+
+
+@row("value", "TaskFunction.enqueue")
+def enqueue_call(form, value, then):
+    function = TaskQueue(topic := form.topic(), engine=form.engine).task(lambda value: None)
+    is_async = inspect.iscoroutinefunction(form.engine.enqueue)
+    form.call(function.enqueue if is_async else function.enqueue_blocking, value, then=then)
+    return form.payloads(topic)[0]["value"]
 
 
 def sent_by(call, *, is_transaction):

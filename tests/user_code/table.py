@@ -38,7 +38,7 @@ EXEMPT = {
         LeasedEvent.on LeasedMessage MemberDescription MessageBatch Mirror Offset Operation
         OutboxRouter ParkedMessage Pending PersistentSubscription Plan Producer ReceivedMessage
         Record Reset Running State Stream StreamingEngine Subscriber SubscriptionDescription
-        TableComparison
+        TableComparison BlockingTaskHandle TaskFunction TaskHandle
         Task TaskStatus TopicDescription Topology Transaction TransactionDescription Truncate Update
         VerifyReport WaitingMessage Window World
     """,
@@ -59,11 +59,16 @@ EXEMPT = {
         Background.running Checkpoint.only KafkaHeaders.get ProjectionRunner.query Sandbox.advance
         Sandbox.run_until_idle Scheduler.running Subscriber.pause Subscriber.resume
         TopologyTestDriver.query TopologyTestDriver.range process_span remove_job_hook simulated
+        OutboxTask StreamingEngine.task TaskFunction.enqueue_blocking TaskFunction.handle_blocking
+        TaskFunction.outbox_task
+    """,
+    "It takes only a function, and `Worker`'s handler calls that; see test_task_queue.py.": """
+        TaskQueue.task
     """,
     "Its argument is a class, a coroutine, a service, or a message that stands for a position.": """
         ChangeSubscription.ack Sandbox.advance_async Sandbox.run_until_idle_async
         StreamingEngine.register_schema Subscriber.ack Subscriber.nack World.run World.start
-        instrument
+        instrument TaskFunction.handle TaskFunction.using TaskQueue
     """,
 }
 """The calls that need no row, by the reason. `*` stands for any class."""

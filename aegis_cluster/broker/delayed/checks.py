@@ -7,7 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
+from aegis_cluster import versions
 from aegis_cluster.broker.delayed.commands import Note
+from aegis_cluster.broker.delayed.staged import NAMED_TASK
 from aegis_cluster.broker.records.produce import check_takes_messages
 from aegis_cluster.errors import (
     CorruptRecord,
@@ -19,7 +23,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
 )
 from aegis_cluster.ids import LATER_TOPIC
-from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
+from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX, TASK_VALUE_BYTES_MAX
 from aegis_cluster.wire.batch import check_row, decode_columns
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 from aegis_cluster.wire.partitioner import partition_for
@@ -61,11 +65,29 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> Note:
         raise TopicNotFound(f"There is no topic {name!r:.300}.", topic=name)
     check_takes_messages(topic)
     for schedule in schedules:
-        check_schedule(topic, schedule)
+        if schedule.staged_task:
+            _check_staged(env, topic, schedule)
+        else:
+            check_schedule(topic, schedule)
     return Note(target=topic.identity, topic=name)
 
 
+def _check_staged(env: Environment, topic: TopicInfo, schedule: Schedule) -> None:
+    if not versions.may_write(versions.STAGED_TASKS, env.table.release):
+        raise NotReady("This node has not heard yet that the cluster is finalized.")
+    try:
+        NAMED_TASK.decode(schedule.staged_task)
+    except ValueError as error:
+        raise InvalidBatch(f"A task of a transaction is malformed: {error}.") from error
+    forwarded = replace(schedule, staged_task=b"")
+    check_schedule(topic, forwarded)
+    if len(SCHEDULE.encode(forwarded)) > TASK_VALUE_BYTES_MAX:
+        raise MessageTooLarge(f"A task of a transaction may have {TASK_VALUE_BYTES_MAX:,} bytes.")
+
+
 def check_schedule(topic: TopicInfo, schedule: Schedule) -> None:
+    if schedule.staged_task:
+        raise InvalidBatch("Only a transaction can stage a task.")
     if schedule.key is None and topic.settings.compacts:
         raise KeyRequired(
             f"{topic.name} is compacted, so every message needs a key.", topic=topic.name

@@ -2,6 +2,9 @@
 
 Such a message has many facts, and is due when the last of them is forgotten. So it is replicated,
 backed up and copied along its log like any other. The tables here find a fact by its task.
+
+A fact that a newer one has replaced is cut out of its message. So the next copy of the message
+lacks it, and the log frees its bytes.
 """
 
 from __future__ import annotations
@@ -10,15 +13,16 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from aegis_cluster.wire.messages.delayed import SCHEDULE
-from aegis_cluster.wire.messages.tasks import ATTEMPT, FACTS, PROGRESS
+from aegis_cluster.wire.messages.tasks import ATTEMPT, FACTS, PROGRESS, Fact
 
 if TYPE_CHECKING:
     import sqlite3
 
     from aegis_cluster.broker.delayed.commands import Entry
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.tasks import Fact
 
 TABLES: Final = """
 CREATE TABLE IF NOT EXISTS filed (message INTEGER PRIMARY KEY, target, due);
@@ -27,10 +31,16 @@ CREATE INDEX IF NOT EXISTS filed_by_target ON filed (target);
 CREATE TABLE IF NOT EXISTS facts (
     target, key, slot, version, message, place, PRIMARY KEY (target, key, slot)
 ) WITHOUT ROWID;
+CREATE TEMP TABLE replaced (message INTEGER PRIMARY KEY);
+CREATE TEMP TRIGGER replacing AFTER UPDATE ON facts BEGIN
+    INSERT INTO replaced SELECT old.message WHERE old.message NOT IN replaced;
+END;
 """
 """Files of earlier releases lack them, and those releases pass over them."""
 FORGOTTEN_AT_ONCE: Final = 200
 """Messages, of which each may have some hundred facts."""
+_GAP: Final = Fact("", 0, 0, 0, 0)
+"""Keeps the place of a fact that was cut out."""
 
 
 def facts_in(schedule: bytes) -> list[Fact]:
@@ -40,16 +50,44 @@ def facts_in(schedule: bytes) -> list[Fact]:
 def index(db: sqlite3.Connection, entry: Entry) -> None:
     """Add the facts of a message, unless it is a copy of a known one."""
     row = entry.id, entry.target, entry.due_ms
+    is_current = False
     if db.execute("INSERT OR IGNORE INTO filed VALUES (?, ?, ?)", row).rowcount:
-        db.executemany(
+        facts = [(place, fact) for place, fact in enumerate(facts_in(entry.schedule)) if fact.key]
+        indexed = db.executemany(
             "INSERT INTO facts VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (target, key, slot) DO UPDATE"
             " SET version = excluded.version, message = excluded.message, place = excluded.place"
             " WHERE (excluded.version, excluded.message) > (version, message)",
             [
                 (entry.target, fact.key, fact.slot, fact.version, entry.id, place)
-                for place, fact in enumerate(facts_in(entry.schedule))
+                for place, fact in facts
             ],
         )
+        is_current = indexed.rowcount == len(facts)
+    if not is_current:  # newer facts have come first, or may have since the copy was made
+        db.execute("INSERT OR IGNORE INTO replaced VALUES (?)", (entry.id,))
+
+
+def take_replaced(db: sqlite3.Connection) -> list[int]:
+    """Return the messages in which facts have been replaced since the last call."""
+    messages = [message for (message,) in db.execute("SELECT message FROM replaced")]
+    if messages:
+        db.execute("DELETE FROM replaced")
+    return messages
+
+
+def without_replaced(db: sqlite3.Connection, entry: Entry) -> bytes | None:
+    """Return the schedule of a message with its current facts, each in its place; None if the
+    message has no current fact."""
+    query = "SELECT message, place FROM facts WHERE target = ? AND key = ? AND slot = ?"
+    facts = facts_in(entry.schedule)
+    for place, fact in enumerate(facts):
+        current = db.execute(query, (entry.target, fact.key, fact.slot)).fetchone()
+        if not fact.key or current != (entry.id, place):
+            facts[place] = _GAP
+    if all(fact is _GAP for fact in facts):
+        return None
+    value = msgspec.msgpack.encode(facts)
+    return SCHEDULE.encode(msgspec.structs.replace(SCHEDULE.decode(entry.schedule), value=value))
 
 
 def forget(db: sqlite3.Connection, entries: Iterable[Entry]) -> None:

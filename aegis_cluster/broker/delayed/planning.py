@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.delayed.commands import Cancel, Keep, Send, Sent
-from aegis_cluster.broker.delayed.timetable import CANCELLED, FILED, SENDING, within
-from aegis_cluster.limits import KIB, MIB
+from aegis_cluster.broker.delayed.timetable import CANCELLED, FILED, SENDING, STAGED, within
+from aegis_cluster.limits import KIB, MIB, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 
@@ -61,6 +62,10 @@ class Facts(NamedTuple):
     only_own: Mapping[int, str] = {}
     """By their places, the cancels of users who may delete only their own messages."""
     is_enforced: bool = False
+    forwarded: Collection[int] = ()
+    """The staged tasks that their coordinators have stored."""
+    forwarding: Collection[LogId] = ()
+    """The targets whose staged tasks are on their way, or wait for another attempt."""
 
 
 class Shipment(NamedTuple):
@@ -93,6 +98,8 @@ class Plan:
     next_ms: int = NEVER
     foreign: set[int] = field(default_factory=set)
     """The cancellations of `Facts.only_own` that name another user's message."""
+    staged: list[list[Entry]] = field(default_factory=list)
+    """The tasks to forward now, by topic."""
 
 
 def plan_round(timetable: Timetable, facts: Facts) -> Plan:
@@ -107,9 +114,24 @@ def plan_round(timetable: Timetable, facts: Facts) -> Plan:
     for target, route in facts.routes.items():
         if not route.logs and (filed := timetable.with_facts(target)):
             plan.commands.append(Cancel(filed))
+    _forward_staged(timetable, facts, plan)
     cancelled = _cancel(timetable, facts, plan)
     _send_due(timetable, facts, plan, _ship(timetable, facts, plan), cancelled)
     return plan
+
+
+def _forward_staged(timetable: Timetable, facts: Facts, plan: Plan) -> None:
+    if facts.forwarded:
+        plan.commands.append(Cancel(sorted(facts.forwarded)))
+    for target, route in facts.routes.items():
+        if target in facts.forwarding:
+            continue
+        staged = (entry for entry in timetable.staged(target) if entry.id not in facts.forwarded)
+        entries = within(islice(staged, TASKS_AT_ONCE_MAX), SHIPMENT_BYTES)
+        if not route.logs:
+            _drop(plan, [entry.id for entry in entries])
+        elif entries:
+            plan.staged.append(entries)
 
 
 def _cancel(timetable: Timetable, facts: Facts, plan: Plan) -> set[int]:
@@ -117,7 +139,11 @@ def _cancel(timetable: Timetable, facts: Facts, plan: Plan) -> set[int]:
     for place, request in enumerate(facts.cancels):
         entry = timetable.get(request.offset)
         named = request.topic, request.stored_ms
-        if entry is None or entry.state == FILED or (entry.topic, entry.stored_ms) != named:
+        if (
+            entry is None
+            or entry.state in (FILED, STAGED)
+            or (entry.topic, entry.stored_ms) != named
+        ):
             plan.in_time.append(False)
             continue
         plan.in_time.append(entry.state != SENDING)

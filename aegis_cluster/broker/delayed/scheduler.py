@@ -26,6 +26,7 @@ from aegis_cluster.broker.delayed.clock import DelayFold, LivedClock
 from aegis_cluster.broker.delayed.commands import CODEC, Note
 from aegis_cluster.broker.delayed.planning import NEVER, Facts, Route
 from aegis_cluster.broker.delayed.space import Space
+from aegis_cluster.broker.delayed.staged import Forwarder
 from aegis_cluster.errors import AegisError, Refused, Throttled
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.security.acl.model import Kind, Mode, Need, Operation
@@ -83,6 +84,7 @@ class Scheduler(Coordinator[Any]):
         self._env = env
         self._shipper = shipper
         self._space = Space(partition)
+        self._forwarder = Forwarder(env, self.hurry)
         self._targets: dict[LogId, Target] = {}
         self._gone: set[LogId] = set()
         self._unread: deque[tuple[LogIndex, int]] = deque()
@@ -151,7 +153,7 @@ class Scheduler(Coordinator[Any]):
         next one is due."""
         partition = self.partition
         is_planned = self._planned == (partition.log.last_index, self._env.table.index)
-        is_sending = self._under_way or self._arrived or self._failing
+        is_sending = self._under_way or self._arrived or self._failing or self._forwarder.is_busy
         is_committing = partition.last_stable_offset < partition.high_watermark
         if not is_planned or self._is_in_round or is_sending or is_committing:
             return 0
@@ -192,6 +194,7 @@ class Scheduler(Coordinator[Any]):
             or self._planned != (self.partition.applied, self._env.table.index)
             or (self._due_ms != NEVER and self._due_ms <= self.clock.now().lived_ms)
             or any(failing.again_ms <= now_ms for failing in self._failing.values())
+            or self._forwarder.has_work()
             or 0 < self._look_ms <= now_ms
         )
 
@@ -217,6 +220,8 @@ class Scheduler(Coordinator[Any]):
                 if not self._may_delete(exchange, request).is_allowed
             },
             self._env.table.acls.mode is Mode.ENFORCE,
+            frozenset(self._forwarder.forwarded),
+            self._forwarder.begin_round(self._targets),
         )
         exchanges = [exchange for exchange, _ in cancels]
         work = partial(planning.plan_round, facts=facts)
@@ -236,6 +241,7 @@ class Scheduler(Coordinator[Any]):
     def _carry_out(self, facts: Facts, exchanges: list[Exchange], plan: Plan | AegisError) -> None:
         def committed(answers: list[bool]) -> None:
             self._arrived -= set(facts.arrived)
+            self._forwarder.forwarded -= set(facts.forwarded)
             for exchange, in_time in zip(exchanges, answers, strict=True):
                 exchange.reply([in_time])
             self._is_in_round = False
@@ -257,6 +263,8 @@ class Scheduler(Coordinator[Any]):
         self._learn(facts, plan)
         for shipment in plan.shipments:
             self._send(shipment)
+        for entries in plan.staged:
+            self._forwarder.forward(entries)
         if not plan.commands:
             committed(plan.in_time)
             return

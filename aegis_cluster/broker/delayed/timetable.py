@@ -8,6 +8,8 @@ from another log is built again.
     OPEN ──its transaction commits──▶ WAITING ──Send──▶ SENDING ──Sent──▶ (deleted)
       └───── aborts, or Cancel ─────────┴──▶ CANCELLED ──a day after its time──▶ (deleted)
 
+    OPEN ──its transaction commits──▶ STAGED ──Cancel, once it is forwarded──▶ CANCELLED
+
     FILED ──at its time──▶ (deleted); see `facts`
 
 Only the shard's helper thread uses it. All calls raise `IndexDamaged` and `IndexUnavailable`.
@@ -60,13 +62,15 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.delayed import Schedule
     from aegis_cluster.wire.messages.tasks import Fact
 
-OPEN, WAITING, SENDING, CANCELLED, FILED = range(5)
+OPEN, WAITING, SENDING, CANCELLED, FILED, STAGED = range(6)
 PIECE_BYTES: Final = 128 * KIB
 """The bytes of a log in one read. The helper thread serves readers in between."""
 ENTRY_BYTES: Final = 64
 """About what a `Keep` takes in the log beside its `Schedule` and the name of its topic."""
 FORGOTTEN_AT_ONCE: Final = 2_000
 SPREAD: Final = 2**31
+STAGED_SPREAD: Final = -1
+"""Marks a task of a transaction, which goes to no partition; see `staged`."""
 
 # A power cut may take the newest changes, but must not leave a file that lacks an old message.
 _PRAGMAS: Final = """
@@ -106,6 +110,10 @@ CREATE TRIGGER deleted AFTER DELETE ON messages BEGIN {_COUNT_OLD} END;
 CREATE TRIGGER changed AFTER UPDATE OF state ON messages
     WHEN new.state != {SENDING} BEGIN {_COUNT_OLD} {_COUNT_NEW} END;
 """
+_STAGED_INDEX: Final = (
+    f"CREATE INDEX IF NOT EXISTS staged ON messages (target) WHERE state = {STAGED}"
+)
+"""It is created with the first staged task."""
 _ENTRIES: Final = """SELECT id, stored, target, topic, due, spread, state, schedule, log, term,
     frame, doubted, least, crc FROM messages JOIN targets USING (target) WHERE"""
 _WAITING_FOR: Final = f"state = {WAITING} AND target = ? AND partition = ?"
@@ -187,6 +195,7 @@ class Timetable:
                     offset = batch.base_offset + batch.last_offset_delta + 1
                 elif header.kind is FrameKind.POSITION:
                     self._time_is(db, decode_note(payload))
+            self._drop_replaced(db)
             progress = (piece.last, header.chain, offset)
             db.execute("UPDATE progress SET frame = ?, chain = ?, offset = ?", progress)
         return piece.last
@@ -258,6 +267,10 @@ class Timetable:
             due, doubted, least = clock.due_of(schedule, moment)
             spread = offset if schedule.key is None else partition_for(schedule.key, SPREAD)
             entry = Entry(offset, header.time_ms, target, note.topic, due, spread, state, value)
+            if schedule.staged_task:
+                staged = entry._replace(due_ms=moment.lived_ms, spread=STAGED_SPREAD)
+                entries.append((offset, staged if state == OPEN else staged._replace(state=STAGED)))
+                continue
             if doubted is not None:
                 entry = entry._replace(doubted_ms=doubted, least_ms=least)
             entries.append((offset, entry))
@@ -299,6 +312,8 @@ class Timetable:
             ],
         )
         self._touched.update((target, entry.spread % count) for _, entry in entries)
+        if any(entry.spread == STAGED_SPREAD for _, entry in entries):
+            db.execute(_STAGED_INDEX)
         if entries[0][1].state == FILED:
             for _, entry in entries:
                 facts.index(db, entry)
@@ -308,6 +323,9 @@ class Timetable:
         its = f"WHERE state = {OPEN} AND producer = ?"
         producer = (marker.producer_id,)
         if marker.committed:
+            db.execute(
+                f"UPDATE messages SET state = {STAGED} {its} AND spread = {STAGED_SPREAD}", producer
+            )
             self._touched.update(
                 db.execute(f"SELECT target, partition FROM messages {its}", producer)
             )
@@ -367,6 +385,21 @@ class Timetable:
         if moved := set(db.execute(f"SELECT target, partition FROM messages {late}", ahead)):
             db.execute(f"UPDATE messages SET due = max(least, doubted - :ahead) {late}", ahead)
             self._touched |= moved
+
+    def _drop_replaced(self, db: sqlite3.Connection) -> None:
+        for message in facts.take_replaced(db):
+            for entry in list(self._filed([message])):
+                schedule = facts.without_replaced(db, entry)
+                if schedule is None:
+                    facts.forget(db, [entry])
+                    db.execute("DELETE FROM messages WHERE id = ?", (message,))
+                elif (
+                    schedule != entry.schedule
+                ):  # setting the state lets the trigger count the new size
+                    db.execute(
+                        "UPDATE messages SET state = state, schedule = ?, crc = ? WHERE id = ?",
+                        (schedule, _crc(entry._replace(schedule=schedule)), message),
+                    )
 
     def _filed(self, messages: list[int]) -> Iterator[Entry]:
         return self._entries(f"state = {FILED} AND id IN ({','.join(map(str, messages))})")
@@ -442,6 +475,13 @@ class Timetable:
             *(self.waiting(of, number, after) for of, number, _ in self.heads() if of == target),
         ]
         return within(islice(heapq.merge(*runs, key=_order), count), size)
+
+    def staged(self, target: LogId) -> Iterator[Entry]:
+        """Yield the tasks of committed transactions, in their order."""
+        with self.file.opened() as db:
+            if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'staged'").fetchone():
+                return iter(())
+        return self._entries(f"state = {STAGED} AND target = ? ORDER BY id", target)
 
     def get(self, message: int) -> Entry | None:
         return next(self._entries("id = ?", message), None)

@@ -164,9 +164,7 @@ async def send(
     timestamp_ms, key, value, headers = row
     dated_ms = None if timestamp_ms == UNDATED else timestamp_ms
     check_row(0, dated_ms or 0, headers)
-    info = await _checked_topic(accumulator, cluster, topic, row, deadline)
-    later = cluster.metadata.topics.get(LATER_TOPIC) or await _create(cluster, deadline)
-    name = info.name.encode()
+    info = await checked_topic(accumulator, cluster, topic, row, deadline)
     log_id = info.identity
     schedule = Schedule(
         log_id,
@@ -178,14 +176,28 @@ async def send(
         list(headers),
         cluster.metadata.user,
     )
-    number = partition_for(name, len(later.partitions))
-    record: Row = (0, name, SCHEDULE.encode(schedule), ())
-    batch, index = await accumulator.add_by_key(later, number, record, deadline)
-    await accumulator.let_full_batches_leave()
+    batch, index = await add_schedule(cluster, accumulator, info.name, schedule, deadline)
     return _PendingDelayed(info.name, batch, index, session, when)
 
 
-async def _checked_topic(
+async def add_schedule(
+    cluster: ClusterClient,
+    accumulator: Accumulator,
+    topic: str,
+    schedule: Schedule,
+    deadline: float,
+) -> tuple[BatchOutcome, int]:
+    """Add a record for `__later+`, and return its batch and its index there."""
+    later = cluster.metadata.topics.get(LATER_TOPIC) or await _create(cluster, deadline)
+    name = topic.encode()
+    number = partition_for(name, len(later.partitions))
+    record: Row = (0, name, SCHEDULE.encode(schedule), ())
+    added = await accumulator.add_by_key(later, number, record, deadline)
+    await accumulator.let_full_batches_leave()
+    return added
+
+
+async def checked_topic(
     accumulator: Accumulator, cluster: ClusterClient, topic: str, row: Row, deadline: float
 ) -> TopicInfo:
     info = await accumulator.sender.find_topic(topic, deadline)

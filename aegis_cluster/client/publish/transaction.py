@@ -17,7 +17,7 @@ import uuid
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import Tasks
@@ -25,7 +25,13 @@ from aegis_cluster.basics.concurrency.waiting import held
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.connection import coordinators
-from aegis_cluster.client.fixed_arguments import fixes_message, fixes_messages
+from aegis_cluster.client.fixed_arguments import (
+    as_copy,
+    as_message,
+    fixes,
+    fixes_message,
+    fixes_messages,
+)
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed, transaction_calls
@@ -57,6 +63,9 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.pending import Pending
     from aegis_cluster.client.read.transactional import TransactionalPositions
     from aegis_cluster.client.session import Session
+    from aegis_cluster.client.tasks.options import TaskOptions
+    from aegis_cluster.client.tasks.staged import StagedTasks
+    from aegis_cluster.client.tasks.task import Task
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.messages.transactions import EndResult, Identity
     from aegis_cluster.wire.types import Key
@@ -221,6 +230,7 @@ class Transaction(LoopPosting, LegacyMethods):
         """Subscribers whose positions could not be added, with the error."""
         self._shared = 0, 0.0, 0.0
         """A thread, until when its messages share a deadline, and that deadline."""
+        self._tasks: StagedTasks | None = None
         self._over = False
         self._is_committing = False
         """Whether the commit has begun, so that no more messages can belong to it."""
@@ -328,6 +338,43 @@ class Transaction(LoopPosting, LegacyMethods):
         publication = await self._publication(topic, partition, timeout)
         await publication.add(messages, keys)
         publication.outcomes.check()
+
+    @fixes(message=as_message, headers=as_copy)
+    async def enqueue(
+        self,
+        topic: str,
+        message: Any = None,
+        *,
+        key: Key = None,
+        headers: Mapping[str, str | bytes] | None = None,
+        unique: str | None = None,
+        id: str | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        timeout: Timeout = None,
+        **options: Unpack[TaskOptions],
+    ) -> Task:
+        """Add a task, with the arguments of `engine.enqueue`, and return its handle. The task
+        exists from the commit on, so wait for its result after the block.
+
+        Raises the errors of `send` and of `engine.enqueue`.
+        """
+        from aegis_cluster.client.tasks.planned import PlannedTask
+        from aegis_cluster.client.tasks.staged import StagedTasks
+
+        accumulator = self._accumulator_now()
+        task = PlannedTask.of(
+            topic, message, key=key, headers=headers, unique=unique, id=id, delay=delay, at=at,
+            **options,
+        )  # fmt: skip
+        self._before_message()
+        self._tasks = self._tasks or StagedTasks(self.session, lambda: not self._over)
+        return await self._tasks.add(accumulator, task, self._deadline(timeout))
+
+    @property
+    def session(self) -> Session:
+        """That of its engine. It is for this package."""
+        return self._owner.session
 
     async def _send_encoded(
         self, topic: str, columns: Columns, *, partition: int | None = None
@@ -484,12 +531,15 @@ class Transaction(LoopPosting, LegacyMethods):
             raise
         if not ended.committed:
             self._rewind()
+            self._abort_tasks()
             raise self._not_committed(ended)
         if ended.follower is None:
             self._owner.fenced(self._replaced("this one was committed before"))
         self._owner.committed(self._used)
         for reader, positions in self._positions:
             reader.committed_within(positions)
+        if self._tasks is not None:
+            await self._tasks.committed()
 
     async def _abort_after(self, failure: BaseException) -> None:
         """Abort because a message or position could not be stored, and raise the reason."""
@@ -509,6 +559,7 @@ class Transaction(LoopPosting, LegacyMethods):
         """Abort the transaction. Returns the coordinator's reply, if there is one. Raises no
         `AegisError`, because the reason for the abort matters more."""
         self._rewind()
+        self._abort_tasks()
         if not self._joined:
             await self._drop(self._identity)
             return None
@@ -585,6 +636,10 @@ class Transaction(LoopPosting, LegacyMethods):
             name = self._owner.name
             await self._accumulator.close(TransactionAborted(why, transactional_id=name))
 
+    def _abort_tasks(self) -> None:
+        if self._tasks is not None:
+            self._tasks.aborted()
+
     def _rewind(self) -> None:
         """Have subscribers deliver again the messages that are not committed."""
         go_back_for(self._owner.session, self._owner)
@@ -606,4 +661,6 @@ class Transaction(LoopPosting, LegacyMethods):
         ended = await transaction_calls.end(
             owner.cluster, owner.name, identity, committed=False, deadline=self._deadline(timeout)
         )
+        if not ended.committed:
+            self._abort_tasks()
         return TransactionOutcome.COMMITTED if ended.committed else TransactionOutcome.ABORTED

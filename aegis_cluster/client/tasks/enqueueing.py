@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.client.message import Receipt
     from aegis_cluster.client.publish.pending import Pending
-    from aegis_cluster.client.publish.producer import Producer
     from aegis_cluster.client.session import Session
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -55,16 +54,23 @@ KNOWN_MS: Final = 366 * 86_400_000
 """How long a name is known if its topic keeps messages for ever."""
 
 
+class RowSender(Protocol):
+    """A `Producer`, which belongs to a higher layer."""
+
+    async def send_row(self, topic: str, row: Row, deadline: float) -> Pending: ...
+
+
 class Naming(NamedTuple):
     """Why a task has a name.
 
-    is_sole: see `NamedTask`.
+    is_sole, keeps_alias: see `NamedTask`.
     """
 
     when: When
     name: str | None = None
     unique: str | None = None
     is_sole: bool = False
+    keeps_alias: bool = False
 
     @classmethod
     def of(
@@ -98,7 +104,7 @@ def paired(messages: Iterable[Any], keys: Iterable[Key] | None) -> list[tuple[An
 
 async def enqueue(
     session: Session,
-    producer: Producer,
+    producer: RowSender,
     topic: str,
     tasks: Sequence[tuple[Any, Key]],
     headers: Mapping[str, str | bytes] | None,
@@ -137,7 +143,7 @@ def _with(row: Row, header: tuple[str, bytes]) -> Row:
 
 
 async def _publish(
-    producer: Producer, topic: str, rows: list[Row], deadline: float
+    producer: RowSender, topic: str, rows: list[Row], deadline: float
 ) -> list[Receipt]:
     """Raises `PartlyPublished`."""
     sent: list[Pending | AegisError] = []
@@ -186,15 +192,21 @@ async def _store(
     session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
 ) -> tuple[str, bool]:
     calls = await used_ledger(session, topic, deadline)
-    metadata = session.cluster.metadata
+    return await calls.enqueue(*named_task(session, topic, row, header, naming), deadline)
+
+
+def named_task(
+    session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming
+) -> tuple[NamedTask, bytes]:
+    """Return a checked task for its coordinator, with its schedule."""
     when = naming.when
-    info = metadata.topic(topic)
+    info = session.cluster.metadata.topic(topic)
     timestamp_ms, key, value, headers = row
     dated_ms = None if timestamp_ms == UNDATED else timestamp_ms
     check_row(0, dated_ms or 0, headers)
     check_message(info, row_bytes(row), has_key=key is not None)
     times = when.delay_ms, when.at_ms, dated_ms
-    schedule = SCHEDULE.encode(Schedule(calls.log, *times, key, value, list(headers)))
+    schedule = SCHEDULE.encode(Schedule(info.identity, *times, key, value, list(headers)))
     if len(schedule) > TASK_VALUE_BYTES_MAX:
         raise MessageTooLarge(
             f"A task with a delay, an ID or a unique name may have {TASK_VALUE_BYTES_MAX:,} bytes,"
@@ -207,4 +219,5 @@ async def _store(
     lapses_ms = int(max(0, min(lost_ms, left_ms, TASK_KEPT_MS_MAX)))
     keep_ms = min(lost_ms + TASK_RESULT_MS_DEFAULT, TASK_KEPT_MS_MAX)
     task = NamedTask(header.terms.name, naming.unique or "", naming.is_sole, lapses_ms, keep_ms)
-    return await calls.enqueue(task, schedule, deadline)
+    task.keeps_alias = naming.keeps_alias
+    return task, schedule

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal, TypeAlias, TypedDict
@@ -70,3 +71,14 @@ class TaskOptions(TypedDict, total=False):
     max_deliveries: int | None
     time_limit: Seconds | None
     retry_delay: Seconds | None
+
+
+class EnqueueOptions(TaskOptions, total=False):
+    """All keywords of `engine.enqueue` that describe the task."""
+
+    key: str | bytes | None
+    headers: Mapping[str, str | bytes] | None
+    unique: str | None
+    id: str | None
+    delay: Seconds | None
+    at: datetime | None

@@ -157,6 +157,8 @@ async def sight(
     record: its message, if the caller has read that.
     """
     view = await calls.view(task.key, deadline)
+    if view.state == PLACED and position_in(place_of(view)) is None:  # an alias
+        view = await calls.view(place_of(view), deadline)
     enqueued = view.fact(ENQUEUED)
     if enqueued is not None and record is None:
         stored: Schedule = SCHEDULE.decode(enqueued.data or b"")

@@ -1,8 +1,9 @@
 """Delayed messages: the record that holds one, and the requests about them."""
 
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import astuple
 
 from aegis_cluster import versions
 from aegis_cluster.ids import LATER_TOPIC
@@ -36,6 +37,7 @@ class Schedule(Command, frozen=True, tag="at"):
     at_ms: the time of day that was asked for, from which the client has computed the delay.
     timestamp_ms: None: the time at which it arrives.
     owner: the user who may cancel it without the permission `delete`; "": every writer.
+    staged_task: a `NamedTask`, if the message goes to the coordinator of its topic's tasks.
     """
 
     log: Log
@@ -46,7 +48,14 @@ class Schedule(Command, frozen=True, tag="at"):
     value: bytes | None
     headers: list[tuple[str, bytes | None]]
     owner: Name = ""
-    omits_empty_end = True
+    staged_task: bytes = b""
+
+    def stored_fields(self) -> tuple[Any, ...]:
+        """Leave out the empty fields at the end, as the releases do that lack them."""
+        fields = astuple(self)
+        if self.staged_task:
+            return fields
+        return fields[:-1] if self.owner else fields[:-2]
 
 
 SCHEDULE: Final = CommandCodec(Schedule, versions.LATER_COMMANDS)

@@ -197,6 +197,7 @@ class NamedTask(Message):
     unique: while a task with this name waits, that one stands for it.
     is_sole: a running one, too.
     lapses_ms: the time after which it cannot begin any more.
+    keeps_alias: if another task stands for it, its name leads to that task from then on.
     """
 
     name: Annotated[Name, Meta(min_length=1)]
@@ -204,6 +205,7 @@ class NamedTask(Message):
     is_sole: bool
     lapses_ms: KeptMs
     keep_ms: KeptMs
+    keeps_alias: bool = False
 
 
 class Enqueued(Message):

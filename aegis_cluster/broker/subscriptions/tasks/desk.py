@@ -215,14 +215,19 @@ class Desk:
         self.end_lapsed(task.unique for task in tasks)
         answers = []
         new: dict[str, Fact] = {}
+        aliases: dict[str, Fact] = {}
         claims: dict[str, tuple[Claim, ...]] = {}
         for task, schedule in zip(tasks, schedules, strict=True):
             key = key_named(task.name)
             earlier = claims.get(task.unique) or self.ledger.claims.get(task.unique, ())
-            if key in new or found.of(key):
+            if key in new or key in aliases or found.of(key):
                 answers.append((task.name, False))
             elif earlier and (task.is_sole or self._state_of(earlier[-1]) == WAITING):
                 answers.append((earlier[-1].key[1:], False))
+                if task.keeps_alias:
+                    other = earlier[-1].key.encode()
+                    keep_ms = self._known_ms(task.keep_ms)
+                    aliases[key] = Fact(key, PLACE, 0, self.log_ms, keep_ms, other)
             else:
                 answers.append((task.name, True))
                 new[key] = Fact(
@@ -235,6 +240,8 @@ class Desk:
             batch = encode_batch([(0, topic.encode(), fact.data, []) for fact in new.values()])
             record = Record(self.key, self.numbered(new.values()), tuple(claims.items()))
             self.append([record, Post(batch, (topic, self.ledger.stand.log))])
+        if aliases:
+            self.append([Record(self.key, self.numbered(aliases.values()))])
         return answers
 
     def unsent(self) -> list[int]:

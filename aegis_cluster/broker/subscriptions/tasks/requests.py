@@ -72,7 +72,7 @@ class TaskRequests:
                 messages.ChangeValues: self._change_values,
                 messages.NoteProgress: self._note_progress,
             },
-            peer_handlers={messages.PassLedger: self._receive},
+            peer_handlers={messages.PassLedger: self._receive, messages.EnqueueTasks: self._store},
         )
 
     # ---- ledgers
@@ -137,10 +137,15 @@ class TaskRequests:
         self._filing.find(desk, list(dict.fromkeys(keys)), size, then, exchange.refuse)
 
     def _enqueue(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
+        self._desk(request)
+        self._check_schedules(request.topic, self._blobs(exchange, len(request.tasks)))
+        self._store(exchange, request)
+
+    def _store(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
+        """Store checked tasks. Those of transactions come from `broker.delayed.staged`."""
         desk = self._desk(request)
         coordinator = self._subscriptions.of(request)
         schedules = self._blobs(exchange, len(request.tasks))
-        self._check_schedules(request.topic, schedules)
         outbox = coordinator.fold.table.outbox
         size = sum(len(parcel.batch) for parcel in outbox)
         if len(outbox) >= OUTBOX_PARCELS_MAX or size >= OUTBOX_BYTES_MAX:

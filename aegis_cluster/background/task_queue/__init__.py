@@ -1,0 +1,6 @@
+"""`TaskQueue`: typed functions as tasks, on top of `engine.enqueue` and `Worker`.
+
+- `queue` has the decorator, and runs the functions as a worker. `function` enqueues their calls.
+- `signature` checks and converts arguments and results. `handle`: the typed handles.
+- `connection` reaches an engine from any event loop or thread.
+"""

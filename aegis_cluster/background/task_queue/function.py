@@ -1,0 +1,151 @@
+"""A decorated function, whose calls can be enqueued."""
+
+from __future__ import annotations
+
+import functools
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack
+
+from aegis_cluster.background.task_queue.connection import Connection
+from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
+from aegis_cluster.basics.options import check_names
+from aegis_cluster.client.tasks.options import EnqueueOptions
+from aegis_cluster.client.tasks.outbox_task import OutboxTask, handle_of
+from aegis_cluster.client.topics import provide_topic
+from aegis_cluster.errors import Misuse
+from aegis_cluster.host import python_internals
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from aegis_cluster.background.task_queue.signature import TaskSignature
+    from aegis_cluster.client.tasks.task import Task
+
+P = ParamSpec("P")
+Returned = TypeVar("Returned")
+Result = TypeVar("Result")
+
+FUNCTION_HEADER: Final = "function"
+
+
+class Queue(Protocol):
+    """What a function needs of its `TaskQueue`."""
+
+    topic: str
+
+    def sending_engine(self) -> Any: ...
+
+
+class TaskFunction(Generic[P, Returned, Result]):
+    """What `TaskQueue.task` makes of a function. Calling it runs the function here and now.
+
+    `Returned` is what such a call returns, and `Result` what that gives once it is awaited.
+    """
+
+    __wrapped__: Callable[P, Returned]
+
+    def __init__(
+        self,
+        queue: Queue,
+        signature: TaskSignature,
+        options: dict[str, Any],
+        sender: object = None,
+    ) -> None:
+        functools.update_wrapper(self, signature.function, updated=())
+        self.name = signature.name
+        """Names the function in its messages."""
+        self.signature = signature
+        """Converts its arguments and results. It is for this package."""
+        self._queue = queue
+        self._options = options
+        self._sender = sender
+
+    def __repr__(self) -> str:
+        return f"<TaskFunction {self.name} of {self._queue.topic}>"
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Returned:
+        return self.__wrapped__(*args, **kwargs)
+
+    def using(
+        self,
+        *,
+        engine: object = None,
+        transaction: object = None,
+        **options: Unpack[EnqueueOptions],
+    ) -> Self:
+        """Return the function with other options: `build.using(delay="1h").enqueue(month=5)`.
+
+        engine: the engine that enqueues, in place of the queue's.
+        transaction: enqueue within this `Transaction`.
+        options: those of `engine.enqueue`.
+
+        Raises `Misuse`.
+        """
+        check_names(options, [*EnqueueOptions.__annotations__])
+        if engine is not None and transaction is not None:
+            raise Misuse("A transaction has its engine; give engine= or transaction=, not both.")
+        sender = transaction if engine is None else engine
+        if sender is not None and not hasattr(sender, "enqueue"):
+            raise Misuse(
+                f"{sender!r:.60} is no engine or transaction of Aegis Cluster. For a database's"
+                " transaction, insert outbox_task(…).row into its outbox."
+            )
+        sender = self._sender if sender is None else sender
+        return type(self)(self._queue, self.signature, self._options | options, sender)
+
+    @python_internals.mark_coroutine_function
+    def enqueue(
+        self, /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, TaskHandle[Result]]:
+        """Store a call of the function durably. Await this for its handle. The topic is created at
+        its first use.
+
+        Raises `TypeError` as the function would, `UnsupportedPayload` for an argument of another
+        type, and the errors of `engine.enqueue`.
+        """
+        payload = self.signature.encode_arguments(args, kwargs)  # before the caller changes them
+
+        async def send() -> TaskHandle[Result]:
+            connection = await Connection.open(self._chosen_sender())
+            task = await connection.call(partial(self._send, connection.sender, payload))
+            return TaskHandle(connection, task, self.signature)
+
+        return send()
+
+    def enqueue_blocking(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingTaskHandle[Result]:
+        """Like `enqueue`, for code that blocks."""
+        payload = self.signature.encode_arguments(args, kwargs)
+        connection = Connection.of(self._chosen_sender())
+        task = connection.call_blocking(partial(self._send, connection.sender, payload))
+        return BlockingTaskHandle(connection, task, self.signature)
+
+    def outbox_task(self, /, *args: P.args, **kwargs: P.kwargs) -> OutboxTask:
+        """Return a call as a row for the outbox table of a database; see `OutboxTask`."""
+        payload = self.signature.encode_arguments(args, kwargs)
+        return OutboxTask(self._queue.topic, payload, **self._message_options())
+
+    async def handle(self, task: str | OutboxTask) -> TaskHandle[Result]:
+        """Return the handle for the ID of a call that any process has enqueued, or for a row of an
+        outbox."""
+        connection = await Connection.open(self._chosen_sender())
+        return TaskHandle(connection, handle_of(connection.sender.session, task), self.signature)
+
+    def handle_blocking(self, task: str | OutboxTask) -> BlockingTaskHandle[Result]:
+        """Like `handle`, for code that blocks."""
+        connection = Connection.of(self._chosen_sender())
+        return BlockingTaskHandle(
+            connection, handle_of(connection.sender.session, task), self.signature
+        )
+
+    def _chosen_sender(self) -> Any:
+        return self._queue.sending_engine() if self._sender is None else self._sender
+
+    def _message_options(self) -> dict[str, Any]:
+        headers = {**(self._options.get("headers") or {}), FUNCTION_HEADER: self.name}
+        return self._options | {"headers": headers}
+
+    async def _send(self, sender: Any, payload: dict[str, Any]) -> Task:
+        topic = self._queue.topic
+        await provide_topic(sender.session, topic)
+        task: Task = await sender.enqueue(topic, payload, **self._message_options())
+        return task

@@ -1,0 +1,71 @@
+"""The handles of decorated tasks, whose results have the type that the function returns."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Generic, TypeVar, cast
+
+if TYPE_CHECKING:
+    from aegis_cluster.background.task_queue.connection import Connection
+    from aegis_cluster.background.task_queue.signature import TaskSignature
+    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.client.tasks.status import TaskStatus
+    from aegis_cluster.client.tasks.task import Task
+
+R_co = TypeVar("R_co", covariant=True)
+
+
+class _Handle:
+    def __init__(self, connection: Connection, task: Task, signature: TaskSignature) -> None:
+        self.id = task.id
+        """See `Task.id`."""
+        self.is_new = task.is_new
+        """See `Task.is_new`."""
+        self._connection = connection
+        self._task = task
+        self._signature = signature
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.id}>"
+
+
+class TaskHandle(_Handle, Generic[R_co]):
+    """A `Task` with a typed result, made by `function.enqueue`. Any event loop may use it."""
+
+    async def result(self, timeout: Timeout = None) -> R_co:
+        """See `Task.result`. Also raises `CorruptRecord` for a result of another type."""
+        stored = await self._connection.call(partial(self._task.result, timeout))
+        return cast("R_co", self._signature.decode_result(stored))
+
+    async def wait(self, timeout: Timeout = None) -> TaskStatus:
+        """See `Task.wait`."""
+        return await self._connection.call(partial(self._task.wait, timeout))
+
+    async def status(self, *, timeout: Timeout = None) -> TaskStatus:
+        """See `Task.status`."""
+        return await self._connection.call(partial(self._task.status, timeout=timeout))
+
+    async def cancel(self, *, timeout: Timeout = None) -> bool:
+        """See `Task.cancel`."""
+        return await self._connection.call(partial(self._task.cancel, timeout=timeout))
+
+
+class BlockingTaskHandle(_Handle, Generic[R_co]):
+    """A `TaskHandle` for code that blocks, made by `function.enqueue_blocking`."""
+
+    def result(self, timeout: Timeout = None) -> R_co:
+        """See `TaskHandle.result`."""
+        stored = self._connection.call_blocking(partial(self._task.result, timeout))
+        return cast("R_co", self._signature.decode_result(stored))
+
+    def wait(self, timeout: Timeout = None) -> TaskStatus:
+        """See `Task.wait`."""
+        return self._connection.call_blocking(partial(self._task.wait, timeout))
+
+    def status(self, *, timeout: Timeout = None) -> TaskStatus:
+        """See `Task.status`."""
+        return self._connection.call_blocking(partial(self._task.status, timeout=timeout))
+
+    def cancel(self, *, timeout: Timeout = None) -> bool:
+        """See `Task.cancel`."""
+        return self._connection.call_blocking(partial(self._task.cancel, timeout=timeout))
