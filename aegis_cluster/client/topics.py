@@ -171,14 +171,17 @@ async def create_named_topic(
             _warn_of_differences(cluster.metadata.topic(name), chosen)
 
 
-async def provide_topic(session: Session, name: str) -> None:
-    """Create a topic at its first use. Only one that this engine does not know costs a request."""
+async def provide_topic(session: Session, name: str) -> bool:
+    """Create a topic at its first use, and return whether it was missing. Only one that this engine
+    does not know costs a request."""
     cluster = session.cluster
     deadline = session.deadline(None)
     await cluster.look_up([name], deadline)
-    if name not in cluster.metadata.topics:
-        await create_named_topic(session, name, TopicConfig(), deadline)
-        await cluster.look_up([name], deadline)  # another process may have been faster
+    if name in cluster.metadata.topics:
+        return False
+    await create_named_topic(session, name, TopicConfig(), deadline)
+    await cluster.look_up([name], deadline)  # another process may have been faster
+    return True
 
 
 def _warn_of_differences(topic: TopicInfo, chosen: TopicConfig) -> None:

@@ -16,7 +16,10 @@ async def topic_exists(engine: StreamingEngine, topic: str, timeout: float | Non
 
 async def provide_topic(
     engine: StreamingEngine, topic: str, timeout: float | None = None, **options: Any
-) -> None:
-    if not await topic_exists(engine, topic, timeout):
-        await engine.create_topic(topic, exist_ok=True, timeout=timeout, **options)
-        await topic_exists(engine, topic, timeout)  # another process may have been faster
+) -> bool:
+    """Create a topic unless it exists. Returns whether it was missing."""
+    if await topic_exists(engine, topic, timeout):
+        return False
+    await engine.create_topic(topic, exist_ok=True, timeout=timeout, **options)
+    await topic_exists(engine, topic, timeout)  # another process may have been faster
+    return True

@@ -46,6 +46,25 @@ def run(tasks, work):
         world.run(main(world.bootstrap))
 
 
+def test_a_call_before_the_first_worker_outlives_the_retention():
+    async def main(bootstrap):
+        async with StreamingEngine.connect(bootstrap) as engine:
+            tasks = TaskQueue("reports", engine=engine, max_deliveries=2)
+
+            @tasks.task
+            async def build(month: int) -> int:
+                return month
+
+            task = await build.enqueue(5)
+            await engine.alter_topic("reports", retention="1s")
+            await asyncio.sleep(10)
+            async with Background(engine, tasks):
+                assert await task.result() == 5
+
+    with simulated(nodes=1) as world:
+        world.run(main(world.bootstrap))
+
+
 def test_arguments_and_results_keep_their_types():
     tasks = TaskQueue("reports")
     seen = []

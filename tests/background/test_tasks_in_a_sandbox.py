@@ -106,6 +106,28 @@ def test_a_cancellation_interrupts_a_handler_in_a_thread(engine):
         task.result()
 
 
+def test_a_cancelled_handler_in_a_blocking_call_only_keeps_its_slot(engine, monkeypatch, caplog):
+    monkeypatch.setattr("aegis_cluster.client.subscriptions.runner.GRACE_S", 0)
+    begun = threading.Event()
+    blocker = threading.Lock()
+
+    def block(job):
+        if job.payload == "blocks":
+            begun.set()
+            with blocker:
+                pass
+
+    worker = sync.Worker("jobs", "workers", block, concurrency=2)
+    with sync.Background(engine, worker) as background, blocker:
+        task = engine.enqueue("jobs", "blocks")
+        assert begun.wait(PATIENCE_S)
+        assert task.cancel()
+        engine.enqueue("jobs", "passes").result(PATIENCE_S)
+        assert background.healthy(timeout=PATIENCE_S)
+        assert engine.persistent_subscription("jobs", "workers").describe().held >= 1
+    assert "does not end" not in caplog.text
+
+
 def test_the_commands_enqueue_show_list_and_cancel_tasks(aegis, engine, capsys):
     def says(command, code=0):
         assert run(command.split()) == code
@@ -131,5 +153,10 @@ def test_the_commands_enqueue_show_list_and_cancel_tasks(aegis, engine, capsys):
     assert "not JSON" in says("task enqueue jobs text", code=2)
     limited = says("subscription update jobs workers --rate-limit 100/60s --limit-per-key 2")
     assert "limit_per_key 2, rate_limit 100/m" in limited
+    assert json.loads(says("queue pause jobs workers --json"))["paused"]
+    assert "It is paused" in says("queue describe jobs workers")
+    assert says("queue resume jobs workers") == "resumed workers\n"
+    kept = json.loads(says("queue update jobs workers --keep-unfinished --json"))
+    assert (kept["keep_unfinished"], kept["paused"]) == (True, False)
     freed = json.loads(says("subscription update jobs workers --rate-limit unlimited --json"))
     assert (freed["rate_limit"], freed["limit_per_key"], freed["has_tasks"]) == (None, 2, True)

@@ -11,7 +11,6 @@ from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskH
 from aegis_cluster.basics.options import check_names
 from aegis_cluster.client.tasks.options import EnqueueOptions
 from aegis_cluster.client.tasks.outbox_task import OutboxTask, handle_of
-from aegis_cluster.client.topics import provide_topic
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
 
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from aegis_cluster.background.task_queue.signature import TaskSignature
+    from aegis_cluster.client.session import Session
     from aegis_cluster.client.tasks.task import Task
 
 P = ParamSpec("P")
@@ -34,6 +34,8 @@ class Queue(Protocol):
     topic: str
 
     def sending_engine(self) -> Any: ...
+
+    async def provide(self, session: Session) -> None: ...
 
 
 class TaskFunction(Generic[P, Returned, Result]):
@@ -146,6 +148,6 @@ class TaskFunction(Generic[P, Returned, Result]):
 
     async def _send(self, sender: Any, payload: dict[str, Any]) -> Task:
         topic = self._queue.topic
-        await provide_topic(sender.session, topic)
+        await self._queue.provide(sender.session)
         task: Task = await sender.enqueue(topic, payload, **self._message_options())
         return task

@@ -13,6 +13,9 @@ from aegis_cluster.background.task_queue.signature import TaskSignature
 from aegis_cluster.background.worker import Worker, WorkerOptions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import given
+from aegis_cluster.client.subscriptions.descriptions import PersistentConfig
+from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
+from aegis_cluster.client.subscriptions.providing import provide_queue
 from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.client.topics import provide_topic
 from aegis_cluster.client.user_functions import is_async, is_generator
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
     from contextlib import AsyncExitStack
 
+    from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage
     from aegis_cluster.engine import StreamingEngine
 
@@ -137,6 +141,15 @@ class TaskQueue(Worker[Any]):
             if engine.session.is_open and home is not None and not home.is_inherited:
                 return engine
         return default_engine()
+
+    async def provide(self, session: Session) -> None:
+        """Create the topic and its queue at their first use. It is for this package."""
+        if await provide_topic(session, self.topic):
+            options = {name: value for name, value in self._of_queue.items() if name != "type"}
+            config = PersistentConfig(**options)
+            await provide_queue(
+                PersistentSubscription(session, self.topic, self.name, config, named=options)
+            )
 
     async def _prepare(
         self, engine: StreamingEngine, block: AsyncExitStack

@@ -22,6 +22,7 @@ from __future__ import annotations
 import itertools
 import math
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import Follower
@@ -171,7 +172,7 @@ class Retention:
             return
         start = self._wanted_start(partition, settings)
         if start > partition.log_start_offset and self._holds.is_needed:
-            by_size = self._wanted_start(partition, settings, by_age=False)
+            by_size = self._wanted_start(partition, replace(settings, retention_ms=None))
             if start > by_size:
                 self._holds.add(partition)
             start = by_size
@@ -209,9 +210,7 @@ class Retention:
             with suppress(Refused):  # the next check tries again
                 partition.set_log_start(start)
 
-    def _wanted_start(
-        self, partition: Partition, settings: TopicSettings, *, by_age: bool = True
-    ) -> RecordOffset:
+    def _wanted_start(self, partition: Partition, settings: TopicSettings) -> RecordOffset:
         """Return the offset of the first segment to keep; the end of the log if there is none."""
         segments = partition.log.segments
         kept_bytes = sum(segment.end for segment in segments)
@@ -219,10 +218,10 @@ class Retention:
             kept_bytes -= segment.end
             if following.header.before.index > partition.applied or not (
                 self._is_too_much(kept_bytes, settings)
-                or (by_age and self._is_too_old(partition, segment, following, settings))
+                or self._is_too_old(partition, segment, following, settings)
             ):
                 return segment.header.before.offset
-        if by_age and self._is_all_too_old(partition, settings):
+        if self._is_all_too_old(partition, settings):
             return partition.high_watermark
         return segments[-1].header.before.offset if segments else RecordOffset(0)
 

@@ -33,6 +33,8 @@ class Broker:
         self._prefix = prefix
         self.bindings = Bindings(engine, f"{prefix}._bindings")
         self.mailboxes = Mailboxes(engine, prefix)
+        self.ack_timeout: Seconds | None = None
+        """That of the queues which this process creates."""
         self.kinds: dict[str, str] = {}
         """Those of the exchanges that this process has declared."""
         self._undecided: set[str] = set()
@@ -42,7 +44,7 @@ class Broker:
         self._warning = RepeatedWarning(log)
 
     def _queue(self, name: str) -> Queue:
-        return Queue(self._engine, self._prefix, name)
+        return Queue(self._engine, self._prefix, name, self.ack_timeout)
 
     async def reach(self, timeout: float | None) -> None:
         """Raise `Unavailable` unless a node answers. Deleted topics are then created again."""

@@ -60,6 +60,7 @@ class Channel(base.StdChannel):
         self._portal = portal
         self._broker = broker
         self._ack_timeout = transport.client.transport_options.get("ack_timeout")
+        broker.ack_timeout = self._ack_timeout
         self._prefetch = 0
         self._consumers: deque[_Consumer] = deque()
         self._readers: list[Reader] = []

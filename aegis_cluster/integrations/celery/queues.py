@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.concurrency.tasks import meanwhile, together
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.client.subscriptions.persistent import session_of
+from aegis_cluster.client.subscriptions.providing import provide_queue
 from aegis_cluster.client.tasks.ledger import read_ledger
 from aegis_cluster.errors import (
     MessageTooLarge,
@@ -42,15 +43,20 @@ log = logging.getLogger(__name__)
 class Queue:
     """A queue, which need not exist."""
 
-    def __init__(self, engine: StreamingEngine, prefix: str, name: str) -> None:
+    def __init__(
+        self, engine: StreamingEngine, prefix: str, name: str, ack_timeout: Seconds | None = None
+    ) -> None:
         self._engine = engine
+        self._ack_timeout = ack_timeout
         self.topic = f"{prefix}.{topic_part(name)}"
 
     async def exists(self, timeout: float | None = None) -> bool:
         return await topic_exists(self._engine, self.topic, timeout)
 
     async def create(self, timeout: float | None = None) -> None:
-        await provide_topic(self._engine, self.topic, timeout, max_message_size=MESSAGE_BYTES_MAX)
+        size = MESSAGE_BYTES_MAX
+        if await provide_topic(self._engine, self.topic, timeout, max_message_size=size):
+            await provide_queue(self.subscription(self._ack_timeout), timeout)
 
     async def delete(self) -> None:
         with suppress(TopicNotFound):
@@ -82,6 +88,7 @@ class Queue:
             max_deliveries=None,
             max_in_flight=SUBSCRIPTION_IN_FLIGHT_MAX,
             lost="skip",
+            keep_unfinished="if_new",
             on_mismatch="update",
             **options,
         )

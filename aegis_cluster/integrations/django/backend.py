@@ -33,6 +33,8 @@ from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import check_names, duration, refusal
 from aegis_cluster.client.portal import result_of
 from aegis_cluster.client.session import OBSERVERS
+from aegis_cluster.client.subscriptions.descriptions import RULE_OF
+from aegis_cluster.client.subscriptions.providing import provide_queue
 from aegis_cluster.client.tasks.ledger import has_tasks
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
 from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for, is_legacy, new_id
@@ -48,10 +50,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+QUEUE: Final = "django"
+DEAD: Final = "_dead"
+"""Stands in the place of a queue's name in the topic of dead letters."""
 OWN_OPTIONS: Final = ("bootstrap", "prefix", "queues", "request_timeout", "result_ttl", "schedules")
 WORKER_OPTIONS: Final = (
     "concurrency", "time_limit", "retry_delay", "max_retry_delay", "max_deliveries", "ack_timeout",
-    "max_in_flight", "lost", "on_mismatch", "limit", "rate_limit",
+    "max_in_flight", "lost", "on_mismatch", "limit", "rate_limit", "keep_unfinished",
 )  # fmt: skip
 RESULT_TTL: Final = duration(1, 3_650 * 86_400_000)
 ID_BYTES: Final = 12
@@ -102,7 +107,7 @@ class TaskBackend(BaseTaskBackend):
         given = {name: value for name, value in self.options.items() if name in WORKER_OPTIONS}
         own = arguments.instance(self._of_queues.get(queue, {}), dict, queue, "give a dict")
         check_names(own, [*WORKER_OPTIONS])
-        return {"on_mismatch": "update", **given, **own}
+        return {"on_mismatch": "update", "keep_unfinished": "if_new", **given, **own}
 
     @property
     def _of_queues(self) -> dict[str, Any]:
@@ -263,7 +268,15 @@ class TaskBackend(BaseTaskBackend):
     def topic_of(self, queue: str) -> str:
         """Return the topic of a queue, which is created at its first use."""
         portal, engine = parts(self.engine)
-        portal.run(provide_topic(engine, topic := f"{self.prefix}.{queue}"))
+        topic = f"{self.prefix}.{queue}"
+        if portal.run(provide_topic(engine, topic)) and queue != DEAD:
+            options = self.worker_options(queue) | {"result_ttl": self.result_ttl}
+            stored: dict[str, Any] = {name: options[name] for name in options if name in RULE_OF}
+            stored |= {
+                "dead_letter": f"{self.prefix}.{DEAD}",
+                "on_mismatch": options["on_mismatch"],
+            }
+            portal.run(provide_queue(engine.persistent_subscription(topic, QUEUE, **stored)))
         return topic
 
     def can_store_tasks(self) -> bool:

@@ -23,9 +23,10 @@ from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.failures import class_of, texts_of
 from aegis_cluster.client.subscriptions.handlers import Interrupted
+from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
 from aegis_cluster.errors import ConfigError, Forbidden, LockLost
-from aegis_cluster.integrations.django.backend import TaskBackend, as_json
+from aegis_cluster.integrations.django.backend import DEAD, QUEUE, TaskBackend, as_json
 from aegis_cluster.integrations.django.calling import (
     UNSTORABLE,
     allow_for_records,
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage
     from aegis_cluster.client.tasks.status import TaskAttempt
 
-QUEUE: Final = "django"
 UNREPORTED: Final = ("", class_of(TimeLimitExceeded("")))
 """The classes of the errors after which no handler sends a signal."""
 
@@ -69,7 +69,7 @@ class Executor:
             raise ConfigError(f"The queue {min(unknown)!r} is not in QUEUES of the settings.")
         if not (queues := sorted(set(queues) or backend.queues)):
             raise ConfigError("QUEUES is empty, which allows any name. Name each with --queue.")
-        dead, *topics = map(backend.topic_of, ("_dead", *queues))
+        dead, *topics = map(backend.topic_of, (DEAD, *queues))
         has_tasks = backend.can_store_tasks()
         options: dict[str, Any] = {"type": TaskRecord, "dead_letter": dead}
         if has_tasks:
@@ -105,7 +105,7 @@ class Executor:
             final_errors = options_of(result.task).give_up_on
             task_started.send(type(self._backend), task_result=result)
             value = call(result)
-        except Interrupted:  # the attempt may be given back without being counted
+        except (Interrupted, Postpone):  # the attempt may be given back without being counted
             raise
         except BaseException as error:
             if not is_late() and class_of(error) not in UNREPORTED:

@@ -71,6 +71,19 @@ async def send(broker, *names, queue="q"):
         await broker.publish("", queue, task(name))
 
 
+def test_tasks_of_a_new_queue_outlive_the_retention_before_the_first_worker(run):
+    async def work(broker):
+        await send(broker, "old")
+        await broker._engine.alter_topic("celery.q", retention="1s")
+        await asyncio.sleep(10)
+        consumer = await Consumer(5).start(broker, "q")
+        await asyncio.sleep(3)
+        assert consumer.seen == ["old"]
+        await consumer.sources[0].close()
+
+    run(work)
+
+
 def test_each_task_is_settled_by_itself_and_stays_locked_until_then(run):
     async def work(broker):
         await send(broker, *"abcde")

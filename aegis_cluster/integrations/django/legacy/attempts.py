@@ -23,6 +23,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.handlers import Interrupted
+from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.subscriptions.runner import GRACE_S, RunConfig, TimeLimitExceeded
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
 from aegis_cluster.integrations.django.calling import UNSTORABLE, call, is_late, wait_for_databases
@@ -64,7 +65,7 @@ class LegacyAttempts:
             task_started.send(type(self._backend), task_result=result)
             with self._noting_time_limit(record):
                 value = call(result)
-        except Interrupted as error:  # the attempt may be given back without being counted
+        except (Interrupted, Postpone) as error:  # the attempt may not be counted
             self._fail(record, error, is_final=False)
             raise
         except BaseException as error:
