@@ -45,6 +45,11 @@ def records(count: int) -> list[Record]:
     return list(map(_record, itertools.islice(itertools.cycle(flights()), count)))
 
 
+def dicts(count: int) -> list[Record]:
+    """The same records, with values that are not encoded yet."""
+    return [(key, msgspec.json.decode(value), headers) for key, value, headers in records(count)]
+
+
 def _record(flight: dict[str, Any]) -> Record:
     delay = flight["dep_delay"] or 0
     headers = {"late": str(delay)} if delay > LATE_MINUTES else None

@@ -28,7 +28,7 @@ from aegis_cluster.errors import Unavailable
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from peers import install, servers
 from peers.certificates import certify
-from peers.system import LINGER_MS, NODES
+from peers.system import LINGER_MS, NODES, SUMMED
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
@@ -65,6 +65,7 @@ CONSUMER: Final = {
     "queued.min.messages": 1_000_000,
     "fetch.queue.backoff.ms": 10,  # by default it pauses for a second when its queue is full
 }
+MEMBER: Final = {"enable.auto.commit": True, "auto.offset.reset": "earliest"}
 
 
 def prepare() -> str:
@@ -173,39 +174,53 @@ class KafkaClient:
         self.at: dict[str, Any] = {"bootstrap.servers": bootstrap, "log_level": 2, **settings}
         self.at["allow.auto.create.topics"] = False  # a deleted topic stays deleted
         self._producer = confluent_kafka.Producer({**self.at, **PRODUCER})
+        self._lz4 = confluent_kafka.Producer({**self.at, **PRODUCER, "compression.type": "lz4"})
         self._single = confluent_kafka.Producer({**self.at, **SINGLE_PRODUCER})
         self.writers: Mapping[str, Writer] = {
             "batches": self._write_batch,
-            "calls": self._write_each,
+            "calls": partial(self._write_each, self._producer),
+            "lz4": partial(self._write_each, self._lz4),
+            "dicts": self._write_dicts,
         }
 
     # Writing
 
     async def _write_batch(self, topic: str, load: Load) -> None:
-        await self._wait_for_room()
+        await self._wait_for_room(self._producer)
         messages: list[dict[str, Any]] = [
             {"value": value} if key is None else {"value": value, "key": key}
             for key, value, _ in load.records
         ]
         self._producer.produce_batch(topic, messages)
 
-    async def _write_each(self, topic: str, load: Load) -> None:
-        await self._wait_for_room()
-        produce: Any = self._producer.produce
+    async def _write_each(self, producer: Any, topic: str, load: Load) -> None:
+        await self._wait_for_room(producer)
+        produce = producer.produce
         for key, value, headers in load.records:
             if headers is None:
                 produce(topic, value, key)  # a keyword would take longer
             else:
                 produce(topic, value, key, headers=headers)
 
-    async def _wait_for_room(self) -> None:
-        while len(self._producer) > _QUEUED:
-            self._producer.poll(_POLL_S)
+    async def _write_dicts(self, topic: str, load: Load) -> None:
+        await self._wait_for_room(self._producer)
+        produce: Any = self._producer.produce
+        encode = msgspec.json.Encoder().encode
+        for key, value, headers in load.records:
+            if headers is None:
+                produce(topic, encode(value), key)
+            else:
+                produce(topic, encode(value), key, headers=headers)
+
+    async def _wait_for_room(self, producer: Any) -> None:
+        while len(producer) > _QUEUED:
+            producer.poll(_POLL_S)
             await asyncio.sleep(0)
 
     async def flush(self) -> None:
-        while self._producer.flush(_POLL_S):  # noqa: ASYNC110 - it waits in C
-            await asyncio.sleep(0)
+        for producer in (self._producer, self._lz4):
+            while producer.flush(_POLL_S):  # noqa: ASYNC110 - it waits in C
+                await asyncio.sleep(0)
 
     async def write_keyed(self, topic: str, keys: Sequence[str], values: Sequence[Any]) -> None:
         for key, value in zip(keys, values, strict=True):
@@ -226,10 +241,21 @@ class KafkaClient:
 
     # Reading
 
-    async def read(self, topic: str, count: int) -> AsyncGenerator[int, None]:
-        consumer = confluent_kafka.Consumer({**self.at, **CONSUMER})
-        consumer.assign(self._partitions(topic))
-        try:
+    def _consumer(self, topic: str, group: str | None) -> Any:
+        settings = {**self.at, **CONSUMER}
+        if group is not None:
+            settings |= {**MEMBER, "group.id": group}
+        consumer = confluent_kafka.Consumer(settings)
+        if group is None:
+            consumer.assign(self._partitions(topic))
+        else:
+            consumer.subscribe([topic])
+        return consumer
+
+    async def read(
+        self, topic: str, count: int, group: str | None = None
+    ) -> AsyncGenerator[int, None]:
+        with contextlib.closing(self._consumer(topic, group)) as consumer:
             while count > 0:
                 messages = consumer.consume(min(count, 10_000), 1.0)
                 size = 0
@@ -238,8 +264,18 @@ class KafkaClient:
                 count -= len(messages)
                 yield size
                 await asyncio.sleep(0)
-        finally:
-            consumer.close()
+
+    async def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int, None]:
+        decode = msgspec.json.Decoder().decode
+        with contextlib.closing(self._consumer(topic, group)) as consumer:
+            while count > 0:
+                messages = consumer.consume(min(count, 10_000), 1.0)
+                total = 0
+                for message in messages:
+                    total += decode(message.value())[SUMMED]
+                count -= len(messages)
+                yield total
+                await asyncio.sleep(0)
 
     async def committed(self, topic: str) -> AsyncIterator[tuple[str, Any, Any]]:
         """Yield the key, value and headers of each record."""

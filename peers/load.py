@@ -11,7 +11,7 @@ import statistics
 import time
 from contextlib import aclosing, asynccontextmanager
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import psutil
 
@@ -19,15 +19,17 @@ from aegis_cluster.bench.data_path import LARGE, POOL, SMALL, latencies, values_
 from aegis_cluster.bench.figures import P50_MS, P99_MS
 from aegis_cluster.node.processes import wait_for_end
 from peers import flights
-from peers.system import RATE, RECORDS, Load, check, new_topic, rate_since
+from peers.system import RATE, RECORDS, SUMMED, Load, check, new_name, new_topic, rate_since
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncGenerator, Awaitable, Callable
 
     from peers.ours import Ours
-    from peers.system import Figures, System, Work
+    from peers.system import Figures, GroupSystem, System, Work
 
 TASKS, TASK_PARTITIONS = 64, 8
+DICTS: Final = 300_000
+"""For each second of a turn."""
 WRITES_AFTER: Final = 20
 """A pause is over when the node has ended, and this number of writes has followed."""
 LONGEST_PAUSE_S: Final = 60.0
@@ -81,6 +83,7 @@ async def _bulk(way: str, make: Callable[[], Load], system: System, seconds: flo
 
 
 batches, calls, awaited = (partial(_bulk, way, real) for way in ("batches", "calls", "awaited"))
+lz4_calls = partial(_bulk, "lz4", real)
 large = partial(_bulk, "batches", partial(uniform, LARGE, 4_000))
 
 
@@ -119,29 +122,66 @@ async def tasks(system: Ours, seconds: float) -> Work:
         yield turn
 
 
+async def reading_rate(sums: AsyncGenerator[int, None], count: int, total: int) -> float:
+    """Return the records a second from the first ones to the last, without the time that a client
+    needs to begin and to end.
+
+    sums: of some number in each record. total: what they have to add up to.
+    """
+    async with aclosing(sums):
+        steps = [(time.perf_counter(), step) async for step in sums if step]
+    check("as the sum of what was read", sum(step for _, step in steps), total)
+    (begun, first), (end, _) = steps[0], steps[-1]
+    return count * (1 - first / total) / (end - begun)
+
+
 @asynccontextmanager
-async def _read(make: Callable[[], Load], system: System, seconds: float) -> Work:
-    """A turn reads a whole topic, so that nothing is fetched in vain. Its time goes from the first
-    records to the last, without what a client needs to begin and to end."""
+async def _read(
+    make: Callable[[], Load], system: Any, seconds: float, way: str = "", in_group: bool = False
+) -> Work:
+    """A turn reads a whole topic, so that nothing is fetched in vain.
+
+    way: the writer that fills the topic.
+    """
     load = make()
     times = math.ceil(system.records_to_read * SMALL * seconds / load.size)
     count = times * len(load)
 
     async def turn() -> Figures:
-        async with aclosing(system.read(topic, count)) as sizes:
-            steps = [(time.perf_counter(), size) async for size in sizes if size]
-        check("bytes read", sum(size for _, size in steps), times * load.size)
-        (begun, first), (end, _) = steps[0], steps[-1]
-        return {RATE: (count - first * len(load) / load.size) / (end - begun), RECORDS: count}
+        sizes = system.read(topic, count, new_name()) if in_group else system.read(topic, count)
+        return {RATE: await reading_rate(sizes, count, times * load.size), RECORDS: count}
 
     async with new_topic(system) as topic:
         for _ in range(times):
-            await system.writers["calls" if load.keys else "batches"](topic, load)
+            await system.writers[way or ("calls" if load.keys else "batches")](topic, load)
         await system.flush()
         yield turn
 
 
 read = partial(_read, real)
+group_read = partial(_read, real, in_group=True)
+lz4_read = partial(_read, real, way="lz4", in_group=True)
+
+
+@asynccontextmanager
+async def dicts(system: GroupSystem, seconds: float) -> Work:
+    """A turn writes dicts to a new topic, and then reads them. The rate is that of both steps."""
+    load = Load(flights.dicts(POOL))
+    times = math.ceil(DICTS * seconds / POOL)
+    count = times * POOL
+    total = times * sum(value[SUMMED] for value in load.values)
+
+    async def turn() -> Figures:
+        async with new_topic(system) as topic:
+            begun = time.perf_counter()
+            for _ in range(times):
+                await system.writers["dicts"](topic, load)
+            await system.flush()
+            write = rate_since(begun, count)[RATE]
+            read = await reading_rate(system.read_dicts(topic, count, new_name()), count, total)
+        return {RATE: 1 / (1 / write + 1 / read), "write": write, "read": read, RECORDS: count}
+
+    yield turn
 
 
 @asynccontextmanager

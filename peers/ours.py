@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import signal
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.bench.data_path import CALLS, EARLIEST
@@ -16,7 +17,7 @@ from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.errors import OutcomeUnknown, Refused
 from aegis_cluster.node.local_cluster.node_files import Wanted
 from aegis_cluster.versions import PROGRAM
-from peers.system import LINGER_MS
+from peers.system import LINGER_MS, SUMMED
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.bench.stage import Stage
     from aegis_cluster.client.publish.producer import Producer
+    from aegis_cluster.client.read.subscriber import Subscriber
     from peers.system import Load, Record, Writer
 
 DRAIN_AFTER: Final = 1_000
@@ -42,8 +44,9 @@ async def running(place: Path, *, synced: bool, encrypted: bool = False) -> Asyn
     async with (
         nodes_in(place, synced=synced, secure=encrypted) as stage,
         stage.engine.producer(linger=f"{LINGER_MS}ms") as producer,
+        stage.engine.producer(linger=f"{LINGER_MS}ms", compression="lz4") as lz4_producer,
     ):
-        yield Ours(stage, producer)
+        yield Ours(stage, producer, lz4_producer)
 
 
 def nodes_in(
@@ -87,14 +90,19 @@ class Ours(OurNodes):
     stop_signal = signal.SIGTERM
     records_to_read = 2_000_000
 
-    def __init__(self, stage: Stage, producer: Producer) -> None:
+    def __init__(self, stage: Stage, producer: Producer, lz4_producer: Producer) -> None:
         super().__init__(stage)
         self._engine = stage.engine
         self._producer = producer
+        self._lz4_producer = lz4_producer
         self._calls: deque[asyncio.Task[Any]] = deque()
         self.writers: Mapping[str, Writer] = {
-            "batches": self._write_batch, "calls": self._post, "awaited": self._send
-        }  # fmt: skip
+            "batches": self._write_batch,
+            "calls": partial(self._post, producer),
+            "dicts": partial(self._post, producer),
+            "lz4": partial(self._post, lz4_producer),
+            "awaited": self._send,
+        }
 
     # Writing
 
@@ -104,15 +112,15 @@ class Ours(OurNodes):
         call = self._engine.publish_many(topic, load.values, keys=load.keys)
         self._calls.append(asyncio.create_task(call))
 
-    async def _post(self, topic: str, load: Load) -> None:
-        post = self._producer.post
+    async def _post(self, producer: Producer, topic: str, load: Load) -> None:
+        post = producer.post
         for start in range(0, len(load), DRAIN_AFTER):
             for key, value, headers in load.records[start : start + DRAIN_AFTER]:
                 if headers is None:
                     post(topic, value, key)
                 else:
                     post(topic, value, key, headers=headers)
-            await self._producer.drain()
+            await producer.drain()
 
     async def _send(self, topic: str, load: Load) -> None:
         send = self._producer.send
@@ -123,6 +131,7 @@ class Ours(OurNodes):
         while self._calls:
             await self._calls.popleft()
         await self._producer.flush()
+        await self._lz4_producer.flush()
 
     async def write_keyed(self, topic: str, keys: Sequence[str], values: Sequence[Any]) -> None:
         await self._engine.publish_many(topic, values, keys=keys)
@@ -136,15 +145,34 @@ class Ours(OurNodes):
 
     # Reading
 
-    async def read(self, topic: str, count: int) -> AsyncGenerator[int, None]:
+    def _subscribe(self, topic: str, group: str | None) -> Subscriber[Any]:
+        if group is None:
+            return self._engine.subscribe(topic, EARLIEST)
+        return self._engine.subscribe(topic, group=group, start="earliest")
+
+    async def read(
+        self, topic: str, count: int, group: str | None = None
+    ) -> AsyncGenerator[int, None]:
         size = 0
-        async with self._engine.subscribe(topic, EARLIEST) as subscriber:
+        async with self._subscribe(topic, group) as subscriber:
             async for message in subscriber:
                 size += len(message.payload)
                 count -= 1
                 if count % 10_000 == 0:
                     yield size
                     size = 0
+                    if count == 0:
+                        return
+
+    async def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int, None]:
+        total = 0
+        async with self._subscribe(topic, group) as subscriber:
+            async for message in subscriber:
+                total += message.payload[SUMMED]
+                count -= 1
+                if count % 10_000 == 0:
+                    yield total
+                    total = 0
                     if count == 0:
                         return
 

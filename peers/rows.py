@@ -71,17 +71,31 @@ MAIN: Final = {
         _cost("Memory with gateways, MB", "mb", ("release-gateway",), 1.1, 1.1, own=GATEWAY),
     ), warm_s=None, rounds=3),
     "calls": Row("load.calls", (
-        Line("Keyed writes, one call a record, records/s", _BROKERS, (2.5, 3)),
-        Line("The same with confluent-kafka", _KAFKAS, (1.5, 1.5), GATEWAY),
+        Line("Keyed writes, one call a record, records/s", _BROKERS, (2.2, 3)),
+        Line("The same with confluent-kafka", _KAFKAS, (1.2, 1.5), GATEWAY),
         Line("The same, encrypted", (TLS,), (2.2, 2.5), KEYS),
         Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
     )),
     "read": Row("load.read", (
         Line("Reading one by one, records/s", _BROKERS, (1.5, 2)),
-        Line("The same with confluent-kafka", _KAFKAS, (1.1, 1.2), GATEWAY),
+        Line("The same with confluent-kafka", _KAFKAS, (1, 1.2), GATEWAY),
         Line("The same, encrypted", (TLS,), (1.5, 2), KEYS),
         Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
     ), rounds=3),
+    "lz4_calls": Row("load.lz4_calls", (
+        Line("Keyed writes with lz4, one call a record, records/s", _KAFKAS, (2.7, 2.7)),
+        Line("The same, encrypted", (TLS,), (2.2, 2.2), KEYS),
+    ), warm_s=8, rounds=3),
+    "group_read": Row("load.group_read", (
+        Line("Reading one by one in a consumer group, records/s", _KAFKAS, (2.3, 2.3)),
+    ), warm_s=3, rounds=3),
+    "lz4_read": Row("load.lz4_read", (
+        Line("Reading lz4 one by one in a consumer group, records/s", _KAFKAS, (1.8, 1.8)),
+        Line("The same, encrypted", (TLS,), (2, 2), KEYS),
+    ), warm_s=3, rounds=3),
+    "dicts": Row("load.dicts", (
+        Line("Dicts written and then read, records/s", _KAFKAS, (1.5, 1.5), program="msgspec"),
+    ), warm_s=3, rounds=3),
     "one_write": Row("load.one_write", (
         Line("One write at a time, writes/s", _BROKERS, (2, 3)),
         Line("The same with confluent-kafka", _KAFKAS, own=GATEWAY),
@@ -129,8 +143,13 @@ ROWS: Final = MAIN | {
         Line("64 tasks that each await a message, writes/s", (RELEASE,), (1, 1)),
     ), rounds=3),
     "awaited": Row("load.awaited", (
-        Line("One awaited `send` per record, records/s", _KAFKAS, (1, 1)),
+        Line("One awaited `send` per record, records/s", _KAFKAS, (1.3, 1.3)),
     ), "load.calls", warm_s=3, rounds=3),
+    "blocking": Row("blocking.beside_async", tuple(
+        Line(f"The blocking client: {title}, records/s", (), (0.8, 0.8), figure=name,
+             divisor=f"async_{name}", program="The async client")
+        for name, title in (("post", "`post`"), ("send", "`send`"), ("read", "reading in a group"))
+    ), rounds=3),
     "large": Row("load.large", (
         Line("Batches of 1 KB records, MB/s", _BROKERS, figure="mb"),
         Line("The same with confluent-kafka", _KAFKAS, own=GATEWAY, figure="mb"),

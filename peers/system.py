@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from aegis_cluster.bench.figures import WrongCount
 
@@ -26,6 +26,8 @@ LINGER_MS: Final = 200
 """For writers of many records: the time in which a batch can fill. Both clients have 5 ms."""
 RATE, RECORDS = "rate", "records"
 """The main figure of a turn, and the number by which its CPU time is divided."""
+SUMMED: Final = "distance"
+"""The field that readers of dicts look at."""
 _numbers = itertools.count()
 
 Figures: TypeAlias = dict[str, float]
@@ -33,7 +35,7 @@ Turn: TypeAlias = "Callable[[], Awaitable[Figures]]"
 Work: TypeAlias = "AsyncIterator[Turn]"
 """A context manager gets a system and the seconds of a turn. It prepares the input, yields the
 function that does a turn, and then checks what all turns have left."""
-Record: TypeAlias = "tuple[str | None, bytes, dict[str, str] | None]"
+Record: TypeAlias = "tuple[str | None, Any, dict[str, str] | None]"
 """A key, a value and headers."""
 Writer: TypeAlias = "Callable[[str, Load], Awaitable[None]]"
 """Hands records for a topic to the client. It may return before they are stored."""
@@ -92,6 +94,16 @@ class System(Protocol):
 
     async def restart(self) -> None:
         """Start the nodes that have ended."""
+
+
+class GroupSystem(System, Protocol):
+    """A cluster with consumer groups, whose client also has the writers `lz4` and `dicts`."""
+
+    def read(self, topic: str, count: int, group: str | None = None) -> AsyncGenerator[int, None]:
+        """See `System.read`. With a group, its only member reads, and commits by itself."""
+
+    def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int, None]:
+        """The same for decoded JSON, with the sums of `SUMMED` in place of sizes."""
 
 
 def new_name() -> str:

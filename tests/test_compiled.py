@@ -15,6 +15,7 @@ from aegis_cluster.cli import app
 from aegis_cluster.testing import simulation
 from aegis_cluster.testing.plan import Plan
 from aegis_cluster.versions import PROGRAM
+from aegis_cluster.wire.codec import codec
 from tests.compiled import COMPILED, is_compiled
 from tools.backend.translation import hot_modules
 
@@ -46,5 +47,7 @@ def test_constants_that_simulations_replace_are_not_final() -> None:
 
 def test_the_version_names_the_build(capsys: pytest.CaptureFixture[str]) -> None:
     app.app.main(["--version"], standalone_mode=False)
-    build = "compiled" if COMPILED else "pure Python"
+    build = {"compiled": "compiled codec", "python": "pure Python"}[codec.NAME]
+    if COMPILED:
+        build = "compiled"
     assert capsys.readouterr().out == f"aegis, version {PROGRAM} ({build})\n"

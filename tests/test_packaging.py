@@ -1,4 +1,4 @@
-"""`AEGIS_COMPILE` alone decides which build is installed, and a build that cannot work says why."""
+"""An installation compiles what the machine and `AEGIS_COMPILE` allow, and says why it cannot."""
 
 from __future__ import annotations
 
@@ -62,6 +62,8 @@ def test_pip_installs_the_compiled_build_and_then_the_pure_one(tmp_path):
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["cibuildwheel"]
     for command in settings["test-command"]:
         run(tmp_path, "sh", "-c", command, PATH=f"{venv}/bin:{os.environ['PATH']}")
+    run(tmp_path, venv / "bin/pip", "install", source)
+    assert run(tmp_path, venv / "bin/aegis", "--version").endswith("(compiled codec)\n")
     run(tmp_path, venv / "bin/pip", "install", source, CC="nothing")
     assert run(tmp_path, venv / "bin/aegis", "--version").endswith("(pure Python)\n")
     assert [path for path in venv.rglob("*.so") if "site-packages/aegis" in str(path)] == []
@@ -86,6 +88,33 @@ def test_a_build_that_cannot_work_stops_at_once(
         (tmp_path / "Python.h").touch()
     with pytest.raises(SystemExit, match=advice):
         backend.get_requires_for_build_wheel()
+
+
+@pytest.mark.parametrize(
+    ("value", "program", "wants_cython"),
+    [("", "true", True), ("", "nothing", False), ("", "false", False), ("0", "true", False)],
+)
+def test_a_plain_build_wants_cython_only_if_it_can_compile(
+    value, program, wants_cython, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("AEGIS_COMPILE", value)
+    monkeypatch.setenv("CC", program)
+    monkeypatch.setattr(sysconfig, "get_path", lambda _: str(tmp_path))
+    (tmp_path / "Python.h").touch()
+    for hook in (backend.get_requires_for_build_wheel, backend.get_requires_for_build_editable):
+        assert any(name.startswith("cython") for name in hook()) is wants_cython
+
+
+@pytest.mark.system
+def test_an_sdist_gives_a_wheel_with_the_codec_its_source_and_its_stubs(tmp_path):
+    modules = ["aegis_cluster/__init__.py", "aegis_cluster/versions.py", "aegis_cluster/wire"]
+    source = unpacked_sdist(tmp_path, *modules)
+    run(source, sys.executable, "-c", "import tools.backend as b; b.build_wheel('..')")
+    (path,) = tmp_path.glob("*.whl")
+    with ZipFile(path) as wheel:
+        suffixes = {name.rpartition(".")[2] for name in wheel.namelist() if "compiled_" in name}
+    assert suffixes == {"pyi", "pyx", "so"}
+    assert "-any" not in path.name
 
 
 def test_an_editable_installation_is_not_compiled(tmp_path, monkeypatch):

@@ -38,6 +38,8 @@ def project(tmp_path: Path) -> Path:
     for name in ("lib.sh", "constraints.txt"):
         shutil.copy(TOOLS / name, found / "tools")
     shutil.copy(TOOLS.parent / "pyproject.toml", found)
+    (found / "aegis_cluster/wire").mkdir(parents=True)
+    (found / "aegis_cluster/wire/compiled_codec.pyx").touch()
     return found
 
 
@@ -91,6 +93,12 @@ def test_python_is_searched_for_without_a_home_variable() -> None:
 def test_an_environment_is_updated_when_other_libraries_are_pinned(project: Path) -> None:
     ensured(project)
     (project / "tools" / "constraints.txt").write_text("click==8.4.0\n")
+    assert ensured(project) == "installed\n"
+
+
+def test_an_environment_is_updated_when_the_codec_has_changed(project: Path) -> None:
+    ensured(project)
+    (project / "aegis_cluster/wire/compiled_codec.pyx").write_text("# edited\n")
     assert ensured(project) == "installed\n"
 
 

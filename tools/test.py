@@ -50,6 +50,15 @@ WITHIN_ONE_PROCESS: Final = {"base", "unit", "simulation", "mistakes"}
 """The other tiers wait much, so they get more workers."""
 WITH_SERVERS: Final = {"databases", *BEFORE_A_RELEASE}
 
+_CODEC_USERS: Final = (
+    "tests/wire",
+    "tests/client/test_producer.py",
+    "tests/client/test_shortcuts.py",
+    "tests/engine/test_posting.py",
+    "tests/engine/test_runs.py",
+    "tests/kafka/records/test_batch_checks.py",
+    "tests/query/test_rows.py",
+)
 _HOT: Final = [
     f"tests/{one}" for one in ("raft", "wire", "storage", "kafka/records", "engine/test_posting.py")
 ]
@@ -109,6 +118,12 @@ def compiled(options: Sequence[str], seeds: int, *paths: str) -> list[Step]:
     ]
 
 
+def with_python_codec() -> Step:
+    """Run the tests of the codec's users again, as on a machine without a compiler."""
+    step = pytest(["base", "unit"], "-mnot slow and not processes", *_CODEC_USERS)
+    return step._replace(command=["env", "AEGIS_CODEC=python", *step.command])
+
+
 def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> Iterator[Stage]:
     """Return what to run for these tiers, beginning with what fails soonest."""
     if "static" in chosen or "base" in chosen:
@@ -134,6 +149,8 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
             ahead = ["nice", *python("tools.compiled", "--quick")]
             steps.insert(0, Step("compiling ahead", ahead, is_beside=True))
         yield Stage(", ".join(shared), steps, has_servers=has_servers)
+    if "compiled" in chosen and not is_narrowed:  # without a compiler, all tests use that codec
+        yield Stage("Python codec", [with_python_codec()])
     if "kubernetes" in chosen:  # its pods come first on every core, so other tests would starve
         yield Stage("kubernetes", [pytest(["kubernetes"], workers=0)], has_servers=True)
     if "versions" in chosen:

@@ -29,7 +29,7 @@ from aegis_cluster.cli.output.terminal import (
     write,
 )
 from aegis_cluster.errors import AegisError, ConfigError, InvariantBroken, Misuse
-from aegis_cluster.host.build import is_compiled
+from aegis_cluster.host.build import build_name
 
 FAILED: Final = 1
 WRONG_USAGE: Final = 2
@@ -147,6 +147,14 @@ COMMANDS: Final = {
 """The commands of every day come first. Earlier names have no summary, and are not listed."""
 
 
+def _show_version(context: click.Context, _: click.Parameter, is_asked: bool) -> None:
+    if is_asked and not context.resilient_parsing:
+        from aegis_cluster.wire.codec import codec  # other commands may not need it
+
+        click.echo(f"{PROGRAM}, version {versions.PROGRAM} ({build_name(codec.NAME)})")
+        context.exit()
+
+
 @click.group(
     cls=LazyGroup,
     lazy=COMMANDS,
@@ -156,8 +164,13 @@ COMMANDS: Final = {
         "show_default": True,
     },
 )
-@click.version_option(
-    f"{versions.PROGRAM} ({'compiled' if is_compiled() else 'pure Python'})", prog_name=PROGRAM
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_version,
+    help="Show the version and exit.",
 )
 def app() -> None:
     """Aegis Cluster: topics, replicated by Raft, that survive kill -9.

@@ -310,7 +310,7 @@ class PolledList(list[T]):
         return list, (self[:],)
 
 
-class _Iterator:
+class LoopIterator:
     """Reports its end, which is the end of the program's loop."""
 
     __slots__ = ("_delivery", "_loop")
@@ -325,7 +325,7 @@ class _Iterator:
             self._delivery.loop_ended(loop, python_internals.calling_frame())
 
 
-class ItemIterator(_Iterator, Generic[T]):
+class ItemIterator(LoopIterator, Generic[T]):
     """The iterator of `for`. It can be used again after an error.
 
     step: returns the next item, or raises `StopIteration`.
@@ -349,7 +349,7 @@ class ItemIterator(_Iterator, Generic[T]):
         """Do nothing. Programs call this as they do for a generator."""
 
 
-class AsyncLoopIterator(_Iterator):
+class AsyncLoopIterator(LoopIterator):
     """The base of the iterators of `async for`.
 
     frame: the one that has called the reader's `__aiter__`.

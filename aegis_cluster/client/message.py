@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import functools
-import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
-from functools import partial
-from itertools import chain, repeat, starmap
 from types import MappingProxyType
 from typing import (
     TYPE_CHECKING,
@@ -30,18 +27,18 @@ from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import Kind
 from aegis_cluster.basics.payload_types import PayloadT
 from aegis_cluster.client import tracing
-from aegis_cluster.errors import Corruption, Misuse
+from aegis_cluster.errors import Misuse
+from aegis_cluster.wire.codec import codec
+from aegis_cluster.wire.exact_json import READ_STORED
 from aegis_cluster.wire.payload import (
     TASK_HEADER,
     decode_key,
-    decode_keys,
     decode_payload,
-    decode_payloads,
     encode_key,
     encode_payload,
     true_headers,
 )
-from aegis_cluster.wire.records import Record
+from aegis_cluster.wire.records import Decoders, Record
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -56,12 +53,10 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_HEADERS: Final = ("aegis", "aegis-key", "aegis-types", TASK_HEADER)
 NO_HEADERS: Final[Mapping[str, str | bytes]] = MappingProxyType({})
 """Stands for the headers of a message without any, until the program asks for them."""
-_NO_ROWS: Final[list[Any]] = []
-_TOGETHER_MIN: Final = 4
-_TOGETHER_MAX: Final = 256
-"""Messages that are decoded at a time. Many more would start the garbage collector."""
 
 _LEFT_OUT: Final[Any] = object()
+
+now_ms: Final = codec.now_ms
 
 
 def _warns_without_payload(message: type[M]) -> type[M]:
@@ -256,36 +251,6 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     def source(self) -> Redelivery | None:
         """The subscriber that has delivered it, and can deliver it again."""
         return self._place[2]
-
-    @staticmethod
-    def _many(
-        topic: str, partition: int, columns: RecordColumns, source: Redelivery | None
-    ) -> Iterable[ReceivedMessage]:
-        """Assigns the fields itself, which takes a third of the time of `ReceivedMessage(…)`."""
-        count = len(columns.offsets)
-        headers = columns.headers if columns.has_headers else [_NO_ROWS] * count
-        try:
-            keys = decode_keys(columns.keys, headers)
-            payloads = decode_payloads(columns.values, headers)
-        except Corruption:  # the messages before the damaged one are delivered
-            return map(partial(from_record, topic, partition, source=source), columns.records())
-        messages: list[ReceivedMessage] = list(
-            starmap(object.__new__, repeat((ReceivedMessage,), count))
-        )
-        place = topic, partition, source
-        values = columns.values if source is not None else [None] * count
-        times = columns.timestamps
-        rows = zip(messages, keys, payloads, values, headers, columns.offsets, times, strict=True)
-        message: ReceivedMessage
-        for message, key, payload, value, stored, offset, time_ms in rows:
-            message._key = key
-            message._payload = payload
-            message._stored_value = value
-            message._headers = message._stored_headers = stored
-            message._time_ms = time_ms
-            message._offset = offset
-            message._place = place
-        return messages
 
     def _made_of(self, source: Redelivery | None = None) -> tuple[Any, ...]:
         """The arguments of `__init__` for an equal message with this source."""
@@ -508,12 +473,10 @@ def to_row(
         timestamp = message.timestamp if timestamp is None else timestamp
         message = message.payload
     tracer = tracing.tracer
-    is_plain = type(message) is bytes and timestamp is None and not tracer
-    if is_plain and (key is None or (type(key) is str and key.isascii())):
-        if not headers:  # a tuple of bytes and numbers costs no collection
-            return now_ms, None if key is None else key.encode(), message, ()
-        if type(headers) is dict:
-            return now_ms, None if key is None else key.encode(), message, _headers(headers)
+    if timestamp is None and tracer is None:
+        row = codec.usual_row(now_ms, message, key, headers)
+        if row is not None:
+            return row
     value, rows = encode_payload(message)
     encoded = None
     if key is not None:
@@ -539,7 +502,7 @@ def _headers(headers: Mapping[str, str | bytes]) -> list[tuple[str, bytes | None
         if not isinstance(name, str) or name in RESERVED_HEADERS or not is_unicode(name):
             raise Misuse(f"{name!r} cannot be the name of a header.")
         if isinstance(content, str) and is_unicode(content):
-            rows.append((str.__str__(name), content.encode()))  # the codec takes no subclass
+            rows.append((str.__str__(name), content.encode()))
         elif isinstance(content, bytes):
             rows.append((str.__str__(name), bytes(content)))
         else:
@@ -578,19 +541,17 @@ def _shown(stored: list[tuple[str, bytes | None]]) -> Mapping[str, str | bytes]:
 
 
 def from_columns(
-    topic: str, partition: int, columns: RecordColumns, source: Redelivery | None
+    topic: str,
+    partition: int,
+    columns: RecordColumns,
+    source: Redelivery | None,
+    start: int = 0,
+    kind: type[ReceivedMessage] = ReceivedMessage,
 ) -> Iterator[ReceivedMessage]:
-    """Decode records to messages, a few at a time. A step raises `CorruptRecord` if its record
+    """Decode records to messages, from an index on. A step raises `CorruptRecord` if its record
     does not decode."""
-    if len(columns.offsets) < _TOGETHER_MIN:
-        return map(partial(from_record, topic, partition, source=source), columns.records())
-    messages = ReceivedMessage._many
-    if len(columns.offsets) <= _TOGETHER_MAX:
-        return iter(messages(topic, partition, columns, source))
-    return chain.from_iterable(
-        messages(topic, partition, columns.part(first, first + _TOGETHER_MAX), source)
-        for first in range(0, len(columns), _TOGETHER_MAX)
-    )
+    decoders = Decoders(decode_key, decode_payload, READ_STORED.get())
+    return codec.iter_messages(kind, (topic, partition, source), columns, start, decoders)
 
 
 def header_from(content: bytes | None) -> str | bytes:
@@ -607,11 +568,6 @@ def to_ms(time: datetime) -> int:
     if time.tzinfo is None:
         raise Misuse("A timestamp needs a time zone; use datetime.now(UTC).")
     return (time - EPOCH) // timedelta(milliseconds=1)
-
-
-def now_ms() -> int:
-    """The present time in milliseconds since 1970."""
-    return time.time_ns() // 1_000_000
 
 
 def from_ms(time_ms: int) -> datetime:

@@ -20,7 +20,7 @@ from aegis_cluster.query.decoding import of_changes
 from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.records import Records
 from aegis_cluster.query.remarks import Losses
-from aegis_cluster.query.rows import Slices
+from aegis_cluster.query.rows import Binaries
 from aegis_cluster.query.wanted import Wanted
 from aegis_cluster.schemas.declared import inside, merged, of_column
 from aegis_cluster.wire.types import PLACEHOLDER
@@ -140,10 +140,10 @@ class _Partition:
     def take(self, part: Part, noted: int | None) -> Declared:
         """Follow records. Returns the types that those of the table declare."""
         rows = part.rows
-        envelopes = rows.values.array()
+        envelopes = rows.values.array
         is_own = np.zeros(len(envelopes), bool)
         records = zip(
-            rows.offsets.tolist(), rows.keys.array().to_pylist(), envelopes.to_pylist(), strict=True
+            rows.offsets.tolist(), rows.keys.array.to_pylist(), envelopes.to_pylist(), strict=True
         )
         for place, (offset, key, envelope) in enumerate(records):
             self.reach(offset, noted)
@@ -234,7 +234,7 @@ def _columns(
 def _as_arrow(rows: Sequence[bytes], columns: dict[str, Declared], losses: Losses) -> Any:
     fields = Fields(Wanted(frozenset(columns)))
     fields.declare([{name: kind for name, kind in columns.items() if kind}])
-    pages = [Slices.of(rows[at : at + _PAGE_ROWS]) for at in range(0, len(rows), _PAGE_ROWS)]
+    pages = [Binaries.of(rows[at : at + _PAGE_ROWS]) for at in range(0, len(rows), _PAGE_ROWS)]
     for page in pages:
         if fields.parser.columns(page) is None:
             fields.learn(page, Losses())

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from aegis_cluster.client.message_json import jsonable
-from aegis_cluster.query.rows import Slices
+from aegis_cluster.query.rows import Binaries
 from aegis_cluster.schemas.declared import ANY, of_envelope
 from aegis_cluster.schemas.decoder import Undecodable, names_a_schema
 from aegis_cluster.wire.payload import TYPES_HEADER, declared_types
@@ -50,16 +50,16 @@ class Decoding:
         registry = self._registry(is_needed=False)
         return registry.declared_by(f"{self._topic}-value", of_any_format=is_empty)
 
-    def json(self, part: Part, losses: Losses) -> tuple[Slices, list[Declared]]:
+    def json(self, part: Part, losses: Losses) -> tuple[Binaries, list[Declared]]:
         rows = part.rows
         values = part.rows.values
         for _ in (each for each in part.more if each.get("is_encrypted")):
             losses.undecoded("The data of an event is encrypted.")
         declared = [declared_types([(TYPES_HEADER, header)]) for header in rows.types]
         if self._is_feed:
-            declared += of_changes(values.array())
+            declared += of_changes(values.array)
         has_lone = str in map(type, declared)
-        if not has_lone and values.sizes.min() > 0 and values.data[values.starts].all():
+        if not has_lone and values.sizes.min() > 0 and values.first_bytes().all():
             return values, declared
         of_schemas: dict[int, Declared] = {}
         subject = f"{self._topic}-value"
@@ -79,20 +79,18 @@ class Decoding:
                 losses.undecoded(str(error))
                 return UNDECODED
 
-        texts = [
-            NO_FIELDS if data is None else text_of(data) for data in values.array().to_pylist()
-        ]
+        texts = [NO_FIELDS if data is None else text_of(data) for data in values.array.to_pylist()]
         declared += of_schemas.values()
-        return Slices.of(texts), [
+        return Binaries.of(texts), [
             {"value": d} if type(d) is str and d != ANY else d for d in declared
         ]
 
-    def texts(self, values: Slices, part: str, losses: Losses | None = None) -> Any:
+    def texts(self, values: Binaries, part: str, losses: Losses | None = None) -> Any:
         """Keys or whole payloads as text.
 
         part: "key" or "value".
         """
-        array = values.array()
+        array = values.array
         if not pc.any(pc.starts_with(array, b"\0")).as_py():
             with suppress(pa.ArrowInvalid):
                 return array.cast(pa.string())

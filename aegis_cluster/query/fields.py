@@ -29,7 +29,7 @@ from aegis_cluster.wire.exact_json import Number
 
 if TYPE_CHECKING:
     from aegis_cluster.query.remarks import Losses
-    from aegis_cluster.query.rows import Slices
+    from aegis_cluster.query.rows import Binaries
     from aegis_cluster.query.shapes import Path, Shape
     from aegis_cluster.query.wanted import Wanted
     from aegis_cluster.schemas.declared import Declared
@@ -117,12 +117,12 @@ class Fields:
         self._renew()
 
     def learn(
-        self, values: Slices, losses: Losses, *, all_fields: bool = False
+        self, values: Binaries, losses: Losses, *, all_fields: bool = False
     ) -> list[dict[str, Any]]:
         """Widen the shapes, so that these payloads fit. Returns their fields."""
         helps_parser = self.parser.may_need_all and MIXED not in self._seen.values()
         all_fields |= self._wanted.takes_all or helps_parser
-        payloads = values.array().to_pylist()
+        payloads = values.array.to_pylist()
         objects = [self._object(data, losses, all_fields=all_fields) for data in payloads]
         seen = self._seen
         for each in objects:

@@ -19,7 +19,7 @@ from aegis_cluster.query.scalars import MISFITS, Scalar, exact_as_floats
 from aegis_cluster.query.shapes import arrow_type
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.rows import Slices
+    from aegis_cluster.query.rows import Binaries
     from aegis_cluster.query.shapes import Shape
 
 T = TypeVar("T")
@@ -56,10 +56,10 @@ class Parser:
         """Whether it fails at fields that are not wanted, unless it knows them."""
         return self._is_strict
 
-    def columns(self, values: Slices) -> dict[str, Any] | None:
+    def columns(self, values: Binaries) -> dict[str, Any] | None:
         """Return the columns, or None unless all payloads are objects that fit."""
         with suppress(*MISFITS):
-            lines = pa.py_buffer(values.object_lines())
+            lines = values.object_lines()
             if self._others and not self._is_strict and _matches(lines, self._others):
                 self._is_strict = True
             at_once = pj.ReadOptions(use_threads=False, block_size=len(lines) + 1)

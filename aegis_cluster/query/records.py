@@ -113,7 +113,7 @@ class Records:
 
 
 def _may_be_of(tables: Collection[str], rows: Rows) -> Any:
-    envelopes = rows.values.array().fill_null(b"")
+    envelopes = rows.values.array.fill_null(b"")
     marks = (f'"table":{json.dumps(name, ensure_ascii=False)}' for name in tables)
     return np.any([np.asarray(pc.match_substring(envelopes, mark)) for mark in marks], axis=0)
 

@@ -45,8 +45,8 @@ def _latest(records: Records) -> tuple[bytes | None, list[bytes]]:
     header = None
     values: dict[bytes, bytes] = {}
     for part in records.parts(records.ranges, Bounds()):
-        keys = part.rows.keys.array().to_pylist()
-        for key, value in zip(keys, part.rows.values.array().to_pylist(), strict=True):
+        keys = part.rows.keys.array.to_pylist()
+        for key, value in zip(keys, part.rows.values.array.to_pylist(), strict=True):
             if key == HEADER:
                 header = value
                 values = {}

@@ -61,17 +61,29 @@ class Receipt(message.Receipt):
 class ReceivedMessage(message.ReceivedMessage[PayloadT]):
     """See `aegis_cluster.ReceivedMessage`."""
 
-    __slots__ = ("_inner", "_portal")
+    __slots__ = ("_inner", "portal")
 
     def __init__(self, portal: Portal, inner: message.ReceivedMessage) -> None:
         super().__init__(*inner._made_of(inner.source))
-        self._portal = portal
+        self.portal = portal
+        """It is for this package."""
         self._inner = inner
+
+    @classmethod
+    def adopted(cls, portal: Portal, read: message.ReceivedMessage) -> Self:
+        """Return the blocking form of a message. It is for this package.
+
+        read: may be of this class already, if the codec has made it.
+        """
+        if not isinstance(read, cls):
+            return cls(portal, read)
+        read.portal = portal
+        return read
 
     def ack(self) -> None:  # type: ignore[override]  # the same promise, kept before it returns
         """See `aegis_cluster.ReceivedMessage.ack`."""
-        self._portal.run(self._inner.ack())
+        self.portal.run(message.ReceivedMessage.ack(getattr(self, "_inner", self)))
 
     def nack(self, delay: Seconds | None = None) -> None:  # type: ignore[override]
         """See `aegis_cluster.ReceivedMessage.nack`."""
-        self._portal.run(self._inner.nack(delay))
+        self.portal.run(message.ReceivedMessage.nack(getattr(self, "_inner", self), delay))

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
+from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.portal import (
     Blocking,
     Entered,
+    Method,
     Portal,
     blocking,
     closing,
@@ -28,6 +32,9 @@ if TYPE_CHECKING:
 
 
 Sender = TypeVar("Sender", bound=LoopPosting)
+P = ParamSpec("P")
+
+_QUEUED_OPTIONS: Final = frozenset({"key", "headers", "timestamp"})
 
 
 class Pending(Blocking[pending.Pending]):
@@ -36,7 +43,8 @@ class Pending(Blocking[pending.Pending]):
     result = returning(Receipt._of, pending.Pending.receipt)
 
     def __init__(self, portal: Portal, pending: pending.Pending) -> None:
-        super().__init__(portal, pending)
+        self._present = portal  # a call of the base class would take a tenth of a `send`
+        self._inner = pending
 
     @property
     def done(self) -> bool:
@@ -49,18 +57,41 @@ class ThreadPosting(Posting, Entered[Sender]):
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool) -> Queue:
         queue: Queue = self._portal.run(self._inner._queue_in_time(topic, size, has_key=has_key))
-        self._queues = self._inner._queues
+        self._queues = queue.posts.queues
         return queue
 
     def _take_rest(self, queue: Queue) -> None:
         self._portal.run(result_of(lambda: queue.posts.take_rest(queue)))
 
 
+def _queueing(method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pending]:
+    """Turn a `send` into one that blocks, and that needs the event loop only to open a queue."""
+    general: Any = returning(Pending, method)
+    inner_send: Any = method
+
+    @functools.wraps(method)
+    def send(self: Any, topic: str, message: Any, **keywords: Any) -> Any:
+        if not _QUEUED_OPTIONS.issuperset(keywords):
+            return general(self, topic, message, **keywords)
+        note_output(topic)
+        queued = self._send_queued(topic, message, **keywords)
+        if queued is not None:
+            return Pending(self._present, queued)
+        portal = self._portal
+        inner = self._inner
+        sending = functools.partial(inner_send, inner, topic, message, **keywords)
+        sent = portal.run(inner._sent_by_thread(topic, sending))
+        self._queues = inner._queues
+        return Pending(portal, sent)
+
+    return cast("Method[P, Pending]", send)
+
+
 class Transaction(ThreadPosting[transaction.Transaction]):
     """See `aegis_cluster.Transaction`: a `with` block that commits at its end, and aborts if it
     ends with an exception."""
 
-    send = returning(Pending, transaction.Transaction.send)
+    send = _queueing(transaction.Transaction.send)
     send_many = blocking(transaction.Transaction.send_many)
     enqueue = returning(Task, transaction.Transaction.enqueue)
     drain = blocking(transaction.Transaction.drain)
@@ -78,7 +109,7 @@ class Transaction(ThreadPosting[transaction.Transaction]):
 class Producer(ThreadPosting[producer.Producer]):
     """See `aegis_cluster.Producer`. `post` waits while the buffer is full."""
 
-    send = returning(Pending, producer.Producer.send)
+    send = _queueing(producer.Producer.send)
     drain = blocking(producer.Producer.drain)
     flush = blocking(producer.Producer.flush)
     close = closing(producer.Producer.close)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic
@@ -14,6 +15,7 @@ from aegis_cluster.client.portal import (
     Reader,
     blocking,
     inner_of,
+    next_of,
     plain,
     probing,
     reads,
@@ -21,10 +23,12 @@ from aegis_cluster.client.portal import (
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.user_functions import begin
 from aegis_cluster.sync.messages import ReceivedMessage
+from aegis_cluster.sync.steps import Steps
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.delivery import Delivery
+    from aegis_cluster.client.read.buffer import Run
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.ids import TopicPartition
 
@@ -52,6 +56,10 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
 
     _on_assigned: OnPartitions | None = None
     _on_revoked: OnPartitions | None = None
+
+    def __init__(self, portal: Portal, inner: subscriber.Subscriber) -> None:
+        super().__init__(portal, inner)
+        inner.consumer.buffer.message_kind = ReceivedMessage
 
     @property
     def _delivery(self) -> Delivery[Any]:
@@ -115,7 +123,7 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
         self._succeed_dropped()
         polled = self._read(lambda: self._inner.poll(max_records, timeout))
         portal = self._portal
-        return self._delivery.tracked([ReceivedMessage(portal, inner) for inner in polled])
+        return self._delivery.tracked([ReceivedMessage.adopted(portal, read) for read in polled])
 
     def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """See `aegis_cluster.Subscriber.poll_batch`."""
@@ -144,12 +152,32 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
         return self._stepped(self._own.batches())
 
     def __iter__(self) -> Iterator[ReceivedMessage[ModelT]]:
-        return self._iterator(self.__next__)
+        return Steps(self._own.consumer.delivery, self._step_or_run)
 
     def __next__(self) -> ReceivedMessage[ModelT]:
         self._succeed_dropped()
         inner = self._step(lambda: self._inner)
-        return ReceivedMessage(self._portal, inner)
+        return ReceivedMessage.adopted(self._portal, inner)
+
+    def _step_or_run(self, run: Run | None) -> tuple[Portal, ReceivedMessage | None]:
+        """Begin a run if one is given and that is possible, or else read the next message. Raises
+        `StopIteration` at the end."""
+
+        async def step() -> Any:
+            consumer = self._inner.consumer
+            may_run = consumer.has_runs and not consumer.is_closed
+            is_reader = consumer.delivery.reader is thread
+            if run is not None and may_run and is_reader and consumer.buffer.begin_run(run):
+                return run
+            return await next_of(self._inner)
+
+        thread = threading.current_thread()
+        self._succeed_dropped()
+        result = self._read(step)
+        if result is None:
+            raise StopIteration
+        portal = self._portal
+        return portal, None if result is run else ReceivedMessage.adopted(portal, result)
 
 
 class ConsumerGroup(Blocking[consumer_group.ConsumerGroup]):

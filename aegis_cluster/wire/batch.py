@@ -9,14 +9,13 @@ and a client never hands out records of a batch that fails its CRC (`decode_batc
 from __future__ import annotations
 
 import struct
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from itertools import pairwise, repeat
-from typing import Any, Final, TypeAlias
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+from typing import Any, Final
 
 from aegis_cluster import limits
 from aegis_cluster.errors import CorruptRecord, InvalidBatch, MessageTooLarge, Misuse
-from aegis_cluster.wire import record_scan
+from aegis_cluster.wire.codec import codec as record_codec
 from aegis_cluster.wire.compression import (
     CODEC_NONE,
     CODEC_NUMBERS,
@@ -39,14 +38,7 @@ from aegis_cluster.wire.layout import (
     Bytes,
     batch_header,
 )
-from aegis_cluster.wire.payload import RESERVED_HEADERS
-from aegis_cluster.wire.records import (
-    PADDING_BYTES,
-    CompiledCodec,
-    Record,
-    RecordColumns,
-    record_codec,
-)
+from aegis_cluster.wire.records import RESERVED_HEADERS, TIMESTAMP_MAX, Record, RecordColumns, Row
 
 __all__ = [
     "BATCH_HEADER_BYTES",
@@ -63,17 +55,12 @@ __all__ = [
     "encode_batch",
 ]
 
-Row: TypeAlias = "tuple[int, bytes | None, bytes | None, Sequence[tuple[str, bytes | None]]]"
-"""One record to pack: timestamp_ms, key, value, headers."""
-
 _UNCOVERED: Final = struct.Struct(">qiibI")
 _COVERED: Final = struct.Struct(">hiqqqhii")
 _PRODUCER: Final = struct.Struct(">qhi")
 _CRC: Final = struct.Struct(">I")
-_TIMESTAMP_MAX: Final = 2**62
-"""Differences between two timestamps up to this one fit 64 bits."""
 _OFFSET_MAX: Final = 2**63 - 1
-_PADDING: Final = bytes(PADDING_BYTES)
+_NO_LIMIT: Final = 2**62
 
 
 # --- the broker's side -------------------------------------------------------------------------
@@ -185,13 +172,14 @@ def with_header(batch: Bytes, header: BatchHeader) -> bytes:
 
 
 class BatchBuilder:
-    """Packs records into one batch, one at a time, so that a producer can watch its size."""
+    """Packs records into one batch, so that a producer can watch its size.
 
-    def __init__(self, *, compression: str = "none", codec: CompiledCodec | None = None) -> None:
+    codec: `plain_codec` or `compiled_codec`; None: the one in use.
+    """
+
+    def __init__(self, *, compression: str = "none", codec: Any = None) -> None:
         self._compression = codec_number(compression)
-        self._writer = (codec or record_codec()).writer()
-        self._append = self._writer.append
-        self.count = 0
+        self.writer: Any = (codec or record_codec).RecordWriter()
 
     def append_columns(
         self,
@@ -200,65 +188,38 @@ class BatchBuilder:
         values: Sequence[bytes | None],
         headers: Sequence[tuple[str, bytes | None]] = (),
     ) -> None:
-        """Add records that share headers, at a third of the cost of `extend`.
+        """Add records that share headers.
 
         timestamps: one for all records, or one for each.
         """
-        count = self.count
-        more = len(values)
-        if not more:
-            return
-        last = count + more - 1
-        if isinstance(timestamps, int):
-            check_row(last, timestamps, headers)
-            times: Iterable[int] = repeat(timestamps)
-        else:
-            check_row(last, min(timestamps), headers)
-            check_row(last, max(timestamps), headers)
-            times = timestamps
-        deltas = range(count, count + more)
-        adding = map(self._append, deltas, times, keys, values, repeat(list(headers)))
-        deque(adding, maxlen=0)  # consumes the iterator without keeping its items
-        self.count = count + more
+        times = repeat(timestamps) if isinstance(timestamps, int) else timestamps
+        self.extend(zip(times, keys, values, repeat(headers), strict=False))
 
     def append_rows(self, rows: Sequence[Row]) -> None:
-        """Add records that `check_row` has accepted. Their headers are lists, or empty."""
-        count = self.count
-        more = len(rows)
-        if not more:
-            return
-        check_row(count + more - 1, 0, ())
-        append: Callable[..., object] = self._append
-        none: list[tuple[str, bytes | None]] = []  # one list for all costs no collection
-        for delta, (timestamp_ms, key, value, headers) in enumerate(rows, count):
-            append(delta, timestamp_ms, key, value, headers or none)
-        self.count = count + more
+        """Add records that `check_row` has accepted."""
+        check_row(self.count + len(rows) - 1, 0, ())
+        self.writer.fill(list(rows), 0, _NO_LIMIT, _NO_LIMIT, _NO_LIMIT)
 
     def append_sized(self, rows: Sequence[tuple[int, Any, Any, Any, int]]) -> None:
         """The same for rows that have their size as a last field."""
-        check_row(self.count + len(rows) - 1, 0, ())
-        append: Callable[..., object] = self._append
-        none: list[tuple[str, bytes | None]] = []
-        for delta, (timestamp_ms, key, value, headers, _) in enumerate(rows, self.count):
-            append(delta, timestamp_ms, key, value, headers or none)
-        self.count += len(rows)
+        self.append_rows([row[:4] for row in rows])
 
     def extend(self, records: Iterable[Row]) -> None:
         """Add many records. If one is refused, those before it stay in the batch."""
-        append = self._append
-        count = self.count
-        try:
-            for timestamp_ms, key, value, headers in records:
-                check_row(count, timestamp_ms, headers)
-                append(count, timestamp_ms, key, value, list(headers))
-                count += 1
-        finally:
-            self.count = count
+        writer = self.writer
+        for timestamp_ms, key, value, headers in records:
+            check_row(writer.count, timestamp_ms, headers)
+            writer.append(writer.count, timestamp_ms, key, value, headers)
+
+    @property
+    def count(self) -> int:
+        """The number of records."""
+        return int(self.writer.count)
 
     @property
     def size_bytes(self) -> int:
         """Bytes so far, header included, before compression."""
-        return self._writer.size()
+        return int(self.writer.size)
 
     def build(
         self,
@@ -283,19 +244,31 @@ class BatchBuilder:
         attributes: int = 0,
     ) -> memoryview:
         """The same as `build`, without a copy of the records."""
-        return _finish(
-            self._writer.build(),
-            self.count,
-            self._compression,
-            (producer_id, producer_epoch, base_sequence),
-            attributes,
-        )
+        writer = self.writer
+        count = writer.count
+        if not count:
+            raise Misuse("A batch holds at least one record.")
+        packed = memoryview(writer.finish())
+        compression, body = compressed(self._compression, packed[BATCH_HEADER_BYTES:])
+        if compression != CODEC_NONE:
+            packed = memoryview(bytearray().join((bytes(BATCH_HEADER_BYTES), body)))
+        if len(packed) > limits.BATCH_BYTES_MAX:
+            raise MessageTooLarge(
+                "a batch is too large", have=len(packed), at_most=limits.BATCH_BYTES_MAX
+            )
+        fields = (compression | attributes, count - 1, writer.first_timestamp, writer.max_timestamp)
+        producer = (producer_id, producer_epoch, base_sequence)
+        _COVERED.pack_into(packed, BATCH_UNCOVERED_BYTES, *fields, *producer, count)
+        length = len(packed) - BATCH_LENGTH_END
+        crc = crc32c(packed[BATCH_UNCOVERED_BYTES:])
+        _UNCOVERED.pack_into(packed, 0, 0, length, -1, MAGIC, crc)
+        return packed.toreadonly()
 
 
 def check_row(count: int, timestamp_ms: int, headers: Sequence[tuple[str, bytes | None]]) -> None:
     """Check a record that follows `count` others. Raises `MessageTooLarge` or `Misuse`."""
     if (
-        0 <= timestamp_ms <= _TIMESTAMP_MAX
+        0 <= timestamp_ms <= TIMESTAMP_MAX
         and count < limits.BATCH_RECORDS_MAX
         and len(headers) <= limits.RECORD_HEADERS_MAX
     ):
@@ -304,7 +277,7 @@ def check_row(count: int, timestamp_ms: int, headers: Sequence[tuple[str, bytes 
         raise Misuse(
             "A message's time is before 1970; give a later one.", timestamp_ms=timestamp_ms
         )
-    if timestamp_ms > _TIMESTAMP_MAX:
+    if timestamp_ms > TIMESTAMP_MAX:
         raise Misuse(f"A message's time is {timestamp_ms} ms after 1970, which no clock shows.")
     if count >= limits.BATCH_RECORDS_MAX:
         raise Misuse(f"A batch holds {limits.BATCH_RECORDS_MAX} messages; this one is full.")
@@ -324,40 +297,13 @@ def encode_batch(
     producer_epoch: int = -1,
     base_sequence: int = -1,
     compression: str = "none",
-    codec: CompiledCodec | None = None,
+    codec: Any = None,
     attributes: int = 0,
 ) -> bytes:
     """Encode `(timestamp_ms, key, value, headers)` tuples as one batch."""
     builder = BatchBuilder(compression=compression, codec=codec)
     builder.extend(records)
     return builder.build(producer_id, producer_epoch, base_sequence, attributes=attributes)
-
-
-def _finish(
-    built: bytearray,
-    count: int,
-    compression: int,
-    producer: tuple[int, int, int],
-    attributes: int,
-) -> memoryview:
-    """Compress the records if that makes them smaller, and write the batch header."""
-    if not count:
-        raise Misuse("A batch holds at least one record.")
-    times = batch_header(built)
-    packed = memoryview(built)
-    compression, body = compressed(compression, packed[BATCH_HEADER_BYTES:])
-    if compression != CODEC_NONE:
-        packed = memoryview(bytearray(b"".join((bytes(BATCH_HEADER_BYTES), body))))
-    if len(packed) > limits.BATCH_BYTES_MAX:
-        raise MessageTooLarge(
-            "a batch is too large", have=len(packed), at_most=limits.BATCH_BYTES_MAX
-        )
-    fields = (compression | attributes, count - 1, times.first_timestamp, times.max_timestamp)
-    _COVERED.pack_into(packed, BATCH_UNCOVERED_BYTES, *fields, *producer, count)
-    length = len(packed) - BATCH_LENGTH_END
-    crc = crc32c(packed[BATCH_UNCOVERED_BYTES:])
-    _UNCOVERED.pack_into(packed, 0, 0, length, -1, MAGIC, crc)
-    return packed.toreadonly()
 
 
 def compressed(compression: int, body: memoryview) -> tuple[int, Bytes]:
@@ -367,40 +313,32 @@ def compressed(compression: int, body: memoryview) -> tuple[int, Bytes]:
             "a batch's records are too large", have=len(body), at_most=DECOMPRESSED_BYTES_MAX
         )
     if compression != CODEC_NONE:
-        smaller = compress(compression, bytes(body))
+        smaller = compress(compression, body)
         if len(smaller) < len(body):
             return compression, smaller
     return CODEC_NONE, body
 
 
-def decode_batch(batch: Bytes, *, codec: CompiledCodec | None = None) -> list[Record]:
+def decode_batch(batch: Bytes, *, codec: Any = None) -> list[Record]:
     """Return all records of a stored batch. Raises `CorruptRecord` if any part of it is damaged."""
     return decode_columns(batch, codec=codec).records()
 
 
-def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> RecordColumns:
+def decode_columns(batch: Bytes, *, codec: Any = None) -> RecordColumns:
     """Decode a stored batch into columns, for callers that need only some of them."""
     header = batch_header(batch)
     check_stored(header, batch)
-    padded = uncompressed(header, batch)
-    size = len(padded) - PADDING_BYTES
-    if codec is None and record_scan.IS_COMPILED:
-        columns = record_scan.scan(header, bytes(padded), size)
-        if columns is not None:
-            return columns
+    body = body_of(header, batch)
     try:
-        with memoryview(padded) as whole, whole[:-PADDING_BYTES] as view:
-            records = (codec or record_codec()).read(header, view)
-    except CorruptRecord as error:
-        # Release 0.2 has stored any name of a header. Java's consumer replaces such bytes, too.
-        if isinstance(error.__cause__, UnicodeDecodeError):
-            columns = record_scan.scan(header, bytes(padded), size, "replace")
-            if columns is not None:
-                return columns
-        raise
-    if header.count != header.last_offset_delta + 1:
-        _check_offsets(header, records.offsets)
-    return records
+        columns: RecordColumns = (codec or record_codec).read_columns(header, body)
+    except ValueError as cause:
+        raise undecodable(cause) from cause
+    return columns
+
+
+def undecodable(cause: ValueError) -> CorruptRecord:
+    """Return the error for stored records that the codec has refused."""
+    return CorruptRecord("a record does not decode", cause=str(cause))
 
 
 def check_stored(header: BatchHeader, batch: Bytes) -> None:
@@ -421,24 +359,7 @@ def check_stored(header: BatchHeader, batch: Bytes) -> None:
         )
 
 
-def uncompressed(header: BatchHeader, batch: Bytes, most: int | None = None) -> Bytes:
-    """Return the batch uncompressed and followed by padding, which record codecs need. Raises the
-    errors of `decompress`."""
-    if header.codec == CODEC_NONE:
-        return b"".join((batch, _PADDING))
-    data = bytes(batch[BATCH_HEADER_BYTES:])
-    padded = decompress(
-        header.codec, data, before=BATCH_HEADER_BYTES, after=PADDING_BYTES, most=most
-    )
-    plain = header._replace(attributes=header.attributes & ~CODEC_MASK)
-    BATCH_STRUCT.pack_into(padded, 0, *plain)
-    return padded
-
-
-def _check_offsets(header: BatchHeader, offsets: list[int]) -> None:
-    """Check that offsets rise and stay within the header's range. Compaction may leave gaps."""
-    first = header.base_offset
-    last = header.base_offset + header.last_offset_delta
-    bounded = not offsets or (first <= offsets[0] and offsets[-1] <= last)
-    if not bounded or any(a >= b for a, b in pairwise(offsets)):
-        raise CorruptRecord("a batch's records are out of order", base_offset=first)
+def body_of(header: BatchHeader, batch: Bytes, most: int | None = None) -> memoryview:
+    """Return the records of a batch, uncompressed. Raises the errors of `decompress`."""
+    body = memoryview(batch)[BATCH_HEADER_BYTES:]
+    return body if header.codec == CODEC_NONE else decompress(header.codec, body, most)

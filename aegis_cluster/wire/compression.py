@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import cramjam
 
 from aegis_cluster import limits
 from aegis_cluster.errors import ConfigError, CorruptRecord, InvalidBatch, invariant
+
+if TYPE_CHECKING:
+    from aegis_cluster.wire.layout import Bytes
 
 DECOMPRESSED_BYTES_MAX: Final = 4 * limits.BATCH_BYTES_MAX
 """Clients limit a batch by its compressed size, so its records may be several times as large."""
@@ -61,45 +64,39 @@ def codec_number(name: str) -> int:
     return number
 
 
-def compress(codec: int, data: bytes) -> bytes:
+def compress(codec: int, data: Bytes) -> bytes:
     """Compress `data` with a codec other than none."""
     return _COMPRESSORS[codec](data)
 
 
-def decompress(
-    codec: int, data: bytes, *, before: int, after: int, most: int | None = None
-) -> memoryview:
-    """Decompress into a buffer with `before` free bytes in front and `after` zero bytes behind.
-
-    Raises `CorruptRecord`, which has the detail `at_most` if there are more than `most` bytes.
-    """
+def decompress(codec: int, data: Bytes, most: int | None = None) -> memoryview:
+    """Decompress `data`. Raises `CorruptRecord`, which has the detail `at_most` if there are more
+    than `most` bytes."""
     most = STORED_BYTES_MAX if most is None else most
     try:
         if codec == CODEC_OF_NAME["snappy"]:
-            return _unsnappy(data, before, after, most)
-        return _decompress_growing(_DECOMPRESSORS[codec], data, before, after, most)
+            return _unsnappy(bytes(data), most)
+        return _decompress_growing(_DECOMPRESSORS[codec], data, most)
     except (cramjam.DecompressionError, KeyError) as cause:
         raise CorruptRecord("records do not decompress", codec=codec, cause=str(cause)) from cause
 
 
 def _decompress_growing(
-    into: Callable[[bytes, memoryview], int], data: bytes, before: int, after: int, most: int
+    into: Callable[[Bytes, memoryview], int], data: Bytes, most: int
 ) -> memoryview:
     """Retry with a larger buffer until the output fits, because few formats state its size."""
-    room = min(_first_guess(len(data)), most)
+    capacity = min(_first_guess(len(data)), most)
     while True:
-        output = bytearray(before + room + after)
+        output = memoryview(bytearray(capacity))
         try:
-            with memoryview(output) as view, view[before : before + room] as target:
-                size = int(into(data, target))
-            return _cut(output, before + size, after)
+            return output[: into(data, output)]
         except cramjam.DecompressionError as cause:
             # The text is not relied on for what a producer may write, since it could change.
-            if _FULL not in str(cause) and room >= min(most, DECOMPRESSED_BYTES_MAX):
+            if _FULL not in str(cause) and capacity >= min(most, DECOMPRESSED_BYTES_MAX):
                 raise
-            if room == most:
+            if capacity == most:
                 raise CorruptRecord("records are too large", at_most=most) from cause
-            room = min(room * _GROWTH, most)
+            capacity = min(capacity * _GROWTH, most)
 
 
 def _first_guess(size: int) -> int:
@@ -107,25 +104,17 @@ def _first_guess(size: int) -> int:
     return max(2 * size, min(32 * size, _USUAL_BYTES_MAX), _GUESS_BYTES_MIN)
 
 
-def _cut(output: bytearray, end: int, after: int) -> memoryview:
-    """Return the used part as a view, because shrinking a bytearray copies it (260 µs, not 15)."""
-    output[end : end + after] = bytes(after)  # the decoder may have written here
-    return memoryview(output)[: end + after]
-
-
-def _unsnappy(data: bytes, before: int, after: int, most: int) -> memoryview:
+def _unsnappy(data: bytes, most: int) -> memoryview:
     """Decompress into a buffer of the exact size, which the snappy blocks state."""
     sizes = map(cramjam.snappy.decompress_raw_len, _snappy_blocks(data))
     total = int(sum(sizes))
     if total > most:
         raise CorruptRecord("records are too large", have=total, at_most=most)
-    output = bytearray(before + total + after)
-    position = before
-    with memoryview(output) as view:
-        for block in _snappy_blocks(data):
-            with view[position : before + total] as target:
-                position += int(cramjam.snappy.decompress_raw_into(block, target))
-    return _cut(output, position, after)
+    output = memoryview(bytearray(total))
+    position = 0
+    for block in _snappy_blocks(data):
+        position += int(cramjam.snappy.decompress_raw_into(block, output[position:]))
+    return output[:position]
 
 
 def _snappy_blocks(data: bytes) -> Iterator[bytes]:
@@ -170,11 +159,11 @@ def _lz4_end(data: memoryview) -> int:
     return at
 
 
-def _gzip(data: bytes) -> bytes:
+def _gzip(data: Bytes) -> bytes:
     return zlib.compress(data, _GZIP_LEVEL, _GZIP_WINDOW)
 
 
-def _snappy(data: bytes) -> bytes:
+def _snappy(data: Bytes) -> bytes:
     parts: list[bytes] = [_XERIAL_HEADER]
     for start in range(0, len(data), _XERIAL_BLOCK_BYTES):
         block = bytes(cramjam.snappy.compress_raw(data[start : start + _XERIAL_BLOCK_BYTES]))
@@ -182,20 +171,20 @@ def _snappy(data: bytes) -> bytes:
     return b"".join(parts)
 
 
-def _lz4(data: bytes) -> bytes:
+def _lz4(data: Bytes) -> bytes:
     compressor: Any = cramjam.lz4.Compressor(
         level=_LZ4_LEVEL, content_checksum=False, block_linked=False
     )
-    compressor.compress(data)
+    compressor.compress(bytes(data))
     return bytes(compressor.finish())
 
 
-def _zstd(data: bytes) -> bytes:
+def _zstd(data: Bytes) -> bytes:
     return bytes(cramjam.zstd.compress(data, level=_ZSTD_LEVEL))
 
 
-_COMPRESSORS: Final[dict[int, Callable[[bytes], bytes]]] = {1: _gzip, 2: _snappy, 3: _lz4, 4: _zstd}
-_DECOMPRESSORS: Final[dict[int, Callable[[bytes, memoryview], int]]] = {
+_COMPRESSORS: Final[dict[int, Callable[[Bytes], bytes]]] = {1: _gzip, 2: _snappy, 3: _lz4, 4: _zstd}
+_DECOMPRESSORS: Final[dict[int, Callable[[Bytes, memoryview], int]]] = {
     1: cramjam.gzip.decompress_into,
     3: cramjam.lz4.decompress_into,
     4: cramjam.zstd.decompress_into,

@@ -11,17 +11,12 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, ClassVar, Final, TypedDict
+from typing import Any, ClassVar, TypedDict
 
 import msgspec
 
-from aegis_cluster import limits
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.exact_json import READ_STORED, keeps_digits
-
-_BETWEEN: Final = b"\0"
-"""No JSON has this byte."""
-_ONE_BRACKET: Final = bytes.maketrans(b"{", b"[")
-_OTHER_BYTES: Final = bytes(set(range(256)) - set(b"[{" + _BETWEEN))
 
 
 class Fields(msgspec.Struct, gc=False):
@@ -54,16 +49,23 @@ def read_all(texts: Sequence[bytes], fields: frozenset[str] | None = None) -> li
 
     fields: if all values have these, they may come without the others.
     """
-    joined = _BETWEEN.join(texts)
+    if not codec.are_shallow(texts):
+        return None
     values = None
     # What msgspec skips, it checks neither for UTF-8 nor for numbers that Python would refuse.
     is_short = fields is not None and max(map(len, texts)) <= sys.get_int_max_str_digits()
     with suppress(ValueError, RecursionError):
-        if is_short and not keeps_digits() and (joined.isascii() or joined.decode()):
+        if is_short and not keeps_digits() and _are_text(texts):
             values = list(map(_reader_of(fields), texts))
     with suppress(ValueError, RecursionError):
         values = values or list(map(READ_STORED.get(), texts))
-    return values if values and _are_shallow(joined, values) else None
+    return values or None
+
+
+def _are_text(texts: Sequence[bytes]) -> bool:
+    """Raises `ValueError` unless all are UTF-8."""
+    joined = b"\0".join(texts)
+    return joined.isascii() or bool(joined.decode())
 
 
 @lru_cache(256, typed=True)
@@ -75,13 +77,3 @@ def _reader_of(fields: frozenset[str]) -> Callable[[bytes], Any]:
     own = {"getters": {name: attrgetter(attribute) for attribute, name in names.items()}}
     kind = msgspec.defstruct("Some", list(names), bases=(Fields,), rename=names, namespace=own)
     return msgspec.json.Decoder(kind).decode
-
-
-def _are_shallow(joined: bytes, values: list[Any]) -> bool:
-    """Whether no text has enough brackets to be nested too deep."""
-    most = limits.PAYLOAD_DEPTH_MAX
-    if b"[" not in joined and (isinstance(values[0], Fields) or set(map(type, values)) == {dict}):
-        braces = len(joined) - len(joined.replace(b"{", b""))  # four times as fast as `count`
-        if braces - len(values) < most:
-            return True
-    return b"[" * (most + 1) not in joined.translate(_ONE_BRACKET, _OTHER_BYTES)

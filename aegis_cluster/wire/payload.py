@@ -28,38 +28,36 @@ from aegis_cluster import limits
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.text.suggestions import json_instead
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.exact_json import READ_STORED, Declared, Number, keeps_digits, with_types
 from aegis_cluster.wire.json_batches import read_all
 from aegis_cluster.wire.models.kinds import is_model
 from aegis_cluster.wire.models.writing import encode_model
+from aegis_cluster.wire.records import IS_JSON as IS_JSON
+from aegis_cluster.wire.records import IS_TEXT as IS_TEXT
+from aegis_cluster.wire.records import KEY_HEADER as KEY_HEADER
+from aegis_cluster.wire.records import PAYLOAD_HEADER as PAYLOAD_HEADER
+from aegis_cluster.wire.records import RESERVED_HEADERS as RESERVED_HEADERS
+from aegis_cluster.wire.records import TASK_HEADER as TASK_HEADER
+from aegis_cluster.wire.records import TYPES_HEADER as TYPES_HEADER
+from aegis_cluster.wire.records import Encoded
+from aegis_cluster.wire.records import Header as Header
 from aegis_cluster.wire.types import DICTS, restored, text_of, type_name, type_of, types_of
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.types import Key, Types
 
 Payload: TypeAlias = "bytes | str | int | float | bool | list[Any] | dict[str, Any] | None"
-Header: TypeAlias = tuple[str, bytes | None]
-
-PAYLOAD_HEADER: Final = "aegis"
-KEY_HEADER: Final = "aegis-key"
-TYPES_HEADER: Final = "aegis-types"
-"""Holds a `Declaration`. It counts only before `PAYLOAD_HEADER`: behind it, a client of an earlier
-release has copied it from another message."""
-TASK_HEADER: Final = "aegis-task-terms"
-"""See `task_header`."""
-RESERVED_HEADERS: Final = frozenset({PAYLOAD_HEADER, KEY_HEADER, TYPES_HEADER, TASK_HEADER})
-"""Header names that users may not use."""
 
 INTEGER_BITS_MAX: Final = 1_024
 """JSON has no limit, but Python refuses to read very long numbers."""
 
-_TEXT: Final = b"s"
-_JSON: Final = b"j"
+_TEXT: Final = IS_TEXT[1]
+_JSON: Final = IS_JSON[1]
 _BYTES_KEY: Final = b"b"
 _PLAIN_TYPES: Final = frozenset({str, bool, type(None)})
 _FLAT_TYPES: Final = _PLAIN_TYPES | {int, float}
 _JSON_TYPES: Final = _FLAT_TYPES | {list, dict}
-_ALL_BUT_OPENING: Final = bytes(set(range(256)) - set(b"[{"))
 _INTEGER_USUAL: Final = 2**63
 _HALF_A_PAIR: Final = "which holds half a surrogate pair, and UTF-8 cannot carry that."
 
@@ -74,9 +72,6 @@ _BASE_VALUES: Final[dict[type[Any], Callable[[Any], Any]]] = {
 
 _BASES: Final = tuple(_BASE_VALUES)
 _JSON_BASES: Final[tuple[type[Any], ...]] = (str, int, float, list, *DICTS)
-
-IS_TEXT: Final = PAYLOAD_HEADER, _TEXT
-IS_JSON: Final = PAYLOAD_HEADER, _JSON
 
 _WRITE: Final = msgspec.json.Encoder().encode
 _reader: Final = READ_STORED.get
@@ -126,15 +121,8 @@ def declared_types(headers: Sequence[Header]) -> Types:
     return types
 
 
-class EncodedPayload(msgspec.Struct, frozen=True):
-    """A payload that was encoded early, so that later changes of its object have no effect.
-
-    error: why it cannot be encoded; `encode_payload` raises it.
-    """
-
-    value: bytes | None
-    headers: Sequence[Header]
-    error: Exception | None = None
+class EncodedPayload(Encoded, frozen=True):
+    """A payload that was encoded early. The codec knows only the base class."""
 
     @classmethod
     def of(cls, payload: Any) -> EncodedPayload:
@@ -245,7 +233,7 @@ def _json(value: Any, headers: list[Header] | None, name: str = "payload") -> by
         own types.
     """
     kind = type(value)
-    if not _is_flat(value if kind is dict else {name: value}):
+    if not codec.is_plain_json(value):
         is_whole_model = (
             kind not in _JSON_TYPES and is_model(kind) and not isinstance(value, _BASES)
         )
@@ -294,19 +282,6 @@ def _declared_for(item: Any) -> Types:
     return (
         _remembered(_writer(item.__class__)[1]).model if is_model(type(item)) else type_name(item)
     )
-
-
-def _is_flat(value: dict[Any, Any]) -> bool:
-    """Whether a dict holds only plain values of usual size, which JSON never changes."""
-    for key, item in value.items():
-        kind = type(item)
-        if type(key) is not str or kind not in _FLAT_TYPES:
-            return False
-        if kind is float and not isfinite(item):
-            return False
-        if kind is int and not -_INTEGER_USUAL < item < _INTEGER_USUAL:
-            return False
-    return True
 
 
 def encode_payloads(values: Sequence[Any]) -> tuple[Sequence[bytes], list[Header]] | None:
@@ -501,8 +476,7 @@ def _decode_marked(value: bytes, marker: bytes | None) -> Payload:
 
 def _decode_json(value: bytes) -> Payload:
     # Counting brackets is cheap, and only text with many of them can be nested too deep.
-    most = limits.PAYLOAD_DEPTH_MAX
-    suspect = len(value) > 2 * most and len(value.translate(None, _ALL_BUT_OPENING)) > most
+    suspect = len(value) > 2 * limits.PAYLOAD_DEPTH_MAX and not codec.are_shallow((value,))
     try:
         decoded: Payload = _reader()(value)
     except msgspec.DecodeError:

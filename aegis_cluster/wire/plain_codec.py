@@ -1,8 +1,8 @@
-"""A record codec in plain Python, for systems without aiokafka's, and to compare that with.
+"""The work on each record, in Python. `compiled_codec` has the same interface and results.
 
-It accepts and refuses exactly the same records (KIP-98, "record batch v2"):
+A record of a batch v2 (KIP-98) is:
 
-    length varint · attributes varint · timestamp delta varint · offset delta varint
+    length varint · attributes · timestamp delta varint · offset delta varint
     · key length varint, key · value length varint, value · header count varint
     · per header: name length varint, name, value length varint, value
 
@@ -11,230 +11,568 @@ A varint is zigzag-encoded, 7 bits a byte, at most 10 bytes; the length -1 stand
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import re
+import time
+from array import array
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, islice, repeat
+from math import isfinite
+from struct import Struct
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.wire.layout import (
-    APPEND_TIME_BIT,
-    BATCH_HEADER_BYTES,
-    BATCH_STRUCT,
-    MAGIC,
-    BatchHeader,
+import msgspec
+
+from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, PAYLOAD_DEPTH_MAX, RECORD_HEADERS_MAX
+from aegis_cluster.wire.layout import APPEND_TIME_BIT, BATCH_HEADER_BYTES
+from aegis_cluster.wire.records import (
+    IS_JSON,
+    IS_TEXT,
+    PAYLOAD_HEADER,
+    RESERVED_HEADERS,
+    TIMESTAMP_MAX,
+    TYPES_HEADER,
+    ArrowBuffers,
+    Encoded,
+    RecordColumns,
+    Summary,
 )
-from aegis_cluster.wire.records import CompiledCodec, Headers, Record, RecordColumns, RecordWriter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from aegis_cluster.wire.layout import BatchHeader, Bytes
+    from aegis_cluster.wire.records import Decoders, Header, Headers, Row
 
-_TABLE_SIZE: Final = 4_096
-_NULL: Final = b"\x01"
+T = TypeVar("T")
+
+NAME: Final = "python"
+
+_SEED: Final = 0x9747B28C
+_MULTIPLIER: Final = 0x5BD1E995
+_MASK32: Final = 2**32 - 1
 _MASK64: Final = 2**64 - 1
 _SIGN64: Final = 2**63
-_VARINT_BITS_MAX: Final = 63
+_words: Final = Struct("<I").iter_unpack
+_write_json: Final = msgspec.json.Encoder().encode
 
 
-def encode_varint(number: int) -> bytes:
-    """Encode a signed 64-bit number as a zigzag varint."""
-    rest = (number << 1 ^ number >> 63) & _MASK64
-    if rest < _TABLE_SIZE:
-        return _TABLE[rest]
-    return _encode_unsigned(rest)
+# ---- keys
 
 
-def _encode_unsigned(rest: int) -> bytes:
-    output = bytearray()
-    while rest > 0x7F:
-        output.append(rest & 0x7F | 0x80)
-        rest >>= 7
-    output.append(rest)
-    return bytes(output)
+def murmur2(data: bytes) -> int:
+    """Return the 32-bit murmur2 hash with Kafka's seed, as an unsigned number."""
+    length = len(data)
+    whole = length & ~3
+    state = _SEED ^ length
+    for (word,) in _words(data[:whole]):
+        word = word * _MULTIPLIER & _MASK32
+        state = (state * _MULTIPLIER ^ (word ^ word >> 24) * _MULTIPLIER) & _MASK32
+    if length != whole:
+        state = (state ^ int.from_bytes(data[whole:], "little")) * _MULTIPLIER & _MASK32
+    state = (state ^ state >> 13) * _MULTIPLIER & _MASK32
+    return state ^ state >> 15
 
 
-_TABLE: Final = tuple(_encode_unsigned(number) for number in range(_TABLE_SIZE))
+def partitions_for(keys: Sequence[bytes | None], partitions: int, keyless: int) -> list[int]:
+    """Return the partition of each key.
 
-
-def decode_varint(data: bytes, position: int) -> tuple[int, int]:
-    """Return a number and the position after it.
-
-    Raises IndexError beyond the end of the data and ValueError for more than 10 bytes.
+    keyless: the partition for None.
     """
-    byte = data[position]
-    position += 1
-    if byte < 0x80:
-        return byte >> 1 ^ -(byte & 1), position
-    value = byte & 0x7F
-    shift = 7
-    while True:
-        byte = data[position]
-        position += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            break
-        shift += 7
-        if shift > _VARINT_BITS_MAX:
-            raise ValueError("a varint has at most 10 bytes")
-    value &= _MASK64
-    return value >> 1 ^ -(value & 1), position
+    found = {
+        key: keyless if key is None else (murmur2(key) & 0x7FFFFFFF) % partitions
+        for key in set(keys)
+    }
+    return list(map(found.__getitem__, keys))
 
 
-class PureWriter:
-    """One batch under construction."""
+def grouped(items: Iterable[T], partitions: list[int]) -> dict[int, list[T]]:
+    """Return the items of each partition, in their order."""
+    groups = defaultdict(list)
+    for item, partition in zip(items, partitions, strict=True):
+        groups[partition].append(item)
+    return groups
+
+
+# ---- rows
+
+
+def now_ms() -> int:
+    """Return the present time in milliseconds since 1970."""
+    return time.time_ns() // 1_000_000
+
+
+def is_plain_json(value: Any) -> bool:
+    """Whether a value has only JSON's own types, numbers of 64 bits, and too few lists and dicts to
+    be nested too deep."""
+    containers = 0
+    items = [value]
+    for item in items:
+        kind = type(item)
+        if kind is int:
+            if not -_SIGN64 < item < _SIGN64:
+                return False
+        elif kind is float:
+            if not isfinite(item):
+                return False
+        elif kind is not str and kind is not bool and item is not None:
+            containers += 1
+            is_object = kind is dict and set(map(type, item)) <= {str}
+            if containers > PAYLOAD_DEPTH_MAX or not (is_object or kind is list):
+                return False
+            items += item.values() if is_object else item
+    return True
+
+
+def usual_row(time_ms: int, value: Any, key: Any, headers: Any) -> Row | None:
+    """Encode a message of built-in types as a row that passes `check_row`. Returns None for any
+    other message, which the general encoder then accepts or refuses."""
+    pairs: Headers = []
+    if not 0 <= time_ms <= TIMESTAMP_MAX:
+        return None
+    try:
+        if type(key) is str:
+            key = key.encode()
+        elif key is not None:
+            return None
+        if type(value) is not bytes and value is not None:
+            if type(value) is str:
+                value = value.encode()
+                pairs.append(IS_TEXT)
+            elif is_plain_json(value):
+                value = _write_json(value)
+                pairs.append(IS_JSON)
+            elif isinstance(value, Encoded) and value.error is None:
+                pairs += value.headers
+                value = value.value
+            else:
+                return None
+        if headers is not None and not (type(headers) is dict and _add_headers(pairs, headers)):
+            return None
+    except UnicodeEncodeError:
+        return None
+    return time_ms, key, value, pairs or ()
+
+
+def _add_headers(pairs: Headers, headers: dict[Any, Any]) -> bool:
+    for name, content in headers.items():
+        if type(name) is not str or name in RESERVED_HEADERS or type(content) not in (str, bytes):
+            return False
+        name.encode()  # refuses surrogates
+        pairs.append((name, content.encode() if type(content) is str else content))
+    return len(pairs) <= RECORD_HEADERS_MAX
+
+
+def row_bytes(row: Row) -> int:
+    """Return the approximate size of a record in a producer's buffer."""
+    size = BUFFERED_RECORD_EXTRA_BYTES + len(row[1] or b"") + len(row[2] or b"")
+    for name, content in row[3]:
+        size += len(name) + len(content or b"")
+    return size
+
+
+def doubtful_rows(rows: list[Row], size_max: int, needs_keys: bool) -> list[int]:
+    """Return the indexes of the rows that may break a limit of records or of their topic."""
+    return [
+        index
+        for index, row in enumerate(rows)
+        if row_bytes(row) > size_max
+        or (needs_keys and row[1] is None)
+        or not 0 <= row[0] <= TIMESTAMP_MAX
+        or len(row[3]) > RECORD_HEADERS_MAX
+    ]
+
+
+class RowQueue:
+    """Rows that wait for their batches. A row may have more items behind its four.
+
+    left: the `row_bytes` that it still accepts.
+    size_max: those of the largest row that it accepts.
+    """
+
+    __slots__ = ("items", "left", "needs_keys", "size_max")
+
+    def __init__(self, left: int, size_max: int, needs_keys: bool) -> None:
+        self.items: list[Any] = []
+        self.left = left
+        self.size_max = size_max
+        self.needs_keys = needs_keys
+
+    def add(self, row: Any) -> bool:
+        """Add a row if it is within the limits."""
+        size = row_bytes(row)
+        if size > self.left or size > self.size_max or (self.needs_keys and row[1] is None):
+            return False
+        self.left -= size
+        self.items.append(row)
+        return True
+
+
+# ---- writing
+
+
+class _Varints(dict[int, bytes]):
+    """Encodes a number by a look-up, and keeps the small ones."""
+
+    def __missing__(self, number: int) -> bytes:
+        rest = (number << 1 ^ number >> 63) & _MASK64
+        output = bytearray()
+        while rest > 0x7F:
+            output.append(rest & 0x7F | 0x80)
+            rest >>= 7
+        output.append(rest)
+        if -1 <= number < 8_192:
+            self[number] = bytes(output)
+        return bytes(output)
+
+
+_VARINTS: Final = _Varints()
+_NULL: Final = _VARINTS[-1]
+
+
+class RecordWriter:
+    """Packs records into one uncompressed batch. A record that fails leaves it unchanged."""
 
     def __init__(self) -> None:
-        self._buffer = bytearray(BATCH_HEADER_BYTES)
-        self._first_timestamp = -1
-        self._max_timestamp = -1
-        self._count = 0
+        self._output = bytearray(BATCH_HEADER_BYTES)
+        self.count = 0
+        self.first_timestamp = 0
+        self.max_timestamp = 0
+
+    @property
+    def size(self) -> int:
+        """The bytes so far, with the batch's header."""
+        return len(self._output)
 
     def append(
         self,
         offset: int,
-        timestamp: int,
+        time_ms: int,
         key: bytes | None,
         value: bytes | None,
-        headers: Headers,
-        /,
+        headers: Sequence[Header],
     ) -> None:
-        """Add a record."""
-        if not self._count:
-            self._first_timestamp = timestamp
-        body = b"".join(
-            (
-                b"\x00",  # attributes, unused
-                encode_varint(timestamp - self._first_timestamp),
-                encode_varint(offset),
-                _NULL if key is None else encode_varint(len(key)) + key,
-                _NULL if value is None else encode_varint(len(value)) + value,
-                _encode_headers(headers) if headers else b"\x00",
-            )
+        """Add a record.
+
+        offset: counted from the batch's first one.
+        """
+        self._write(offset, (time_ms, key, value, headers), _SIGN64)
+
+    def fill(
+        self, rows: list[Any], start: int, size_max: int, count_max: int, buffered_max: int
+    ) -> tuple[int, int]:
+        """Add rows from an index on, while the batch stays within these limits. Its first record
+        may exceed `size_max`.
+
+        buffered_max: the limit for the `row_bytes` of the added rows.
+
+        Returns the index of the first row that is left, and the `row_bytes` of the added ones.
+        """
+        buffered = 0
+        for row in rows[start : start + max(0, count_max - self.count)]:
+            size = row_bytes(row)
+            if buffered + size > buffered_max or not self._write(self.count, row, size_max):
+                break
+            buffered += size
+            start += 1
+        return start, buffered
+
+    def _write(self, offset: int, row: Row, size_max: int) -> bool:
+        time_ms = row[0]
+        key = row[1]
+        value = row[2]
+        if not self.count:
+            self.first_timestamp = time_ms
+            self.max_timestamp = time_ms
+        parts = (
+            b"\0",  # attributes, unused
+            _VARINTS[time_ms - self.first_timestamp],
+            _VARINTS[offset],
+            _NULL if key is None else _VARINTS[len(key)] + key,
+            _NULL if value is None else _VARINTS[len(value)] + value,
+            _packed_headers(row[3]) if row[3] else b"\0",
         )
-        self._buffer += encode_varint(len(body))
-        self._buffer += body
-        self._max_timestamp = max(self._max_timestamp, timestamp)
-        self._count += 1
+        body = b"".join(parts)
+        record = _VARINTS[len(body)] + body
+        if self.count and len(self._output) + len(record) > size_max:
+            return False
+        self._output += record
+        self.count += 1
+        if time_ms > self.max_timestamp:
+            self.max_timestamp = time_ms
+        return True
 
-    def size(self) -> int:
-        """Return the size in bytes, including the batch header."""
-        return len(self._buffer)
-
-    def build(self) -> bytearray:
-        """Return the batch; its header still lacks the CRC and the producer."""
-        BATCH_STRUCT.pack_into(
-            self._buffer,
-            0,
-            0,
-            len(self._buffer) - 12,
-            -1,
-            MAGIC,
-            0,
-            0,
-            self._count - 1,
-            self._first_timestamp,
-            self._max_timestamp,
-            -1,
-            -1,
-            -1,
-            self._count,
-        )
-        return self._buffer
+    def finish(self) -> bytearray:
+        """Return the batch, with zeros for its header."""
+        return self._output
 
 
-def _encode_headers(headers: Headers) -> bytes:
-    parts = [encode_varint(len(headers))]
-    for name, value in headers:
-        encoded = name.encode()
-        parts += (encode_varint(len(encoded)), encoded)
-        parts += (_NULL,) if value is None else (encode_varint(len(value)), value)
-    return b"".join(parts)
+def _packed_headers(headers: Sequence[Header]) -> bytes:
+    packed = _VARINTS[len(headers)]
+    for name, content in headers:
+        encoded = str.encode(name)
+        packed += _VARINTS[len(encoded)] + encoded
+        packed += _NULL if content is None else _VARINTS[len(content)] + content
+    return packed
 
 
-class PureCodec(CompiledCodec):
-    """A codec that behaves like the compiled one."""
-
-    name = "pure"
-
-    def __init__(self) -> None:
-        """Import nothing."""
-
-    def survey(self, header: BatchHeader, batch: memoryview) -> None:
-        """Leave it to `record_survey.walk`, which is quicker than this codec."""
-
-    def writer(self) -> RecordWriter:
-        """Return a writer for a new batch."""
-        return PureWriter()
-
-    def read(self, header: BatchHeader, batch: memoryview) -> RecordColumns:
-        """Read all records of the batch. This codec needs no padding after it."""
-        data = bytes(batch[BATCH_HEADER_BYTES:])
-        append_time = header.max_timestamp if header.attributes & APPEND_TIME_BIT else None
-        records: list[Record] = []
-        position = 0
-        try:
-            for _ in range(header.count):
-                record, position = _read_record(data, position, header, append_time)
-                records.append(record)
-        except (IndexError, ValueError) as cause:
-            raise CorruptRecord("a record does not decode", cause=str(cause)) from cause
-        if position != len(data):
-            raise CorruptRecord("bytes behind the last record", have=len(data), want=position)
-        if header.count == header.last_offset_delta + 1:
-            records = [
-                one._replace(offset=at) for at, one in enumerate(records, header.base_offset)
-            ]
-        return RecordColumns.of(records)
+# ---- reading
 
 
-def _read_record(
-    data: bytes,
-    position: int,
-    header: BatchHeader,
-    append_time: int | None,
-    varint: Callable[[bytes, int], tuple[int, int]] = decode_varint,
-) -> tuple[Record, int]:
-    length, position = varint(data, position)
-    start = position
-    _, position = varint(data, position)  # attributes, unused
-    timestamp_delta, position = varint(data, position)
-    offset_delta, position = varint(data, position)
-    key, position = _read_nullable(data, position)
-    value, position = _read_nullable(data, position)
-    header_count, position = varint(data, position)
-    headers: Headers = []
-    if header_count:
-        headers, position = _read_headers(data, position, header_count)
-    if position - start != length:
-        raise ValueError(f"a record of {length} bytes holds {position - start}")
-    timestamp = _wrap(header.first_timestamp + timestamp_delta)
-    if append_time is not None:
-        timestamp = append_time
-    return Record(header.base_offset + offset_delta, timestamp, key, value, headers), position
+class _Numbers(dict[bytes, int]):
+    """Decodes a varint of at most so many bits by a look-up, and keeps the short ones."""
 
+    def __init__(self, bits: int) -> None:
+        self._bits = bits
 
-def _read_nullable(data: bytes, position: int) -> tuple[bytes | None, int]:
-    length, position = decode_varint(data, position)
-    if length < 0:
-        return None, position
-    end = position + length
-    if end > len(data):
-        raise IndexError("bytes end beyond the batch")
-    return data[position:end], end
-
-
-def _read_headers(data: bytes, position: int, count: int) -> tuple[Headers, int]:
-    if count < 0:
-        raise ValueError("a negative number of headers")
-    headers: Headers = []
-    for _ in range(count):
-        name, position = _read_nullable(data, position)
-        if name is None:
-            raise ValueError("a header without a name")
-        value, position = _read_nullable(data, position)
-        headers.append((name.decode(), value))
-    return headers, position
-
-
-def _wrap(number: int) -> int:
-    """Wrap a number to signed 64 bits, as the compiled codec does."""
-    if -_SIGN64 <= number < _SIGN64:
+    def __missing__(self, varint: bytes) -> int:
+        value = 0
+        for byte in reversed(varint):
+            value = value << 7 | byte & 0x7F
+        if value >> self._bits or 7 * (len(varint) - 1) >= self._bits:
+            raise ValueError(f"a number has more than {self._bits} bits")
+        number = (value & _MASK64) >> 1 ^ -(value & 1)
+        if len(varint) <= 2:
+            self[varint] = number
         return number
+
+
+_INTS: Final = _Numbers(32)
+_LONGS: Final = _Numbers(64)
+_ANY_NUMBERS: Final = _Numbers(70)
+_VARINT: Final = rb"([\x80-\xff]{0,9}+[\x00-\x7f])"
+_one_varint: Final[Any] = re.compile(_VARINT).match
+_five_varints: Final[Any] = re.compile(5 * _VARINT).match
+
+
+class _Parser:
+    """Parses the records of one batch. It is the only code that knows their layout.
+
+    is_strict: apply the rules for new batches. Stored ones may be from before these rules.
+    """
+
+    def __init__(self, header: BatchHeader, body: Bytes, *, is_strict: bool) -> None:
+        self.has_odd_nulls = False
+        """Whether a null has another length than -1."""
+        self.has_gaps = header.count != header.last_offset_delta + 1
+        self._fields: list[Any] = []
+        self._header = header
+        self._data = bytes(body)
+        self._is_strict = is_strict
+        self._ints = _INTS if is_strict else _ANY_NUMBERS
+        try:
+            left = len(self._data) - self._parse()
+        except (AttributeError, LookupError, OverflowError, ValueError) as error:
+            # A pattern that does not match gives an `AttributeError`.
+            why = error if isinstance(error, ValueError) else "it goes beyond the batch"
+            raise ValueError(f"Record {self._count} of a batch cannot be read: {why}.") from None
+        count = header.count
+        if self._count < count:
+            raise ValueError(f"A batch says that it has {count} records; it has {self._count}.")
+        if left:
+            raise ValueError(f"A batch has {left} bytes behind its {count} records.")
+
+    @property
+    def _count(self) -> int:
+        return len(self._fields) // 6
+
+    def columns(self) -> list[list[Any]]:
+        """Return the lengths, time deltas, offset deltas, keys, values and headers."""
+        return [self._fields[column::6] for column in range(6)]
+
+    def _parse(self) -> int:
+        """Return the position after the last record."""
+        data = self._data
+        fields = self._fields
+        ints = self._ints
+        longs = _LONGS if self._is_strict else _ANY_NUMBERS
+        no_headers: Headers = []
+        shared: Headers = []
+        shared_bytes = b""
+        previous = -1
+        size = len(data)
+        at = 0
+        for _ in range(self._header.count):
+            if at == size:
+                break
+            found = _five_varints(data, at)
+            length, attributes, delay, offset, key_size = found.groups()
+            start = at + len(length)
+            if len(attributes) > 1 and self._is_strict:
+                raise ValueError("it has attributes that clients do not know")
+            at = found.end()
+            key_size = ints[key_size]
+            if key_size >= 0:
+                key = data[at : (at := at + key_size)]
+            else:
+                key = self._null(key_size)
+            found = _one_varint(data, at)
+            at = found.end()
+            value_size = ints[found[0]]
+            if value_size >= 0:
+                value = data[at : (at := at + value_size)]
+            else:
+                value = self._null(value_size)
+            if not data[at]:
+                headers = no_headers
+                at += 1
+            else:
+                if not (shared_bytes and data.startswith(shared_bytes, at)):
+                    shared, shared_bytes = self._headers(at)
+                headers = shared
+                at += len(shared_bytes)
+            if at - start != ints[length]:
+                raise ValueError("its length is not that of its parts")
+            offset = ints[offset]
+            if self.has_gaps and not previous < offset <= self._header.last_offset_delta:
+                raise ValueError("its offset is out of order")
+            previous = offset
+            fields += (at - start, longs[delay], offset, key, value, headers)
+        return at
+
+    def _null(self, size: int) -> Any:
+        self.has_odd_nulls |= size < -1
+        return None
+
+    def _field(self, at: int) -> tuple[bytes | None, int]:
+        varint = _one_varint(self._data, at).group()
+        size = self._ints[varint]
+        at += len(varint)
+        if size < 0:
+            return self._null(size), at
+        if at + size > len(self._data):
+            raise IndexError
+        return self._data[at : at + size], at + size
+
+    def _headers(self, start: int) -> tuple[Headers, bytes]:
+        """Return the headers at a position, and their bytes."""
+        varint = _one_varint(self._data, start).group()
+        count = self._ints[varint]
+        at = start + len(varint)
+        if not 0 <= count <= len(self._data) - at:
+            raise ValueError(f"it says that it has {count} headers")
+        headers: Headers = []
+        for _ in range(count):
+            name, at = self._field(at)
+            if name is None:
+                raise ValueError("a header has no name")
+            content, at = self._field(at)
+            text = name.decode(errors="replace")
+            if self._is_strict and text.encode() != name:
+                raise ValueError("the name of a header is not UTF-8")
+            headers.append((text, content))
+        return headers, self._data[start:at]
+
+
+def read_columns(header: BatchHeader, body: Bytes) -> RecordColumns:
+    """Decode the records of a stored batch. Raises `ValueError` with a sentence.
+
+    body: the bytes behind the header, uncompressed.
+
+    Release 0.2 has stored any offsets and any names of headers. So a batch without gaps gets its
+    offsets from its header, and what is not UTF-8 is replaced, as by Java's consumer.
+    """
+    parser = _Parser(header, body, is_strict=False)
+    _, delays, deltas, keys, values, headers = parser.columns()
+    base = header.base_offset
+    if parser.has_gaps:
+        offsets = [base + delta for delta in deltas]
+    else:
+        offsets = list(range(base, base + len(deltas)))
+    if header.attributes & APPEND_TIME_BIT:
+        times = [header.max_timestamp] * len(delays)
+    else:
+        by_delay = {delay: _wrapped(header.first_timestamp + delay) for delay in set(delays)}
+        times = list(map(by_delay.__getitem__, delays))
+    return RecordColumns(offsets, times, keys, values, headers if any(headers) else None)
+
+
+def _wrapped(number: int) -> int:
+    """Return the lowest 64 bits, with a sign."""
     return (number + _SIGN64 & _MASK64) - _SIGN64
+
+
+def validate(header: BatchHeader, body: Bytes) -> Summary:
+    """Check the records of a client's batch by the rules of Kafka's brokers. Raises `ValueError`
+    with a sentence.
+
+    Records that pass can be read by every client. So a header's name has to be UTF-8 and a record's
+    attributes below 128, which Kafka does not ask for.
+    """
+    parser = _Parser(header, body, is_strict=True)
+    lengths, delays, deltas, keys, _, headers = parser.columns()
+    names = {name for pairs in filter(None, headers) for name, _ in pairs}
+    return Summary(
+        earliest_ms=header.first_timestamp + min(delays, default=0),
+        latest_ms=header.first_timestamp + max(delays, default=0),
+        largest=max(lengths, default=0),
+        lacks_keys=None in keys,
+        has_reserved_headers=any(name.startswith(PAYLOAD_HEADER) for name in names),
+        is_usual=deltas == list(range(len(deltas))) and not parser.has_odd_nulls,
+    )
+
+
+# ---- Arrow
+
+
+def read_arrow(batches: list[tuple[BatchHeader, Bytes]]) -> ArrowBuffers:
+    """Decode stored batches as `read_columns` does, into one set of buffers."""
+    return arrow_buffers([read_columns(header, body) for header, body in batches])
+
+
+def arrow_buffers(batches: Sequence[RecordColumns]) -> ArrowBuffers:
+    """Convert decoded records."""
+    pairs = (pair for batch in batches for pairs in filter(None, batch.headers) for pair in pairs)
+    return ArrowBuffers(
+        array("q", [offset for batch in batches for offset in batch.offsets]).tobytes(),
+        array("q", [time_ms for batch in batches for time_ms in batch.timestamps]).tobytes(),
+        _binary([key for batch in batches for key in batch.keys]),
+        _binary([value for batch in batches for value in batch.values]),
+        list(dict.fromkeys(data for name, data in pairs if name == TYPES_HEADER and data)),
+    )
+
+
+def _binary(items: list[bytes | None]) -> list[Bytes]:
+    bits = "".join(["0" if item is None else "1" for item in reversed(items)])
+    validity = int(bits or "0", 2).to_bytes((len(items) + 7) // 8, "little")
+    present = [item or b"" for item in items]
+    ends = array("i", accumulate(map(len, present), initial=0))
+    return [validity, ends.tobytes(), b"".join(present)]
+
+
+# ---- messages
+
+
+def are_shallow(texts: Sequence[bytes]) -> bool:
+    """Whether no JSON text has enough brackets to be nested too deep."""
+    brackets = b"\0".join(texts).translate(_ONE_BRACKET, _NO_BRACKETS)
+    return b"[" * (PAYLOAD_DEPTH_MAX + 1) not in brackets
+
+
+_ONE_BRACKET: Final = bytes.maketrans(b"{", b"[")
+_NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[{\0"))
+
+
+def iter_messages(
+    kind: type[T], place: object, columns: RecordColumns, start: int, decoders: Decoders
+) -> Iterator[T]:
+    """Yield the records from an index on as messages. Do not continue after an error.
+
+    kind: `ReceivedMessage` or a subclass, whose slots are set without a call of `__init__`.
+    place: what all these messages have in `_place`.
+    """
+    all_headers = columns.headers if columns.has_headers else repeat([])
+    rows = zip(
+        columns.offsets, columns.timestamps, columns.keys, columns.values, all_headers, strict=False
+    )
+    decode_key = decoders.key
+    decode_payload = decoders.payload
+    for offset, time_ms, key, value, headers in islice(rows, start, None):
+        message: Any = object.__new__(kind)
+        message._key = decode_key(key, headers)
+        message._payload = decode_payload(value, headers) if headers else value
+        message._headers = headers
+        message._time_ms = time_ms
+        message._offset = offset
+        message._place = place
+        message._stored_value = value
+        message._stored_headers = headers
+        yield message

@@ -1,57 +1,95 @@
-"""Records inside a batch, packed and read by aiokafka's compiled codec.
+"""The forms that records have outside of a batch, and the names of our headers.
 
-The idea: shards never decode records, and a compiled codec is four times as fast as one in Python.
-`aiokafka.record` has one, which is the same since 0.12. Only this module uses it, and tests compare
-it with `plain_codec`, which takes its place where it is missing.
-
-The rules it protects: reading never goes beyond the batch. The compiled decoder does not check for
-the end within a variable-length integer, so every batch is followed by zero bytes (`PADDING_BYTES`)
-in the same allocation, where such an integer ends. All its errors on hostile input become
-CorruptRecord.
-
-aiokafka takes a tenth of a second to import, so it is imported on first use. Processes that handle
-only whole batches never import it.
+Both codecs take and return these; see `codec`.
 """
 
 from __future__ import annotations
 
-import gc
-import importlib
-import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
+from functools import partial
+from itertools import repeat
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, batch_header
+import msgspec
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.layout import BatchHeader
+    from aegis_cluster.wire.layout import Bytes
 
-Headers: TypeAlias = list[tuple[str, bytes | None]]
-
-PADDING_BYTES: Final = 64
-"""The padding, which is more than the two 10-byte integers that the compiled decoder may read past
-the end."""
+Header: TypeAlias = tuple[str, bytes | None]
+Headers: TypeAlias = list[Header]
+Row: TypeAlias = "tuple[int, bytes | None, bytes | None, Sequence[tuple[str, bytes | None]]]"
+"""One record to pack: timestamp_ms, key, value, headers."""
 
 NO_TIMESTAMP: Final = -1
 """Kafka's value for a record without a timestamp. We never write it."""
+TIMESTAMP_MAX: Final = 2**62
+"""Differences between two timestamps up to this one fit 64 bits."""
 
-log = logging.getLogger(__name__)
+PAYLOAD_HEADER: Final = "aegis"
+"""Names the kind of a payload. The names of all our headers begin with this."""
+KEY_HEADER: Final = "aegis-key"
+TYPES_HEADER: Final = "aegis-types"
+"""Holds a `Declaration`. It counts only before `PAYLOAD_HEADER`: behind it, a client of an earlier
+release has copied it from another message."""
+TASK_HEADER: Final = "aegis-task-terms"
+"""See `task_header`."""
+RESERVED_HEADERS: Final = frozenset({PAYLOAD_HEADER, KEY_HEADER, TYPES_HEADER, TASK_HEADER})
+"""Header names that users may not use."""
+IS_TEXT: Final = PAYLOAD_HEADER, b"s"
+IS_JSON: Final = PAYLOAD_HEADER, b"j"
 
 
-class Survey(NamedTuple):
-    """What the records of a batch have in them.
+class Encoded(msgspec.Struct, frozen=True):
+    """A payload that was encoded early, so that later changes of its object have no effect.
 
+    error: why it cannot be encoded; `encode_payload` raises it.
+    """
+
+    value: bytes | None
+    headers: Sequence[Header]
+    error: Exception | None = None
+
+
+class Summary(NamedTuple):
+    """What the records of a client's batch have in them.
+
+    largest: the bytes of the largest record, without its length.
     is_usual: their offsets are 0, 1, 2, …, and what is missing has the length -1.
     """
 
     earliest_ms: int
     latest_ms: int
+    largest: int
     lacks_keys: bool
-    has_headers: bool
-    is_usual: bool = True
+    has_reserved_headers: bool
+    is_usual: bool
+
+
+class ArrowBuffers(NamedTuple):
+    """Records in Arrow's layout.
+
+    offsets, timestamps: the data of arrays of `int64`.
+    keys, values: the validity, offsets and data of arrays of `binary`.
+    types: the different contents of their `TYPES_HEADER`.
+    """
+
+    offsets: Bytes
+    timestamps: Bytes
+    keys: list[Bytes]
+    values: list[Bytes]
+    types: list[bytes]
+
+
+class Decoders(NamedTuple):
+    """The functions that turn the fields of a record into those of a message.
+
+    json: gives what `payload` gives for plain JSON, or raises `ValueError`.
+    """
+
+    key: Callable[[bytes | None, Headers], Any]
+    payload: Callable[[bytes | None, Headers], Any]
+    json: Callable[[bytes], Any]
 
 
 class Record(NamedTuple):
@@ -143,133 +181,16 @@ class RecordColumns:
 
     @property
     def headers(self) -> list[Headers]:
-        return [[] for _ in self.offsets] if self._headers is None else self._headers
+        return [[]] * len(self.offsets) if self._headers is None else self._headers
 
     def records(self) -> list[Record]:
         """Return the records as objects."""
-        rows = zip(self.offsets, self.timestamps, self.keys, self.values, self.headers, strict=True)
-        return list(map(_MAKE_RECORD, rows))
+        return list(self.records_from(0))
 
-
-class RecordWriter(Protocol):
-    """Builds one uncompressed batch."""
-
-    def append(
-        self,
-        offset: int,
-        timestamp: int,
-        key: bytes | None,
-        value: bytes | None,
-        headers: Headers,
-        /,
-    ) -> object:
-        """Add a record. Offsets are 0, 1, 2, … and timestamps are not negative."""
-
-    def size(self) -> int:
-        """Return the size so far in bytes, including the batch header."""
-
-    def build(self) -> bytearray:
-        """Return the batch. Call it once. Only the timestamps in its header are valid."""
-
-
-class CompiledCodec:
-    """Packs and reads the records of a batch with aiokafka's compiled codec."""
-
-    name = "aiokafka"
-
-    def __init__(self) -> None:
-        module: Any = importlib.import_module("aiokafka.record._crecords")
-        failures: Any = importlib.import_module("aiokafka.errors")
-        self._batch: Callable[[memoryview], Any] = module.DefaultRecordBatch
-        self._builder: Callable[..., RecordWriter] = module.DefaultRecordBatchBuilder
-        self._failures: tuple[type[Exception], ...] = (
-            failures.CorruptRecordException,
-            ValueError,  # a header name that is not UTF-8
-            OverflowError,  # lengths near 2**63 pass its bounds check and fail in the allocator
-            MemoryError,
-        )
-
-    def writer(self) -> RecordWriter:
-        """Return a builder without compression or a size limit. Callers limit batches."""
-        return self._builder(2, 0, 0, -1, -1, -1, 2**31 - 1)
-
-    def read(self, header: BatchHeader, batch: memoryview) -> RecordColumns:
-        """Read the records of an uncompressed batch that is followed by padding in memory.
-
-        A batch without gaps gets its offsets from its header, because release 0.2 has stored any
-        offsets of records.
-        """
-        has_gaps = header.count != header.last_offset_delta + 1
-        offsets = []
-        times = []
-        keys = []
-        values: list[bytes | None] = []
-        headers: list[Headers] = []
-        shared: Headers = []
-        collects = gc.isenabled()
-        try:
-            gc.disable()  # headers that differ would start it many times
-            for record in self._batch(batch):
-                if (own := record.headers) != shared:
-                    shared = own
-                headers.append(shared)
-                if has_gaps:
-                    offsets.append(record.offset)
-                time_ms = record.timestamp
-                times.append(NO_TIMESTAMP if time_ms is None else time_ms)
-                keys.append(record.key)
-                values.append(record.value)
-        except self._failures as cause:
-            raise CorruptRecord("a record does not decode", cause=str(cause)) from cause
-        finally:
-            if collects:
-                gc.enable()
-        if not has_gaps:
-            offsets = list(range(header.base_offset, header.base_offset + len(values)))
-        return RecordColumns(offsets, times, keys, values, headers if any(headers) else None)
-
-    def survey(self, header: BatchHeader, batch: memoryview) -> Survey | None:
-        """Read a batch as `read` does, and pack it again. Returns None unless that gives the same
-        bytes, because this decoder takes some records that other clients cannot read."""
-        writer = self.writer()
-        earliest = header.first_timestamp
-        append = writer.append
-        lacks_keys = False
-        has_headers = False
-        if earliest < 0:
-            return None
-        try:
-            for offset, record in enumerate(self._batch(batch)):
-                time_ms = record.timestamp
-                key = record.key
-                headers = record.headers
-                if time_ms < earliest:
-                    if time_ms < 0:
-                        return None
-                    earliest = time_ms
-                if key is None:
-                    lacks_keys = True
-                if headers:
-                    has_headers = True
-                append(offset, time_ms, key, record.value, headers)
-        except self._failures:
-            return None
-        except TypeError:  # a record without a time has None
-            return None
-        built = writer.build()
-        packed = batch_header(built)
-        is_same = len(built) == len(batch) and built.endswith(batch[BATCH_HEADER_BYTES:])
-        if not is_same or packed.first_timestamp != header.first_timestamp:
-            return None
-        return Survey(earliest, packed.max_timestamp, lacks_keys, has_headers)
-
-
-@cache
-def record_codec() -> CompiledCodec:
-    """Return the codec. The first call imports aiokafka, which has no wheel for some systems."""
-    try:
-        return CompiledCodec()
-    except ImportError as error:
-        log.warning("Records are packed in plain Python, which is slower: %s.", error)
-        plain: CompiledCodec = importlib.import_module("aegis_cluster.wire.plain_codec").PureCodec()
-        return plain
+    def records_from(self, first: int) -> Iterator[Record]:
+        """Yield the records from a position on."""
+        indexes = range(first, len(self))
+        headers = repeat([]) if self._headers is None else map(self._headers.__getitem__, indexes)
+        columns = (self.offsets, self.timestamps, self.keys, self.values)
+        rests = (column if not first else map(column.__getitem__, indexes) for column in columns)
+        return map(_MAKE_RECORD, zip(*rests, headers, strict=False))

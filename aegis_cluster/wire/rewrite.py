@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import CorruptRecord, invariant
 from aegis_cluster.wire.batch import compressed, decode_batch, with_header
+from aegis_cluster.wire.codec import codec as record_codec
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.layout import (
     BATCH_HEADER_BYTES,
@@ -24,7 +25,7 @@ from aegis_cluster.wire.layout import (
     MAGIC,
     batch_header,
 )
-from aegis_cluster.wire.records import NO_TIMESTAMP, Record, record_codec
+from aegis_cluster.wire.records import NO_TIMESTAMP, Record
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.layout import BatchHeader
@@ -45,16 +46,13 @@ def with_records(batch: bytes, kept: Sequence[Record]) -> bytes | None:
     body = b""
     times = (NO_TIMESTAMP, NO_TIMESTAMP)
     if kept:
-        writer = record_codec().writer()
+        writer = record_codec.RecordWriter()
         for record in kept:
             if record.timestamp_ms < 0:
-                return None  # the writer cannot write a record without a timestamp
-            delta = record.offset - header.base_offset
-            writer.append(delta, *record[1:4], list(record.headers))
-        built = writer.build()
-        first = batch_header(built)
-        times = (first.first_timestamp, first.max_timestamp)
-        with memoryview(built) as view:
+                return None  # we never write a record without a timestamp
+            writer.append(record.offset - header.base_offset, *record[1:])
+        times = (writer.first_timestamp, writer.max_timestamp)
+        with memoryview(writer.finish()) as view:
             codec, packed = compressed(header.codec, view[BATCH_HEADER_BYTES:])
             body = bytes(packed)
     attributes = (header.attributes & ~CODEC_MASK) | codec
@@ -73,12 +71,11 @@ def packed_again(header: BatchHeader, records: RecordColumns, headers: Sequence[
 
     Raises `MessageTooLarge`.
     """
-    writer = record_codec().writer()
-    shift = min(0, *records.timestamps)  # it takes no time below 0
+    writer = record_codec.RecordWriter()
     rows = zip(records.timestamps, records.keys, records.values, headers, strict=True)
-    for offset, (time_ms, key, value, own) in enumerate(rows):
-        writer.append(offset, time_ms - shift, key, value, own)
-    codec, body = compressed(header.codec, memoryview(writer.build())[BATCH_HEADER_BYTES:])
+    for offset, row in enumerate(rows):
+        writer.append(offset, *row)
+    codec, body = compressed(header.codec, memoryview(writer.finish())[BATCH_HEADER_BYTES:])
     packed = header._replace(
         batch_length=BATCH_HEADER_BYTES - BATCH_LENGTH_END + len(body),
         attributes=(header.attributes & ~CODEC_MASK) | codec,

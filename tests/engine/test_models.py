@@ -5,8 +5,8 @@ import re
 import pytest
 
 from aegis_cluster import EventFilter, Message, UnsupportedPayload, sync
-from aegis_cluster.client.publish import many
 from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.wire.payload import EncodedPayload
 from tests.places import in_simulated_time
 from tests.shop_models import AS_JSON, KINDS, MISFIT, NAMES_THE_FIELD, NOON, Line, Order, order
 from tests.waiting import PATIENCE_S
@@ -92,15 +92,14 @@ def test_a_filter_chooses_among_the_types_of_a_topic(place):
 @in_simulated_time
 @pytest.mark.parametrize("dead_letter", [None, "dead"])
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_queue_puts_aside_what_it_cannot_decode(place, monkeypatch, dead_letter, is_damaged):
+def test_a_queue_puts_aside_what_it_cannot_decode(place, dead_letter, is_damaged):
     said = "not what its header says" if is_damaged else NAMES_THE_FIELD
 
     async def work(engine):
         await engine.create_topic("t", partitions=1)
         await engine.publish("t", order(), key="k")
-        if is_damaged:
-            monkeypatch.setattr(many, "encode_payloads", lambda _: ([b"{"], [("aegis", b"j")]))
-        await engine.publish_many("t", [MISFIT], ["k"])
+        misfit = EncodedPayload(b"{", [("aegis", b"j")]) if is_damaged else MISFIT
+        await engine.publish_many("t", [misfit], ["k"])
         await engine.publish("t", order(), key="k")
         kind = None if is_damaged else Order
         async with engine.persistent_subscription(

@@ -1,4 +1,4 @@
-"""Batches that NumPy takes apart have the records that the codec of all readers finds."""
+"""Batches have the same records as arrays and as columns."""
 
 import random
 
@@ -17,8 +17,8 @@ def taken(batches):
         for record in zip(
             part.offsets.tolist(),
             part.times.tolist(),
-            part.keys.array().to_pylist(),
-            part.values.array().to_pylist(),
+            part.keys.array.to_pylist(),
+            part.values.array.to_pylist(),
             strict=True,
         )
     ]
@@ -41,13 +41,11 @@ def some_batch(chance, count=40):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_both_find_the_same_records(seed, monkeypatch):
+def test_both_find_the_same_records(seed):
     chance = random.Random(seed)
     batches = [some_batch(chance) for _ in range(12)]
     expected = decoded(batches)
-    with monkeypatch.context() as patch:
-        patch.delattr(rows, "decode_columns")
-        assert taken(batches) == expected
+    assert taken(batches) == expected
     batches[3] = with_append_time(batches[3], 77)
     assert taken(batches) == decoded(batches) != expected
 
@@ -83,27 +81,19 @@ def test_changed_bytes_with_a_right_checksum_give_no_other_records(headers):
             except CorruptRecord:
                 refused += 1
                 continue
-            try:
-                expected = decoded([batch])
-            except CorruptRecord:  # for its headers, which only the codec reads
-                expected = decoded([whole])
-            assert records == expected, (at, byte)
+            assert records == decoded([batch]), (at, byte)
     assert refused > 10
 
 
 @pytest.mark.parametrize("headers", [[], [("aegis", b"j")], [("abcde", None), ("", b"")] * 32])
 @pytest.mark.parametrize("sizes", [range(140), range(8_000, 8_200, 9), [2**20]], ids=str)
-def test_records_of_all_lengths_are_taken_apart_without_the_codec(monkeypatch, sizes, headers):
+def test_records_of_all_lengths_are_taken_apart(sizes, headers):
     batches = [bytes(encode_batch([(2 ** (n % 54), None, bytes(n), headers) for n in sizes]))]
-    expected = decoded(batches)
-    monkeypatch.delattr(rows, "decode_columns")
-    if max(sizes) < 1_000:
-        monkeypatch.delattr(rows, "_end")
-    assert taken(batches) == expected
+    assert taken(batches) == decoded(batches)
 
 
 def test_small_batches_are_joined_up_to_a_limit(monkeypatch):
     small, large = (bytes(encode_batch([(0, None, bytes(size), [])])) for size in (1, 999))
-    monkeypatch.setattr(rows, "TOGETHER_BYTES", 2 * len(small))
+    monkeypatch.setattr(rows, "TOGETHER_BYTES", 2 * len(small[61:]))
     assert [len(part.offsets) for part in rows.rows_of([small] * 5)] == [2, 2, 1]
     assert [len(part.offsets) for part in rows.rows_of([large, small])] == [1, 1]

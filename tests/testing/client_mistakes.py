@@ -118,8 +118,8 @@ def what_was_posted_too_early_is_dropped(patch: pytest.MonkeyPatch) -> None:
 
 def a_sent_message_overtakes_posted_ones(patch: pytest.MonkeyPatch) -> None:
     """`send` adds its message to a batch at once, and posted messages follow later."""
-    right = Accumulator._batch_for
-    patch.setattr(Accumulator, "_batch_for", lambda self, *what: right(self, *what[:-1], True))
+    right = Accumulator.put
+    patch.setattr(Accumulator, "put", lambda self, *what: right(self, *what[:-1], True))
 
 
 def posted_messages_stay_in_their_queue(patch: pytest.MonkeyPatch) -> None:

@@ -9,10 +9,10 @@ from hypothesis import settings
 
 from aegis_cluster.ids import LogId, LogIndex, Term
 from aegis_cluster.wire import batch as batches
+from aegis_cluster.wire import plain_codec
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.frame import CHAIN_START, FrameKind, encode_frame
-from aegis_cluster.wire.plain_codec import PureCodec
-from aegis_cluster.wire.records import CompiledCodec, record_codec
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,9 +33,9 @@ ROWS: list[batches.Row] = [
 ]
 
 
-def both_codecs() -> list[CompiledCodec]:
+def both_codecs() -> list[Any]:
     """Return the codec in use and the Python codec to compare it with."""
-    return [record_codec(), PureCodec()]
+    return [codec, plain_codec]
 
 
 def rows_of(records: Sequence[batches.Record]) -> list[tuple[Any, ...]]:

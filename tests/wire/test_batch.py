@@ -27,9 +27,6 @@ from aegis_cluster.wire.batch import (
     encode_batch,
 )
 from aegis_cluster.wire.payload import RESERVED_HEADERS
-from aegis_cluster.wire.plain_codec import PureCodec
-from aegis_cluster.wire.record_scan import scan
-from aegis_cluster.wire.records import PADDING_BYTES, CompiledCodec, record_codec
 from tests.kafka.batches import around, record
 from tests.wire.samples import (
     COMPRESSIONS,
@@ -49,10 +46,10 @@ if TYPE_CHECKING:
 
 BATCH = encode_batch(ROWS, producer_id=9, producer_epoch=1, base_sequence=40)
 
-codecs = pytest.mark.parametrize("codec", both_codecs(), ids=lambda codec: codec.name)
+codecs = pytest.mark.parametrize("codec", both_codecs(), ids=lambda codec: codec.NAME)
 
 
-def decoded_or_corrupt(batch: bytes, codec: CompiledCodec) -> list[Record] | None:
+def decoded_or_corrupt(batch: bytes, codec: Any) -> list[Record] | None:
     try:
         return decode_batch(batch, codec=codec)
     except CorruptRecord:
@@ -129,7 +126,7 @@ def test_a_control_batch_has_its_attribute_bit() -> None:
 
 @codecs
 @pytest.mark.parametrize("compression", COMPRESSIONS)
-def test_records_are_decoded_unchanged(codec: CompiledCodec, compression: str) -> None:
+def test_records_are_decoded_unchanged(codec: Any, compression: str) -> None:
     batch = encode_batch(ROWS, compression=compression, codec=codec)
     check_client_batch(batch)
     assert batch_header(batch).codec == COMPRESSIONS.index(compression)
@@ -146,7 +143,7 @@ def test_both_codecs_write_the_same_bytes(compression: str) -> None:
 
 
 @codecs
-def test_a_builder_reports_its_count_and_size(codec: CompiledCodec) -> None:
+def test_a_builder_reports_its_count_and_size(codec: Any) -> None:
     builder = BatchBuilder(codec=codec)
     assert (builder.count, builder.size_bytes) == (0, 61)
     builder.extend([(START_MS, b"key", b"value", [])])
@@ -173,7 +170,7 @@ def test_a_builder_reports_its_count_and_size(codec: CompiledCodec) -> None:
     ],
 )
 def test_a_refused_record_leaves_the_batch_unchanged(
-    codec: CompiledCodec, row: Any, error: type[Exception]
+    codec: Any, row: Any, error: type[Exception]
 ) -> None:
     builder = BatchBuilder(codec=codec)
     for wanted in ROWS[:3]:
@@ -236,19 +233,19 @@ def test_records_that_do_not_shrink_are_stored_uncompressed() -> None:
 
 
 @codecs
-def test_the_append_time_applies_to_every_record_of_its_batch(codec: CompiledCodec) -> None:
+def test_the_append_time_applies_to_every_record_of_its_batch(codec: Any) -> None:
     batch = with_field(with_field(BATCH, 35, ">q", 77), 21, ">h", 0x08)
     assert {record.timestamp_ms for record in decode_batch(batch, codec=codec)} == {77}
 
 
 @codecs
-def test_a_record_without_a_time_has_the_timestamp_minus_one(codec: CompiledCodec) -> None:
+def test_a_record_without_a_time_has_the_timestamp_minus_one(codec: Any) -> None:
     batch = with_field(encode_batch([(START_MS, b"k", b"v", [])]), 27, ">q", -1)
     assert decode_batch(batch, codec=codec)[0].timestamp_ms == -1
 
 
 @codecs
-def test_a_compacted_batch_with_gaps_can_be_read(codec: CompiledCodec) -> None:
+def test_a_compacted_batch_with_gaps_can_be_read(codec: Any) -> None:
     # length 6, attributes, time +0, offset +4, no key, no value, no headers
     batch = with_field(with_body(b"\x0c\x00\x00\x08\x01\x01\x00"), 23, ">i", 9)
     assert [record.offset for record in decode_batch(batch, codec=codec)] == [4]
@@ -276,9 +273,7 @@ def test_a_compacted_batch_with_gaps_can_be_read(codec: CompiledCodec) -> None:
         (b"\x0c\x00\x00\x00\x01" + b"\xf0" + b"\xff" * 8 + b"\x01" + bytes(60), 1),
     ],
 )
-def test_records_with_inconsistent_fields_are_corrupt(
-    codec: CompiledCodec, body: bytes, count: int
-) -> None:
+def test_records_with_inconsistent_fields_are_corrupt(codec: Any, body: bytes, count: int) -> None:
     with pytest.raises(CorruptRecord):
         decode_batch(with_body(body, count=count), codec=codec)
 
@@ -351,25 +346,13 @@ def test_both_codecs_decode_arbitrary_bytes_alike(body: bytes, count: int) -> No
     batch = with_body(body, count=count)
     one, other = (decoded_or_corrupt(batch, codec) for codec in both_codecs())
     assert one == other
-    assert scanned(batch) in (None, one)
 
 
-def scanned(batch: bytes) -> list[Record] | None:
-    """What the reader of compiled wheels finds; None: it leaves the batch to the codec."""
-    found = scan(batch_header(batch), batch + bytes(PADDING_BYTES), len(batch))
-    return None if found is None else found.records()
-
-
-@pytest.mark.parametrize("first", range(len(ROWS)))
-def test_usual_batches_are_scanned_as_the_codec_reads_them(first: int) -> None:
-    batch = stamp(encode_batch(ROWS[first:] + ROWS[:first]), 1_000, 3)
-    assert scanned(batch) == decode_batch(batch, codec=record_codec())
-
-
-def test_scanned_records_in_a_row_share_equal_headers() -> None:
+@codecs
+def test_records_in_a_row_share_equal_headers(codec) -> None:
     one, other = [("a", b"1")], [("a", b"2")]
     headers = [[], one, one, other, [], [], one + other, one, [("a", None)], [("a", b"")]]
-    records = scanned(encode_batch([(5, None, b"v", each) for each in headers]))
+    records = decode_batch(encode_batch([(5, None, b"v", each) for each in headers]), codec=codec)
     assert [record.headers for record in records] == headers
     assert records[1].headers is records[2].headers
 
@@ -383,17 +366,13 @@ def test_both_codecs_decode_damaged_batches_alike(seed: int) -> None:
     rng = random.Random(seed)
     read = 0
     for _ in range(1_500):
-        batch = bytearray(encode_batch(rng.choices(ROWS, k=rng.randrange(1, 4)), codec=_PURE))
+        batch = bytearray(encode_batch(rng.choices(ROWS, k=rng.randrange(1, 4))))
         for _ in range(rng.randrange(1, 3)):
             _damage(batch, rng)
         one, other = (decoded_or_corrupt(mended(batch), codec) for codec in both_codecs())
         assert one == other, batch.hex()
-        assert scanned(mended(batch)) in (None, one), batch.hex()
         read += one is not None
     assert read > 50, "nearly all damaged batches were refused, so the test compares too little"
-
-
-_PURE = PureCodec()
 
 
 def _damage(batch: bytearray, rng: random.Random) -> None:
@@ -409,12 +388,8 @@ def _damage(batch: bytearray, rng: random.Random) -> None:
             batch[27 + rng.randrange(16)] = rng.randrange(256)  # the timestamps
 
 
-def test_the_codec_in_use_is_the_compiled_one() -> None:
-    assert record_codec().name == "aiokafka"
-
-
 @codecs
-def test_rows_columns_and_single_records_give_the_same_batch(codec: CompiledCodec) -> None:
+def test_rows_columns_and_single_records_give_the_same_batch(codec: Any) -> None:
     headers = [("aegis", b"s")]
     keys, values = [b"a", b"bb", b""], [b"1", b"", b"333"]
     one, rows, columns = (BatchBuilder(codec=codec) for _ in range(3))

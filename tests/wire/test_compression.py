@@ -17,16 +17,13 @@ TEXT = b"the same words again and again, " * 3_000
 
 
 def plain(codec: int, data: bytes) -> bytes:
-    return bytes(decompress(codec, data, before=0, after=0))
+    return bytes(decompress(codec, data))
 
 
 @pytest.mark.parametrize("codec", REAL)
 @pytest.mark.parametrize("data", [b"x", TEXT, random.Random(1).randbytes(5_000), bytes(600_000)])
-def test_decompressed_data_has_the_requested_padding(codec: int, data: bytes) -> None:
-    output = decompress(codec, compress(codec, data), before=61, after=64)
-    assert output[:61] == bytes(61)
-    assert output[61:-64] == data
-    assert output[-64:] == bytes(64)
+def test_data_comes_back_from_any_buffer(codec: int, data: bytes) -> None:
+    assert decompress(codec, memoryview(compress(codec, memoryview(data)))) == data
 
 
 @pytest.mark.parametrize("codec", REAL)

@@ -38,7 +38,7 @@ def test_encoded_messages_equal_the_golden_files(name: str) -> None:
     assert golden.golden_files()[name] == (GOLDEN / name).read_bytes()
 
 
-@pytest.mark.parametrize("codec", both_codecs(), ids=lambda codec: codec.name)
+@pytest.mark.parametrize("codec", both_codecs(), ids=lambda codec: codec.NAME)
 @pytest.mark.parametrize("compression", COMPRESSIONS)
 def test_golden_batches_can_be_read(codec: Any, compression: str) -> None:
     batch = (GOLDEN / f"batch-v2-{compression}.bin").read_bytes()

@@ -10,14 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aegis_cluster.errors import Misuse
-from aegis_cluster.wire.partitioner import (
-    _CACHE,
-    CACHED_KEY_BYTES_MAX,
-    CACHED_KEYS_MAX,
-    murmur2,
-    partition_for,
-    partitions_for,
-)
+from aegis_cluster.wire.partitioner import murmur2, partition_for, partitions_for
 from tests.wire.golden import GOLDEN
 from tests.wire.samples import FIXED
 
@@ -53,26 +46,13 @@ def test_the_partition_is_kafkas_positive_hash_modulo(key: bytes, partitions: in
 
     want = (reference(key) & 0x7FFFFFFF) % partitions
     assert partition_for(key, partitions) == want
-    assert partition_for(key, partitions) == want, "the cached partition differs"
 
 
-def test_the_cache_is_bounded_in_count_and_takes_no_long_keys() -> None:
-    long, short = b"x" * (CACHED_KEY_BYTES_MAX + 1), b"x" * CACHED_KEY_BYTES_MAX
-    partitions_for([long], 4)
-    partition_for(long, 4)
-    partition_for(short, 4)
-    assert (long in _CACHE.hashes, short in _CACHE.hashes) == (False, True)
-    for first, count in enumerate([CACHED_KEYS_MAX // 2 + 1] * 2 + [CACHED_KEYS_MAX * 2]):
-        partitions_for([b"%d %d" % (first, number) for number in range(count)], 4)
-        assert len(_CACHE.hashes) <= CACHED_KEYS_MAX
-
-
-def test_known_new_and_missing_keys_may_be_mixed() -> None:
+def test_missing_keys_may_be_among_others() -> None:
     keys = [b"mixed %d" % number for number in range(90)]
     want = [(murmur2(key) & 0x7FFFFFFF) % 7 for key in keys]
     assert partitions_for(keys[::2], 7) == want[::2]
-    for _ in range(2):
-        assert partitions_for([None, *keys, None], 7, keyless=5) == [5, *want, 5]
+    assert partitions_for([None, *keys, None], 7, keyless=5) == [5, *want, 5]
 
 
 def test_a_topic_without_partitions_is_misuse() -> None:

@@ -1,10 +1,11 @@
-"""The build backend that pip, uv and cibuildwheel call: setuptools, and on request mypyc.
+"""The build backend that pip, uv and cibuildwheel call: setuptools, Cython, and on request mypyc.
 
-The idea: setuptools always builds the pure wheel. With `AEGIS_COMPILE=1`, `translation` turns the
-hot modules into C, `compiler` builds them, and `archives` adds them to that wheel.
+The idea: setuptools always builds the pure wheel, and `archives` adds what was compiled to it. That
+is the record codec (`extension`), and with `AEGIS_COMPILE=1` also the hot modules, which
+`translation` turns into C. `compiler` builds both. `AEGIS_COMPILE=0` compiles nothing.
 
-The rule it protects: the variable alone decides. A compiled build fails rather than becoming a pure
-one, and works in a temporary directory, so that a later build finds nothing of it.
+The rule it protects: without the variable an installation succeeds on any machine, if necessary
+without the codec. With 1, it fails rather than leaving anything out.
 """
 
 from __future__ import annotations
@@ -13,18 +14,43 @@ import os
 import shutil
 import sys
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tools.backend import archives, compiler, translation
+from tools.backend import archives, compiler, extension, translation
 from tools.backend.translation import ROOT
 
 
-def is_compiling() -> bool:
+def _setting() -> str:
     value = os.environ.get("AEGIS_COMPILE", "")
     if value not in ("", "0", "1"):
         sys.exit(f'AEGIS_COMPILE is "{value}". Use 1 for the compiled build, or 0 for pure Python.')
-    return value == "1"
+    return value
+
+
+def is_compiling() -> bool:
+    return _setting() == "1"
+
+
+def _succeeds(step: Callable[[], object]) -> bool:
+    """Take a step towards the codec, unless that is switched off. It may fail by default."""
+    if _setting() == "0":
+        return False
+    try:
+        step()
+    except (SystemExit, OSError) as failure:
+        if is_compiling():
+            raise
+        print(f"The slower codec in Python is installed. {failure}", file=sys.stderr, flush=True)
+        return False
+    return True
+
+
+def _build_codec(target: Path) -> None:
+    compiler.require()
+    extension.build(target)
 
 
 def compile_into(target: Path, is_optimized: bool = True) -> None:
@@ -46,10 +72,13 @@ def _setuptools() -> Any:
 
 
 def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
-    if not is_compiling():
+    if not _succeeds(compiler.require):  # before anything is downloaded
         return []
-    compiler.require()  # before anything is downloaded
-    return translation.settings()["compile-requires"]
+    settings = translation.settings()
+    return settings["codec-requires"] + (settings["compile-requires"] if is_compiling() else [])
+
+
+get_requires_for_build_editable = get_requires_for_build_wheel
 
 
 def prepare_metadata_for_build_wheel(metadata_directory: str, config_settings: Any = None) -> str:
@@ -63,11 +92,13 @@ def build_wheel(
     wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None
 ) -> str:
     shutil.rmtree(ROOT / "build" / "lib", ignore_errors=True)  # may have modules that are gone
-    if not is_compiling():
-        return _setuptools().build_wheel(wheel_directory, config_settings, metadata_directory)
     with tempfile.TemporaryDirectory() as folder:
+        modules = Path(folder, "modules")
+        if not _succeeds(partial(_build_codec, modules)):
+            return _setuptools().build_wheel(wheel_directory, config_settings, metadata_directory)
         pure = _setuptools().build_wheel(folder, config_settings, metadata_directory)
-        compile_into(modules := Path(folder, "modules"))
+        if is_compiling():
+            compile_into(modules)
         return archives.with_compiled(Path(folder, pure), modules, Path(wheel_directory)).name
 
 
@@ -79,6 +110,8 @@ def build_editable(
             "An editable installation cannot be compiled, because it would ignore your edits."
             " Leave out -e (with `uv sync`, add --no-editable), or unset AEGIS_COMPILE."
         )
+    if not _succeeds(partial(_build_codec, ROOT)):
+        (ROOT / extension.MODULE).unlink(missing_ok=True)
     return _setuptools().build_editable(wheel_directory, config_settings, metadata_directory)
 
 

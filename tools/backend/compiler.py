@@ -1,6 +1,6 @@
-"""Compiles and links mypyc's C files on all processors, with Python's compiler or that in `CC`.
+"""Compiles and links C files on all processors, with Python's compiler or that in `CC`.
 
-The idea: most of that code calls Python's C API and handles its errors. It gains little from the
+The idea: most of mypyc's code calls Python's C API and handles its errors. It gains little from the
 optimizer's costly passes, and much from moving the errors out of the way. So only loops over bytes
 and mypyc's own library get `-O2`, and code that runs once, on import, is not optimized at all.
 """
@@ -41,7 +41,7 @@ RARELY_CALLED: Final = (
 )
 """mypyc's functions for exceptions, and for integers of more than 62 bits."""
 ON_IMPORT: Final = re.compile(r"^(?=char CPyDef_\w+__top_level__\(|static int exec_)", re.MULTILINE)
-OR_PURE: Final = "Or unset AEGIS_COMPILE to install pure Python, which needs no compiler."
+OR_PURE: Final = "Without AEGIS_COMPILE=1, an installation also succeeds without a compiler."
 
 
 # ---- the machine's compiler
@@ -87,13 +87,13 @@ def require() -> None:
     """Stop with advice, unless this machine can build a module."""
     if not shutil.which(program()[0]):
         sys.exit(
-            f'The compiled build needs a C compiler, and "{program()[0]}" was not found. Install'
+            f'Compiling needs a C compiler, and "{program()[0]}" was not found. Install'
             f" one (apt install gcc, dnf install gcc, xcode-select --install), or set CC. {OR_PURE}"
         )
     if not (header := Path(sysconfig.get_path("include"), "Python.h")).exists():
         python = f"python{sysconfig.get_python_version()}"
         sys.exit(
-            f"The compiled build needs Python's headers, and {header} is missing. Install them"
+            f"Compiling needs Python's headers, and {header} is missing. Install them"
             f" (apt install {python}-dev, dnf install {python}-devel). {OR_PURE}"
         )
     with tempfile.TemporaryDirectory() as folder:

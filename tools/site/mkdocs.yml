@@ -111,6 +111,7 @@ nav:
           - docs/internals/design/cdc.md
           - docs/internals/design/checkpoints.md
           - docs/internals/design/cluster-view.md
+          - docs/internals/design/codec.md
           - docs/internals/design/compaction.md
           - docs/internals/design/dependencies.md
           - docs/internals/design/event-store.md

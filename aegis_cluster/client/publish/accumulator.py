@@ -1,7 +1,7 @@
 """Collects records in batches: it chooses their partitions, and checks them against their topics.
 
-Records come one by one (`send`), as columns (`publish_many`) or from the queues of `post`. All of
-them get into a batch by `_batch_for`. The `Sender` closes batches and sends them.
+Records come one by one (`send`), in chunks (`publish_many`) or from the queues of `post`. All of
+them are rows, and get into a batch by `put`. The `Sender` closes batches and sends them.
 
 The rule it protects: the records of one partition are in batches in the order of their calls.
 """
@@ -11,9 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from bisect import bisect_right
-from collections import defaultdict
-from itertools import accumulate
+import sys
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,22 +21,18 @@ from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.client.publish.posts import Posts
 from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, RequestTimeout
-from aegis_cluster.limits import BATCH_RECORDS_MAX
 from aegis_cluster.wire.batch import check_row
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.partitioner import partition_for, partitions_for
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
-    from aegis_cluster.client.publish.columns import Columns, Posted
     from aegis_cluster.client.publish.outcome import BatchOutcome
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
-TIMESTAMP_USUAL: Final = 2**42
-"""Milliseconds since 1970, in the year 2109. `check_row` looks at later timestamps."""
 _KEY: Final = itemgetter(1)
-_SIZE: Final = itemgetter(4)
 
 
 class Accumulator:
@@ -75,7 +69,7 @@ class Accumulator:
         info = self._cluster.metadata.topics.get(topic) if type(topic) is str else None
         if info is None or not self.sender.is_ready:
             info = await self.sender.find_topic(topic, deadline)
-        partition = self.partition_of(info, row[1])
+        partition = None if row[1] is None else self.partition_of(info, row[1])
         try:
             while (batch := self._add_row(info, partition, row, deadline)) is None:
                 deadline = await self.wait_for_room(deadline)
@@ -105,110 +99,81 @@ class Accumulator:
         """Like `add`, but only records with the same key share a batch."""
         while True:
             target = self._target(info, partition)
-            if target.open is not None and target.open.rows[-1][1] != row[1]:
+            if target.open is not None and target.open.last_key != row[1]:
                 self._close_full(target)
             if (batch := self._add_row(info, partition, row, deadline)) is not None:
                 return batch.outcome, batch.count - 1
             await self.wait_for_room(deadline)
 
     def _add_row(
-        self, info: TopicInfo, partition: int, row: Row, deadline: float
+        self, info: TopicInfo, partition: int | None, row: Row, deadline: float
     ) -> OpenBatch | None:
         """Returns the batch whose last record it is now; None if the buffer is full."""
-        size = row_bytes(row)
-        target = self._partitions.get((info.name, partition))
-        if target is None or target.info is not info:
-            target = self._target(info, partition)
-        if size > target.record_bytes_max or (row[1] is None and target.needs_keys):
-            check_message(info, size, has_key=row[1] is not None)
-        if row[3] or not 0 <= row[0] <= TIMESTAMP_USUAL:
-            check_row(0, row[0], row[3])
-        batch = self._batch_for(target, 1, size, deadline, False)
-        if batch is not None:
-            batch.rows.append(row)
-            if batch.left <= 0:
-                self._close_full(target)
-        return batch
-
-    # ---- records as columns
-
-    def add_columns(
-        self,
-        info: TopicInfo,
-        partition: int | None,
-        columns: Columns,
-        start: int,
-        deadline: float,
-    ) -> tuple[BatchOutcome, int, int] | None:
-        """Add as many records as fit to one batch, from index `start` on. The caller has checked
-        them.
-
-        partition: None: that of records without a key.
-
-        Returns the outcome of the batch, the index of the first record in it, and the number of
-        added records; None if the buffer is full.
-        """
-        number = self.partition_of(info, None) if partition is None else partition
-        target = self._target(info, number)
-        left, slots = self._room_in(target)
-        left = min(left, self.buffer.limit - self.buffer.used)
-        cut, size = columns.cut(start, max(1, min(left // columns.largest, slots)))
-        count = len(cut[2])
-        batch = self._batch_for(target, count, size, deadline, False)
-        if batch is None:
-            return None
-        batch.append(cut, columns.headers)
-        if batch.left < columns.largest:  # now, so that records without a key change partition
-            self._close_full(target)
-        return batch.outcome, batch.count - count, count
-
-    def _room_in(self, target: PartitionBuffer) -> tuple[int, int]:
-        """The bytes and the records that the partition's next batch still takes."""
-        if target.open is None:
-            return self._options.batch_bytes, BATCH_RECORDS_MAX
-        return target.open.left, BATCH_RECORDS_MAX - target.open.count
+        check_message(info, row_bytes(row), has_key=row[1] is not None)
+        check_row(0, row[0], row[3])
+        added = self.put(info, partition, [row], 0, deadline, False)
+        return None if added is None else added[0]
 
     # ---- posted records
 
-    def _put_posted(self, info: TopicInfo, items: list[Posted], deadline: float) -> None:
-        keys = list(map(_KEY, items))
-        if len(info.partitions) == 1 or (keys[0] is None and keys.count(None) == len(keys)):
-            self._put_into(info, None, items, deadline)
-            return
-        partitions = partitions_for(keys, len(info.partitions), self.partition_of(info, None))
-        by_partition: defaultdict[int, list[Posted]] = defaultdict(list)
-        for partition, item in zip(partitions, items, strict=True):
-            by_partition[partition].append(item)
-        for partition, mine in by_partition.items():
-            self._put_into(info, partition, mine, deadline)
-
-    def _put_into(
-        self, info: TopicInfo, partition: int | None, items: list[Posted], deadline: float
-    ) -> None:
-        """Fill one batch after the other.
-
-        partition: None: chosen for each batch.
-        """
-        bytes_before = list(accumulate(map(_SIZE, items), initial=0))
-        start = 0
-        while start < len(items):
-            number = self.partition_of(info, None) if partition is None else partition
-            target = self._target(info, number)
-            left, slots = self._room_in(target)
-            end = min(bisect_right(bytes_before, bytes_before[start] + left) - 1, start + slots)
-            if end <= start and target.open is not None:
-                self._close_full(target)
-                continue
-            end = max(end, start + 1)  # an empty batch takes a record of any size
-            size = bytes_before[end] - bytes_before[start]
-            batch = self._batch_for(target, end - start, size, deadline, True)
-            assert batch is not None
-            batch.append_posted(items[start:end])
-            if batch.left <= 0:
-                self._close_full(target)
-            start = end
+    def _put_posted(self, info: TopicInfo, items: list[Any], deadline: float) -> None:
+        partitions = self.partitions_of(info, items)
+        groups = {None: items} if partitions is None else codec.grouped(items, partitions)
+        for partition, rows in groups.items():
+            start = 0
+            while start < len(rows):
+                added = self.put(info, partition, rows, start, deadline, True)
+                assert added is not None
+                batch, count = added
+                self.posts.assign(rows, start, count, batch.outcome, batch.count - count)
+                start += count
 
     # ---- the way into a batch
+
+    def put(
+        self,
+        info: TopicInfo,
+        partition: int | None,
+        rows: list[Row],
+        start: int,
+        deadline: float,
+        is_posted: bool,
+    ) -> tuple[OpenBatch, int] | None:
+        """Add as many checked rows as fit to one batch, from index `start` on.
+
+        partition: None: that of records without a key.
+        is_posted: whether they have had their space in the buffer before.
+
+        Returns the batch whose last records they are now, and their number; None if the buffer is
+        full.
+        """
+        buffer = self.buffer
+        capacity = sys.maxsize
+        if not is_posted:
+            if self.sender.backlog is not None:
+                self.posts.take_all()  # posted records must not be overtaken
+            size = row_bytes(rows[start])
+            if not buffer.has_room(size):
+                return None
+            capacity = max(size, buffer.limit - buffer.used)
+        while True:
+            number = self.partition_of(info, None) if partition is None else partition
+            target = self._target(info, number)
+            batch = target.open or self._open_batch(target)
+            count = batch.admit(rows, start, capacity, deadline)
+            if not count or batch.is_full:
+                self._close_full(target)
+            if count:
+                return batch, count
+
+    def partitions_of(self, info: TopicInfo, rows: list[Row]) -> list[int] | None:
+        """The partition of each row; None if all can go to that of records without a key."""
+        if len(info.partitions) == 1:
+            return None
+        keys = list(map(_KEY, rows))
+        if keys[0] is None and keys.count(None) == len(keys):
+            return None
+        return partitions_for(keys, len(info.partitions), self.partition_of(info, None))
 
     def partition_of(self, info: TopicInfo, key: bytes | None) -> int:
         """The partition of a record. Those without a key get the same one until its batch is
@@ -224,6 +189,8 @@ class Accumulator:
     def _target(self, info: TopicInfo, partition: int) -> PartitionBuffer:
         """The batches of a partition, by this description of its topic."""
         target = self._partitions.get((info.name, partition))
+        if target is not None and target.info is info:
+            return target
         log = info.partitions[partition].log_id
         if target is None or target.log_id != log:
             self._drop_deleted()
@@ -232,7 +199,7 @@ class Accumulator:
                 info, partition, log, queue, self._closed, not queue.transactional
             )
             self._partitions[info.name, partition] = target
-        target.learn(info)
+        target.info = info
         return target
 
     def _drop_deleted(self) -> None:
@@ -246,26 +213,12 @@ class Accumulator:
                     del self._partitions[topic, partition]
                     self._sticky.pop(topic, None)
 
-    def _batch_for(
-        self, target: PartitionBuffer, count: int, size: int, deadline: float, is_posted: bool
-    ) -> OpenBatch | None:
-        """The batch that has admitted these records: the open one, or a new one. None if the buffer
-        is full, which it never is for posted records, because they had their room before."""
-        if self.sender.backlog is not None and not is_posted:
-            self.posts.take_all()  # posted records must not be overtaken
-        batch = target.open
-        if batch is not None and batch.admit(count, size, deadline):
-            return batch
-        if not is_posted and not self.buffer.has_room(size):
-            return None
-        if batch is not None:
-            self._close_full(target)
+    def _open_batch(self, target: PartitionBuffer) -> OpenBatch:
         sender = self.sender
         if sender.is_ended:  # this may happen while a caller waits
             raise sender.ended()
         batch = OpenBatch(self.buffer, self._options, target.info, target.partition)
         sender.excuse_stall(batch.since)  # before the new deadline, which must not move
-        batch.admit(count, size, deadline)
         target.open = batch
         sender.busy[target.log_id] = target
         self._cluster.renew_aside(batch.since)  # sending alone would never refresh the metadata

@@ -19,7 +19,6 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import (
     BATCH_BYTES_DEFAULT,
     BATCH_RECORDS_MAX,
-    BUFFERED_RECORD_EXTRA_BYTES,
     CLIENT_BUFFER_BYTES_DEFAULT,
 )
 from aegis_cluster.wire.batch import BatchBuilder
@@ -27,7 +26,6 @@ from aegis_cluster.wire.protocol import Acks
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.buffer import Buffer
-    from aegis_cluster.client.publish.columns import Cut, Posted
     from aegis_cluster.ids import LogId, NodeId
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -35,9 +33,6 @@ if TYPE_CHECKING:
 DEADLINE_SPREAD_S: Final = 1.0
 """Records can share a batch if their deadlines differ by this time at most. The earliest deadline
 then applies to all."""
-PACKED_SAVES_BYTES: Final = BUFFERED_RECORD_EXTRA_BYTES - 20
-"""By how much a record is smaller in a batch than in the buffer. Its lengths, deltas and counts
-rarely take more than 20 bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,58 +73,40 @@ class OpenBatch:
         self.since = buffer.loop.time()
         self.deadline = math.inf
         self.count = 0
-        self.rows: list[Row] = []
-        """The newest records. They are encoded together, which is faster."""
+        self.last_key: bytes | None = None
         self._buffer = buffer
         self._options = options
         self._partition = partition
         self._builder = BatchBuilder(compression=options.compression or info.settings.compression)
         self._size = 0
         """The size of its records in the buffer."""
-        self.left = options.batch_bytes - self._builder.size_bytes
-        """The approximate number of encoded bytes that still fit."""
         buffer.under_way.add(self.outcome)
 
-    def admit(self, count: int, size: int, deadline: float) -> bool:
-        """Account for records if they fit, as any do into an empty batch. The caller then adds them
-        to `rows`, by `append` or by `append_posted`.
+    def admit(self, rows: list[Row], start: int, capacity: int, deadline: float) -> int:
+        """Add the rows from index `start` on while they fit, as any row does into an empty batch.
+        Returns their number.
 
-        size: that of all of them in the buffer.
+        capacity: the bytes that they may take in the buffer.
         """
-        buffer = self._buffer
-        if self.count and not (
-            size <= self.left
-            and self.count + count <= BATCH_RECORDS_MAX
-            and buffer.used + size <= buffer.limit
-            and (deadline == self.deadline or abs(deadline - self.deadline) <= DEADLINE_SPREAD_S)
-        ):
-            return False
-        if deadline < self.deadline:
-            self.deadline = deadline
-        self.count += count
-        self.left -= size - count * PACKED_SAVES_BYTES
-        self._size += size
-        buffer.used += size
-        return True
+        if self.count and abs(deadline - self.deadline) > DEADLINE_SPREAD_S:
+            return 0
+        end, size = self._builder.writer.fill(
+            rows, start, self._options.batch_bytes, BATCH_RECORDS_MAX, capacity
+        )
+        count: int = end - start
+        if count:
+            self.deadline = min(self.deadline, deadline)
+            self.count += count
+            self.last_key = rows[end - 1][1]
+            self._size += size
+            self._buffer.used += size
+        return count
 
-    def append(self, cut: Cut, headers: list[tuple[str, bytes | None]]) -> None:
-        """Encode admitted records that come as columns."""
-        self._encode_rows()
-        self._builder.append_columns(*cut, headers)
-        self.left = self._options.batch_bytes - self._builder.size_bytes
-
-    def append_posted(self, items: list[Posted]) -> None:
-        """Encode admitted records that come from the queue of `post`."""
-        self._encode_rows()
-        self._builder.append_sized(items)
-        self.left = self._options.batch_bytes - self._builder.size_bytes
-
-    def _encode_rows(self) -> None:
-        self._builder.append_rows(self.rows)
-        self.rows = []
+    @property
+    def is_full(self) -> bool:
+        return self._builder.size_bytes >= self._options.batch_bytes
 
     def close(self) -> PendingBatch:
-        self._encode_rows()
         batch = PendingBatch(self._builder, self.deadline, self._done, self.count)
         if self._options.acks is Acks.NONE:
             batch.sent = lambda: self._tell((NO_OFFSET, now_ms()))
@@ -172,9 +149,6 @@ class PartitionBuffer:
     """Whether batches may be sent. In a transaction, the partition has to be registered with the
     coordinator first."""
     open: OpenBatch | None = None
-    needs_keys: bool = False
-    """Whether the topic is compacted, so that every record needs a key."""
-    record_bytes_max: int = 0
     failures: int = 0
     not_before: float = 0.0
     """The end of the delay that a node has asked for."""
@@ -186,12 +160,6 @@ class PartitionBuffer:
     @property
     def name(self) -> TopicPartition:
         return TopicPartition(self.info.name, self.partition)
-
-    def learn(self, info: TopicInfo) -> None:
-        """Use the newest settings and replicas of the topic."""
-        self.info = info
-        self.needs_keys = info.settings.compacts
-        self.record_bytes_max = info.settings.max_message_bytes + BUFFERED_RECORD_EXTRA_BYTES
 
     def close_batch(self) -> None:
         """Move the open batch to the queue."""

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster.client.publish.outcome import Lost
+from aegis_cluster.client.publish.outcome import BatchOutcome, Lost
 
 if TYPE_CHECKING:
     import asyncio
-
-    from aegis_cluster.client.publish.outcome import BatchOutcome
 
 
 class Buffer:
@@ -54,7 +52,10 @@ class Buffer:
         self._waiters.append(waiter)
         return waiter
 
-    def lose(self, count: int, error: Exception) -> None:
-        """Note that records which are in no batch are not stored. `flush` raises the error."""
-        self.lost.add(count, error)
+    def lose(self, count: int, error: Exception) -> BatchOutcome:
+        """Note that records which are in no batch are not stored, and return their outcome. `flush`
+        raises the error."""
+        outcome = BatchOutcome(self.loop, self.lost)
+        outcome.end(error, count)
         self.failure = self.failure or error
+        return outcome

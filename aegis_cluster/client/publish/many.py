@@ -1,8 +1,7 @@
 """Publishing many messages in one call, with an exact report of those that fail.
 
-Inputs are processed in chunks. A chunk of plain payloads of one type is encoded as columns, in one
-pass. Any other chunk is encoded message by message, which also finds the one that is refused. Every
-input keeps its number, so that an error can name it.
+Inputs are encoded, checked and added to batches in chunks. Every input keeps its number, so that an
+error can name it.
 """
 
 from __future__ import annotations
@@ -11,21 +10,23 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import compress, groupby, islice, repeat
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client import tracing
 from aegis_cluster.client.fixed_messages import in_step
 from aegis_cluster.client.message import BatchReceipt, Message, Receipt, now_ms, to_row
-from aegis_cluster.client.publish.columns import Columns
+from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.errors import AegisError, Misuse, OutcomeUnknown, PartlyPublished
 from aegis_cluster.limits import BATCH_BYTES_DEFAULT, BUFFERED_RECORD_EXTRA_BYTES
-from aegis_cluster.wire.payload import encode_keys, encode_payloads
+from aegis_cluster.wire.batch import check_row
+from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.accumulator import Accumulator
-    from aegis_cluster.client.publish.columns import Part
+    from aegis_cluster.client.publish.columns import Columns
     from aegis_cluster.client.publish.outcome import BatchOutcome, Stored
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -35,7 +36,7 @@ T = TypeVar("T")
 CHUNK: Final = 2_500
 """The number of inputs to encode at once. Small values take a millisecond."""
 TURN_BYTES: Final = BATCH_BYTES_DEFAULT
-"""Other tasks run when columns of this size were added. The sender takes an open batch in any turn
+"""Other tasks run when records of this size were added. The sender takes an open batch in any turn
 of the loop, and a small batch costs the nodes nearly as much as a full one."""
 
 
@@ -72,7 +73,7 @@ class Outcomes:
     def check(self) -> None:
         """Raise the error of the first input that is in no batch."""
         if self.refused:
-            raise next(iter(self.refused.values()))
+            raise self.refused[min(self.refused)]
 
     async def stored(self) -> list[Stored]:
         """Wait for all batches, and return those that are stored. Others report the failures."""
@@ -92,7 +93,7 @@ class Outcomes:
         receipts: list[BatchReceipt] = []
         failed: list[int] = list(self.refused)
         unknown: list[int] = []
-        first: BaseException | None = next(iter(self.refused.values()), None)
+        first: BaseException | None = self.refused[min(failed)] if failed else None
         for batch, runs in asked.items():
             error = batch.exception()
             if error is None:
@@ -145,17 +146,8 @@ class Publication:
                 raise Misuse(f"keys is a set, whose order says nothing of the messages; {hint}.")
             keys = arguments.many(keys, "keys", hint)
         for start, chunk, names in self._without_their_time(_chunks(messages, keys)):
-            is_columns = await self._add_columns(start, chunk, names)
-            if not is_columns:
-                for number, message in enumerate(_messages(chunk, names), start):
-                    try:
-                        row = to_row(message, self._at_ms)
-                    except AegisError as error:
-                        self.outcomes.refused[number] = error  # earlier messages are sent already
-                    else:
-                        named = message.partition if type(message) is Routed else None
-                        await self._add_row(number, row, named)
-            if not is_columns or self._turn_bytes >= TURN_BYTES:
+            await self._add_chunk(start, chunk, names)
+            if self._turn_bytes >= TURN_BYTES:
                 self._turn_bytes = 0
                 await asyncio.sleep(0)  # let the event loop send batches and receive replies
         if self._turn_bytes:
@@ -170,54 +162,72 @@ class Publication:
             yield chunk
             asked = loop.time()
 
-    # ---- in columns
-
-    async def _add_columns(
+    async def _add_chunk(
         self, start: int, chunk: Sequence[Any], names: Sequence[Any] | None
-    ) -> bool:
-        """Add a chunk as columns. Returns False, and adds nothing, if its inputs have several types
-        or one may be refused."""
-        packed = encode_payloads(chunk)
-        encoded = None if names is None or packed is None else encode_keys(names)
-        if packed is None or (names is not None and encoded is None):
-            return False
-        values, headers = packed
-        if tracing.tracer is not None:
-            headers = headers + tracing.tracer.headers(headers)
-        columns = Columns(self._at_ms, encoded, values, headers)
-        if self._may_be_refused(columns):
-            return False
-        for partition, numbers, part in self._parts(start, columns):
-            await self._add_part(partition, numbers, part)
-        self._turn_bytes += len(chunk) * columns.largest
-        return True
+    ) -> None:
+        rows: list[Any] = [None] * len(chunk)
+        if tracing.tracer is None:
+            keys = repeat(None) if names is None else names
+            rows = list(map(codec.usual_row, repeat(self._at_ms), chunk, keys, repeat(None)))
+        if all(rows):
+            await self._add_rows(range(start, start + len(rows)), rows, self._partition)
+            return
+        routed = []
+        for number, (row, message) in enumerate(zip(rows, chunk, strict=True), start):
+            try:
+                if names is not None:
+                    message = _with_key(message, names[number - start])
+                named = message.partition if type(message) is Routed else None
+                partition = self._partition if named is None else partition_in(self._info, named)
+                routed.append((partition, number, row or to_row(message, self._at_ms)))
+            except AegisError as error:
+                self.outcomes.refused[number] = error  # earlier messages are sent already
+        for partition, run in groupby(routed, itemgetter(0)):
+            _, numbers, encoded = zip(*run, strict=True)
+            await self._add_rows(numbers, list(encoded), partition)
 
     async def add_encoded(self, columns: Columns) -> None:
         """Add encoded records to batches."""
-        if self._may_be_refused(columns):
-            for number, row in enumerate(columns.rows()):
-                await self._add_row(number, row)
-        else:
-            for partition, numbers, part in self._parts(0, columns):
-                await self._add_part(partition, numbers, part)
+        rows = list(columns.rows())
+        await self._add_rows(range(len(rows)), rows, self._partition)
 
-    def _may_be_refused(self, columns: Columns) -> bool:
-        """Whether a record lacks a key that the topic needs, or exceeds the size limit."""
+    async def _add_rows(
+        self, numbers: Sequence[int], rows: list[Row], partition: int | None
+    ) -> None:
+        """Check rows, and add them to the batches of a partition, or of their keys."""
+        numbers, rows = self._accepted(numbers, rows)
+        if not rows:
+            return
+        self._turn_bytes += sum(map(row_bytes, rows))
+        partitions = None
+        if partition is None:
+            partitions = self._accumulator.partitions_of(self._info, rows)
+        if partitions is None:
+            await self._add_part(partition, numbers, rows)
+            return
+        numbers_in = codec.grouped(numbers, partitions)
+        for number, part in codec.grouped(rows, partitions).items():
+            await self._add_part(number, numbers_in[number], part)
+
+    def _accepted(self, numbers: Sequence[int], rows: list[Row]) -> tuple[Sequence[int], list[Row]]:
+        """Note the errors of the rows that break a limit, and return the others."""
         settings = self._info.settings
-        lacks_keys = settings.compacts and columns.lacks_keys
-        return (
-            lacks_keys or columns.largest > settings.max_message_bytes + BUFFERED_RECORD_EXTRA_BYTES
-        )
-
-    def _parts(self, start: int, columns: Columns) -> list[Part]:
-        """Split records by partition."""
-        if self._partition is None:
-            keyless = self._accumulator.partition_of(self._info, None)
-            return columns.parts(len(self._info.partitions), keyless, start=start)
-        return [(self._partition, range(start, start + len(columns.values)), columns)]
+        size_max = settings.max_message_bytes + BUFFERED_RECORD_EXTRA_BYTES
+        doubtful = codec.doubtful_rows(rows, size_max, settings.compacts)
+        if not doubtful:
+            return numbers, rows
+        for index in doubtful:
+            row = rows[index]
+            try:
+                check_message(self._info, row_bytes(row), has_key=row[1] is not None)
+                check_row(0, row[0], row[3])
+            except AegisError as error:
+                self.outcomes.refused[numbers[index]] = error
+        is_kept = [number not in self.outcomes.refused for number in numbers]
+        return list(compress(numbers, is_kept)), list(compress(rows, is_kept))
 
     async def _add_part(
-        self, partition: int | None, numbers: Sequence[int], columns: Columns
+        self, partition: int | None, numbers: Sequence[int], rows: list[Row]
     ) -> None:
         """Add the records of one partition to its batches.
 
@@ -225,35 +235,21 @@ class Publication:
         """
         accumulator = self._accumulator
         done = 0
-        while done < len(numbers):
+        while done < len(rows):
             try:
-                added = accumulator.add_columns(
-                    self._info, partition, columns, done, self._deadline
-                )
+                added = accumulator.put(self._info, partition, rows, done, self._deadline, False)
                 if added is None:
                     await accumulator.wait_for_room(self._deadline)
                     continue
             except AegisError as error:
                 self.outcomes.refused.update(dict.fromkeys(numbers[done:], error))
                 return
-            batch, index, count = added
-            self.outcomes.batches[batch].append(_Run(numbers[done : done + count], index))
+            batch, count = added
+            run = _Run(numbers[done : done + count], batch.count - count)
+            self.outcomes.batches[batch.outcome].append(run)
             done += count
-            if done < len(numbers):
+            if done < len(rows):
                 await accumulator.let_full_batches_leave()
-
-    # ---- one by one
-
-    async def _add_row(self, number: int, row: Row, named: int | None = None) -> None:
-        try:
-            partition = self._partition if named is None else partition_in(self._info, named)
-            if partition is None:
-                partition = self._accumulator.partition_of(self._info, row[1])
-            batch, index = await self._accumulator.add(self._info, partition, row, self._deadline)
-        except AegisError as error:
-            self.outcomes.refused[number] = error
-        else:
-            self.outcomes.batches[batch].append(_Run((number,), index))
 
 
 def _chunks(
@@ -275,14 +271,11 @@ def _chunks(
         yield start, values[start : start + CHUNK], names[start : start + CHUNK]
 
 
-def _messages(chunk: Sequence[Any], names: Sequence[Any] | None) -> Iterator[Message]:
-    """Combine messages or plain payloads with their keys to messages."""
-    if names is None:
-        return (m if isinstance(m, Message) else Message(payload=m) for m in chunk)
-    return (
-        replace(m, key=key) if isinstance(m, Message) else Message(key=key, payload=m)
-        for m, key in zip(chunk, names, strict=True)
-    )
+def _with_key(message: Any, key: Any) -> Message:
+    """Combine a message or a plain payload with its key."""
+    if isinstance(message, Message):
+        return replace(message, key=key)
+    return Message(key=key, payload=message)
 
 
 def partition_in(info: TopicInfo, partition: int | None) -> int | None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+import asyncio
+from collections.abc import Callable, Generator
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -47,3 +48,36 @@ class Pending:
         return _new_tuple(
             Receipt, (self._topic, stored.partition, offset, _time_of(stored.time_ms))
         )
+
+
+class QueuedPending(Pending):
+    """A message that waits in a queue of `Posts`, until `assign` names its batch.
+
+    hurry: moves the queued messages into batches.
+    """
+
+    __slots__ = ("_assigned", "_hurry")
+
+    def __init__(self, topic: str, hurry: Callable[[], None]) -> None:
+        self._topic = topic
+        self._hurry: Callable[[], None] | None = hurry
+        self._assigned: asyncio.Event | None = None
+
+    def assign(self, batch: BatchOutcome, index: int) -> None:
+        self._batch = batch
+        self._index = index
+        self._hurry = None
+        if self._assigned is not None:
+            self._assigned.set()
+
+    @property
+    def done(self) -> bool:
+        return self._hurry is None and self._batch.is_known
+
+    async def receipt(self) -> Receipt:
+        if self._hurry is not None:
+            self._hurry()
+        if self._hurry is not None:  # its topic has to be found again
+            self._assigned = self._assigned or asyncio.Event()
+            await self._assigned.wait()
+        return await super().receipt()

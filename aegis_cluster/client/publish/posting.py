@@ -2,32 +2,33 @@
 
 The idea: `post` only encodes a message and appends it to the queue of its topic. Its partition and
 the packing wait until the event loop runs again, or until the queue is full. Then the messages of
-the queue go into batches together.
+the queue go into batches together. A program that calls `send` often gets such a queue, too.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.client import tracing
 from aegis_cluster.client.message import now_ms, to_row
-from aegis_cluster.client.publish.columns import (
-    row_bytes,
-)
-from aegis_cluster.client.publish.posts import NO_QUEUE
-from aegis_cluster.errors import BufferFull, Misuse
-from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
+from aegis_cluster.client.publish.columns import row_bytes
+from aegis_cluster.client.publish.pending import QueuedPending
+from aegis_cluster.errors import AegisError, BufferFull, Misuse
 from aegis_cluster.wire.batch import check_row
+from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
     from datetime import datetime
 
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.publish.accumulator import Accumulator
+    from aegis_cluster.client.publish.pending import Pending
     from aegis_cluster.client.publish.posts import Queue
+    from aegis_cluster.wire.records import Row
     from aegis_cluster.wire.types import Key
 
 SHARE_S: Final = 0.005
@@ -36,6 +37,19 @@ times as long as adding a message."""
 CATCH_UP_S: Final = 1.0
 """If the program has blocked the event loop for this time, `drain` waits up to as long for its
 messages. Finding a topic and its leader takes many turns of the loop."""
+DIRECT_SENDS: Final = 16
+"""After this number of messages that `send` has put straight into batches, a queue is opened. A
+program that waits for each message gains nothing from one."""
+
+_usual_row: Final = codec.usual_row
+
+
+def _checked_row(
+    message: Any, key: Key, headers: Mapping[str, str | bytes] | None, timestamp: datetime | None
+) -> Row:
+    row = to_row(message, now_ms(), key, headers, timestamp)
+    check_row(0, row[0], row[3])
+    return row
 
 
 class Posting:
@@ -66,37 +80,47 @@ class Posting:
         also a `BufferError`: `await drain()` now and then prevents it.
         """
         row = None
-        if (  # a shortcut for bytes, which need no encoding; a call would cost what it gains
-            type(value) is bytes
-            and headers is None
-            and timestamp is None
-            and (key is None or (type(key) is str and key.isascii()))
-        ):
-            size = BUFFERED_RECORD_EXTRA_BYTES + len(value)
-            if key is not None:
-                key = key.encode()
-                size += len(key)
-        else:
-            row = to_row(value, now_ms(), key, headers, timestamp)
-            check_row(0, row[0], row[3])
-            size = row_bytes(row)
-            key = row[1]
-        try:
-            queue = self._queues[topic]
-        except (KeyError, TypeError):  # what has no hash is no name
-            queue = NO_QUEUE
-        if size > queue.left or size > queue.size_max or (queue.needs_keys and key is None):
-            queue = self._queue_for(topic, size, has_key=key is not None)
-        queue.left -= size
+        if timestamp is None and (tracing.tracer is None or (type(value) is bytes and not headers)):
+            row = _usual_row(now_ms(), value, key, headers)
         if row is None:
-            now = time.time()  # floats compare faster than large integers
-            if now >= queue.until or now < queue.since:
-                queue.note_time()
-            queue.items.append((queue.time_ms, key, value, (), size))
-        else:
-            queue.items.append((*row, size))
+            row = _checked_row(value, key, headers, timestamp)
+        try:
+            queue = self._queues.get(topic)
+        except TypeError:  # what has no hash is no name
+            queue = None
+        if queue is None or not queue.add(row):
+            size = row_bytes(row)
+            queue = self._queue_for(topic, size, has_key=row[1] is not None)
+            queue.left -= size  # other threads may have used the space, but that is bounded
+            queue.items.append(row)
         if queue.is_taken:  # meanwhile, by the event loop in another thread
             self._take_rest(queue)
+
+    def _send_queued(
+        self,
+        topic: str,
+        message: Any,
+        key: Key = None,
+        headers: Mapping[str, str | bytes] | None = None,
+        timestamp: datetime | None = None,
+    ) -> Pending | None:
+        """Do the work of `send` if the topic is known, and has an open queue with enough space."""
+        queue = self._queues.get(topic) if type(topic) is str else None
+        if queue is None or queue.settings is None:
+            return None
+        row = None
+        if timestamp is None and tracing.tracer is None:
+            row = _usual_row(now_ms(), message, key, headers)
+        if row is None:
+            row = _checked_row(message, key, headers, timestamp)
+        posts = queue.posts
+        posts.has_pendings = True
+        pending = QueuedPending(topic, posts.take_all)
+        if not queue.add((*row, pending)):
+            return None
+        if queue.is_taken:
+            self._take_rest(queue)
+        return pending
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool) -> Queue:
         """A queue that accepts a message of this size. Raises the errors of `post`."""
@@ -112,6 +136,7 @@ class LoopPosting(Posting):
 
     _stalled_s = 0.0
     """`Sender.stalled_s` at the last `drain`."""
+    _direct_sends = 0
 
     async def drain(self, *, timeout: Timeout = None) -> None:
         """Let the event loop send posted messages, and wait while the buffer is more than half
@@ -147,6 +172,27 @@ class LoopPosting(Posting):
         queue = posts.queue_for(topic, size, has_key=has_key, deadline=deadline, pause=pause)
         self._queues = posts.queues
         return queue
+
+    def _note_direct_send(self, topic: str) -> None:
+        self._direct_sends += 1
+        if self._direct_sends % DIRECT_SENDS == 0:
+            self._offer_queue(topic, 0.0)
+
+    def _offer_queue(self, topic: str, pause: float) -> None:
+        """Open a queue for the next calls of `send`, if that is possible.
+
+        pause: the seconds after which its messages are taken, unless `linger` is shorter.
+        """
+        with contextlib.suppress(AegisError):  # the next call raises its own
+            linger_s = self._accumulator_now().sender.options.linger_s
+            self._queue_for(topic, 0, has_key=True, pause=min(pause, linger_s))
+
+    async def _sent_by_thread(self, topic: str, send: Callable[[], Awaitable[Pending]]) -> Pending:
+        """Finish a `send` of another thread, whose next ones then need not wait for the loop."""
+        pending = await send()
+        await asyncio.sleep(0)  # the message leaves, in a turn that would take the queue
+        self._offer_queue(topic, SHARE_S)
+        return pending
 
     def _take_rest(self, queue: Queue) -> None:
         posts = queue.posts

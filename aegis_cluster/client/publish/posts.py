@@ -10,20 +10,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.message import now_ms
-from aegis_cluster.client.publish.columns import check_message, check_size
+from aegis_cluster.client.publish.columns import check_message, check_size, row_bytes
 from aegis_cluster.errors import AegisError, BufferFull, RequestTimeout
 from aegis_cluster.host import system
 from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, MESSAGE_BYTES_MAX, MIB
+from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
     import asyncio
 
-    from aegis_cluster.client.publish.columns import Posted
+    from aegis_cluster.client.publish.outcome import BatchOutcome
     from aegis_cluster.client.publish.sender import Sender
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -34,56 +34,36 @@ TOGETHER_S: Final = 1.0
 deadline applies to all."""
 
 
-class Queue:
-    """Posted messages of one topic that are in no batch yet.
+class Queue(codec.RowQueue):
+    """Posted messages of one topic that are in no batch yet. The row of a message from `send` has
+    its `QueuedPending` as a fifth item.
 
-    size_max: the size of the largest message that the topic accepts.
-    needs_keys: whether every message needs a key.
+    room: the bytes that are reserved for it in the buffer.
     deadline: the time by which the messages must be stored.
     """
 
-    __slots__ = (
-        "deadline", "is_taken", "items", "left", "needs_keys", "posts", "reserved", "settings",
-        "since", "size_max", "time_ms", "topic", "until",
-    )  # fmt: skip
+    __slots__ = ("deadline", "is_taken", "posts", "reserved", "settings", "topic")
 
     def __init__(
         self, posts: Posts, topic: str, info: TopicInfo | None, room: int, deadline: float
     ) -> None:
+        size_max = MESSAGE_BYTES_MAX if info is None else info.settings.max_message_bytes
+        needs_keys = info is not None and info.settings.compacts
+        super().__init__(room, size_max + BUFFERED_RECORD_EXTRA_BYTES, needs_keys)
         self.posts = posts
         self.topic = topic
-        self.items: list[Posted] = []
-        self.time_ms = 0
-        """The time of the last message that has none of its own."""
-        self.since = self.until = 0.0
-        """The bounds of that millisecond, in seconds since 1970."""
-        self.left = self.reserved = room
-        """`left`: the bytes that the queue still accepts, of those `reserved` in the buffer."""
+        self.reserved = room
         self.settings = None if info is None else info.settings
-        size_max = MESSAGE_BYTES_MAX if info is None else info.settings.max_message_bytes
-        self.size_max = size_max + BUFFERED_RECORD_EXTRA_BYTES
-        self.needs_keys = info is not None and info.settings.compacts
         self.deadline = deadline
         self.is_taken = False
         """Whether its messages were moved into batches, so that nobody looks at later ones."""
 
-    def note_time(self) -> None:
-        """Give the next messages the present millisecond."""
-        time_ms = self.time_ms = now_ms()
-        self.since = time_ms / 1_000
-        self.until = (time_ms + 1) / 1_000
-
-    def pop_all(self) -> list[Posted]:
+    def pop_all(self) -> list[Any]:
         """Remove all items, and return them. Another thread may add more meanwhile, and calls
         `take_rest` then."""
         items = self.items[:]
         del self.items[: len(items)]
         return items
-
-
-NO_QUEUE: Final = Queue.__new__(Queue)
-"""Stands for a queue that is not open: it has no room."""
-NO_QUEUE.left = 0
 
 
 class Posts:
@@ -97,13 +77,15 @@ class Posts:
     def __init__(
         self,
         sender: Sender,
-        put: Callable[[TopicInfo, list[Posted], float], None],
+        put: Callable[[TopicInfo, list[Any], float], None],
     ) -> None:
         self.queues: dict[str, Queue] = {}
         """By topic, the queue that accepts messages."""
         self.batched: asyncio.Future[None] | None = None
         """Ends when all messages are in batches. None: they are."""
         self.loop = sender.loop
+        self.has_pendings = False
+        """Whether `send` has ever used a queue."""
         self._aside: dict[str, list[Queue]] = {}
         """By topic, queues whose partitions are not known yet, without unused room."""
         self._sender = sender
@@ -213,11 +195,24 @@ class Posts:
 
     def _lose(self, queue: Queue, error: AegisError) -> None:
         queue.is_taken = True
-        count = len(queue.items)
         self._free(queue)
-        del queue.items[:count]
-        if count:
-            self._buffer.lose(count, error)
+        self._lose_rows(queue.pop_all(), error)
+
+    def _lose_rows(self, rows: list[Any], error: AegisError) -> None:
+        if rows:
+            self.assign(rows, 0, len(rows), self._buffer.lose(len(rows), error), 0)
+
+    def assign(
+        self, rows: list[Any], start: int, count: int, batch: BatchOutcome, first: int
+    ) -> None:
+        """Give the messages from `send` among these rows their batch.
+
+        first: the index in the batch of the row at `start`.
+        """
+        if self.has_pendings:
+            for index, row in enumerate(rows[start : start + count], first):
+                if len(row) > 4:
+                    row[4].assign(batch, index)
 
     def _free(self, queue: Queue) -> None:
         """Give back the reserved room."""
@@ -299,11 +294,11 @@ class Posts:
         if items:
             self._put(info, items, queue.deadline)
 
-    def _is_accepted(self, item: Posted, info: TopicInfo) -> bool:
+    def _is_accepted(self, item: Any, info: TopicInfo) -> bool:
         try:
-            check_message(info, item[-1], has_key=item[1] is not None)
+            check_message(info, row_bytes(item), has_key=item[1] is not None)
         except AegisError as error:
-            self._buffer.lose(1, error)
+            self._lose_rows([item], error)
             return False
         return True
 

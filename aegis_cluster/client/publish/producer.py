@@ -255,11 +255,18 @@ class Producer(LoopPosting, LegacyMethods):
             deadline = self._deadline(timeout)
             return await delayed.send(self._session, batches, topic, row, when, deadline)
         note_output(topic)
+        if timeout is None:
+            pending = self._send_queued(topic, message, key, headers, timestamp)
+            if pending is not None:
+                return pending
         wait_s = self._request_timeout if timeout is None else arguments.seconds(timeout)
         deadline = self._session.cluster.deadline_in(wait_s)  # refuses another event loop
         accumulator = self._accumulator or self._accumulator_now()
         row = to_row(message, now_ms(), key, headers, timestamp)
-        return await accumulator.send(topic, row, deadline)
+        pending = await accumulator.send(topic, row, deadline)
+        if timeout is None:
+            self._note_direct_send(topic)
+        return pending
 
     async def send_row(self, topic: str, row: Row, deadline: float) -> Pending:
         """Send an encoded message. It is for this package. Raises `TopicNotFound`."""

@@ -559,7 +559,7 @@ class Sender:
                 () if info is None else info.partitions[target.partition : target.partition + 1]
             )
             if info is not None and [partition.log_id for partition in now_has] == [target.log_id]:
-                target.learn(info)
+                target.info = info
                 if target.queue.waiting:
                     self._follow_leader(target)
             else:

@@ -16,7 +16,6 @@ import socket
 import uuid
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
-from threading import get_ident
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, Unpack
 
 from aegis_cluster.basics import arguments
@@ -72,8 +71,6 @@ if TYPE_CHECKING:
 
 ABORT_S: Final = 5.0
 """The time limit of an abort request. Without an answer, the transaction ends by its timeout."""
-SHARED_S: Final = 0.001
-"""Messages within this time share a deadline, since making one takes a system call."""
 IDLE_S: Final = TRANSACTIONAL_ID_EXPIRY_MS / 2_000
 """A producer asks for its id again after this time, because the coordinator may forget it."""
 
@@ -228,8 +225,6 @@ class Transaction(LoopPosting, LegacyMethods):
         self._positions: list[tuple[TransactionalPositions, dict[TopicPartition, int]]] = []
         self._left_out: dict[Subscriber, BaseException] = {}
         """Subscribers whose positions could not be added, with the error."""
-        self._shared = 0, 0.0, 0.0
-        """A thread, until when its messages share a deadline, and that deadline."""
         self._tasks: StagedTasks | None = None
         self._over = False
         self._is_committing = False
@@ -294,19 +289,18 @@ class Transaction(LoopPosting, LegacyMethods):
         failed already.
         """
         accumulator = self._accumulator_now()
-        now = accumulator.sender.loop.time()
-        (thread, until, deadline) = self._shared
-        if timeout is not None:
-            deadline = self._deadline(timeout)
-        elif now >= until or thread != get_ident():
-            deadline = self._deadline(None)
-            self._shared = get_ident(), now + SHARED_S, deadline
+        is_plain = delay is None and at is None and timeout is None
+        if is_plain and (pending := self._send_queued(topic, message, key, headers, timestamp)):
+            return pending
+        deadline = self._deadline(timeout)
         is_first = not self._has_messages
         if is_first:
             self._before_message()
         if delay is None and at is None:
             row = to_row(message, now_ms(), key, headers, timestamp)
             pending = await accumulator.send(topic, row, deadline)
+            if is_plain:
+                self._note_direct_send(topic)
         else:
             when = delayed.When.of(delay, at)
             row = to_row(message, delayed.UNDATED, key, headers, timestamp)

@@ -14,7 +14,7 @@ from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.delivery import Delivery
-from aegis_cluster.client.message import from_record
+from aegis_cluster.client.message import ReceivedMessage, from_record
 from aegis_cluster.client.read.checkpoint import Point, Span, point_in
 from aegis_cluster.client.read.message_batch import Block, MessageBatch
 from aegis_cluster.client.read.subscribe_config import DeliveryMode
@@ -22,7 +22,7 @@ from aegis_cluster.errors import Misuse, OutcomeUnknown, RequestTimeout, Unavail
 from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.message import ReceivedMessage, Redelivery
+    from aegis_cluster.client.message import Redelivery
     from aegis_cluster.client.read.fetcher import Fetcher
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.membership import Membership
@@ -57,7 +57,7 @@ def offsets_of(
 class Run:
     """Takes the messages of a block without a call of the buffer, until that ends the run."""
 
-    __slots__ = ("messages",)
+    __slots__ = ("__weakref__", "messages")
 
     def __init__(self) -> None:
         self.messages: Iterable[ReceivedMessage] = ()
@@ -109,6 +109,8 @@ class ReadBuffer:
         """The partition whose records were fetched last."""
         self.fields: Mapping[str, frozenset[str]] = {}
         """By topic, the only fields that the program reads of the values of batches."""
+        self.message_kind: type[ReceivedMessage] = ReceivedMessage
+        """The class of the messages of a reader without a type."""
         self.keeps_spans = False
         self.spans: dict[TopicPartition, list[Span]] = {}
         """The batches that were fetched last in each partition, and the one before them."""
@@ -127,8 +129,8 @@ class ReadBuffer:
         """The next offset to deliver from each partition."""
         positions = self.fetcher.positions if self.fetcher else {}
         for block in chain(self._blocks, *self._held.values()):
-            if block.partition in positions and not block.is_empty:
-                positions[block.partition] = min(positions[block.partition], block.next_offset)
+            if block.partition in positions and (offset := block.position) is not None:
+                positions[block.partition] = min(positions[block.partition], offset)
         return positions
 
     def position(self, partition: TopicPartition) -> int | None:
@@ -137,8 +139,8 @@ class ReadBuffer:
             return None
         position = self.fetcher.position(partition)
         for block in chain(self._blocks, self._held.get(partition, ())):
-            if block.partition == partition and not block.is_empty:
-                position = min(position, block.next_offset)
+            if block.partition == partition and (offset := block.position) is not None:
+                position = min(position, offset)
         return position
 
     def unfinished(self) -> dict[TopicPartition, list[int]]:
@@ -193,7 +195,7 @@ class ReadBuffer:
             block = self._blocks[0]
             if self.claims and not block.is_empty and not self._is_claimed(block):
                 return None
-            message = block.next_message(source)
+            message = block.next_message(source, self.message_kind)
             if message is None:
                 self._blocks.popleft()
                 continue
@@ -287,6 +289,8 @@ class ReadBuffer:
         (run, block, start) = self._run
         self._run = None
         run.messages = ()
+        if self.delivery.is_blocking:
+            block.stop()
         offsets = block.columns.offsets[start : block.at]
         if not offsets:
             return

@@ -660,8 +660,10 @@ class Steps(AsyncLoopIterator):
         try:
             for message in self._run.messages:  # one step, which is faster than a call of `next`
                 return message
-        except Exception:  # noqa: BLE001 - it comes again below
+        except BaseException as error:
             self._consumer.buffer.fail_run()
+            if not isinstance(error, Exception):  # the others come again below
+                raise
         if self._may_run and not self._consumer.is_closed:
             self._may_run = False
             if self._consumer.buffer.begin_run(self._run):

@@ -433,7 +433,7 @@ class Fetcher:
                     if len(batch):
                         batches.append(batch)
                     if described.codec != CODEC_NONE:
-                        budget -= sum(len(value or b"") for value in columns.values)
+                        budget -= sum(map(len, filter(None, columns.values)))
             chunk.decoded = position + header.size
             if budget <= 0:
                 return

@@ -144,26 +144,44 @@ class Block:
         """The offset of the next message. The block must not be empty."""
         return self.columns.offsets[self.at]
 
-    def next_message(self, source: Redelivery) -> ReceivedMessage | None:
+    @property
+    def position(self) -> int | None:
+        """The same, or None if it is empty, even while another thread takes messages."""
+        at = self.at
+        return self.columns.offsets[at] if at < len(self.columns) else None
+
+    def stop(self) -> None:
+        """End `messages` for another thread. Counting the rest uses it up in the same step, so each
+        message is either counted as delivered, or not delivered."""
+        self.at = len(self.columns) - sum(self._left)
+
+    def next_message(
+        self, source: Redelivery, kind: type[ReceivedMessage] = ReceivedMessage
+    ) -> ReceivedMessage | None:
         """The next message; None at the end. Raises `CorruptRecord` at a damaged record, each
-        time."""
+        time.
+
+        kind: the class of the messages that the codec makes.
+        """
         if self.messages is None:
-            self.messages = compress(self._decoded(source), self._left)
+            self.messages = compress(self._decoded(source, kind), self._left)
         try:
             return next(self.messages, None)
-        except Exception as error:
+        except BaseException as error:
             self.messages = None  # the iterator has passed the record
             if not isinstance(error, Corruption):
                 raise
             raise undecodable(self.partition, self.columns.offsets[self.at], error) from error
 
-    def _decoded(self, source: Redelivery) -> Iterable[ReceivedMessage]:
+    def _decoded(
+        self, source: Redelivery, kind: type[ReceivedMessage]
+    ) -> Iterable[ReceivedMessage]:
         if self.given_back is not None:
             return (self.given_back,)
-        left = self.columns.after(self.at) if self.at else self.columns
         if self.typed is None:
-            return from_columns(*self.partition, left, source)
-        return map(partial(self.typed.message, *self.partition, source=source), left.records())
+            return from_columns(*self.partition, self.columns, source, self.at, kind)
+        records = self.columns.records_from(self.at)
+        return map(partial(self.typed.message, *self.partition, source=source), records)
 
     def more_messages(self, limit: int) -> list[ReceivedMessage]:
         """Up to `limit` messages after `next_message`. They end before one that fails, whose error
@@ -171,8 +189,10 @@ class Block:
         messages: list[ReceivedMessage] = []
         try:
             messages += islice(self.messages or (), limit)
-        except Exception:  # noqa: BLE001 - it comes again
+        except BaseException as error:
             self.messages = None
+            if not isinstance(error, Exception):  # the others come again
+                raise
         return messages
 
     def take_rest(

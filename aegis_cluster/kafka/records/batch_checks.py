@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster import limits, versions
 from aegis_cluster.errors import CorruptRecord, InvalidBatch, MessageTooLarge
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.wire.batch import check_client_batch, uncompressed, with_header
+from aegis_cluster.wire.batch import body_of, check_client_batch, with_header
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.compression import (
     CODEC_NONE,
     CODEC_OF_NAME,
@@ -31,23 +32,21 @@ from aegis_cluster.wire.layout import (
     TRANSACTIONAL_BIT,
     batch_header,
 )
-from aegis_cluster.wire.payload import PAYLOAD_HEADER, true_headers
-from aegis_cluster.wire.record_survey import record_sizes, survey
-from aegis_cluster.wire.records import NO_TIMESTAMP, PADDING_BYTES, record_codec
+from aegis_cluster.wire.payload import true_headers
+from aegis_cluster.wire.records import NO_TIMESTAMP
 from aegis_cluster.wire.rewrite import packed_again
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.admin.topic_settings import WriteRules
-    from aegis_cluster.wire.layout import BatchHeader, Bytes
+    from aegis_cluster.wire.layout import BatchHeader
     from aegis_cluster.wire.protocol import Part
-    from aegis_cluster.wire.records import RecordColumns, Survey
+    from aegis_cluster.wire.records import Summary
 
 NAMED_MAX: Final = 1_000
 """The most records that a refusal names as its reason (KIP-467)."""
 _FIRST_WITH_ZSTD: Final = 7
 _ATTRIBUTES: Final = CODEC_MASK | TRANSACTIONAL_BIT | CONTROL_BIT
-_OUR_HEADERS: Final = PAYLOAD_HEADER.encode()
-"""The names of all our headers begin with this."""
+_TIME_MAX: Final = 2**63 - 1
 
 
 class Checked(NamedTuple):
@@ -87,18 +86,15 @@ def check(batch: Part, rules: WriteRules, version: int, release: int) -> Checked
     if header.codec == CODEC_OF_NAME["zstd"] and version < _FIRST_WITH_ZSTD:
         why = f"zstd needs version {_FIRST_WITH_ZSTD} of the request."
         raise Refusal(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, why)
-    padded = _unpacked(header, batch)
-    unpacked = len(padded) - PADDING_BYTES
-    records = survey(header, padded)
-    _check_rules(header, padded, records, rules)
+    body = _unpacked(header, batch)
+    records = _validated(header, body)
+    _check_rules(header, body, records, rules)
     is_usual = records.is_usual and (
         header.codec == CODEC_NONE
-        or has_usual_framing(
-            header.codec, memoryview(batch)[BATCH_HEADER_BYTES:], unpacked - BATCH_HEADER_BYTES
-        )
+        or has_usual_framing(header.codec, memoryview(batch)[BATCH_HEADER_BYTES:], len(body))
     )
-    if not is_usual or (records.has_headers and _OUR_HEADERS in bytes(padded)):
-        columns = _columns(header, padded)
+    if not is_usual or records.has_reserved_headers:
+        columns = codec.read_columns(header, body)
         headers = list(map(true_headers, columns.values, columns.headers))
         if not is_usual or headers != columns.headers:
             batch = packed_again(header, columns, headers)
@@ -107,7 +103,7 @@ def check(batch: Part, rules: WriteRules, version: int, release: int) -> Checked
     if header.max_timestamp != latest_ms:  # Sarama leaves it at -1
         batch = with_header(batch, header._replace(max_timestamp=latest_ms))
         header = batch_header(batch)
-    return Checked(batch, header, unpacked)
+    return Checked(batch, header, BATCH_HEADER_BYTES + len(body))
 
 
 def _with_checked_header(batch: Part, release: int) -> tuple[Part, BatchHeader]:
@@ -143,9 +139,9 @@ def _is_damaged(batch: Part, header: BatchHeader) -> bool:
     return is_whole and crc32c(memoryview(batch)[BATCH_UNCOVERED_BYTES:]) != header.crc
 
 
-def _unpacked(header: BatchHeader, batch: Part) -> Bytes:
+def _unpacked(header: BatchHeader, batch: Part) -> memoryview:
     try:
-        return uncompressed(header, batch, DECOMPRESSED_BYTES_MAX)
+        return body_of(header, batch, DECOMPRESSED_BYTES_MAX)
     except CorruptRecord as error:
         if "at_most" in error.details:
             raise MessageTooLarge(
@@ -154,17 +150,26 @@ def _unpacked(header: BatchHeader, batch: Part) -> Bytes:
         raise InvalidBatch(f"A batch cannot be read: {error}.") from error
 
 
-def _columns(header: BatchHeader, padded: Bytes) -> RecordColumns:
-    return record_codec().read(header, memoryview(padded)[:-PADDING_BYTES])
+def _validated(header: BatchHeader, body: memoryview) -> Summary:
+    try:
+        records = codec.validate(header, body)
+    except ValueError as error:
+        raise InvalidBatch(str(error)) from error
+    earliest = records.earliest_ms
+    latest = records.latest_ms
+    if max(latest, -earliest, latest - earliest) > _TIME_MAX:
+        raise InvalidBatch("The timestamps of a batch do not fit 64 bits.")
+    return records
 
 
-def _check_rules(header: BatchHeader, padded: Bytes, records: Survey, rules: WriteRules) -> None:
+def _check_rules(
+    header: BatchHeader, body: memoryview, records: Summary, rules: WriteRules
+) -> None:
     """Raise a `Refusal` if records break the rules of their topic."""
-    most = rules.record_bytes_max
-    may_be_too_large = header.codec != CODEC_NONE and len(padded) > most
-    if may_be_too_large and (size := max(record_sizes(bytes(padded), header.count))) > most:
+    if header.codec != CODEC_NONE and records.largest > rules.record_bytes_max:
         raise InvalidBatch(
-            f"A record has {size} bytes; max.decompressed.message.bytes of its topic allows {most}."
+            f"A record has {records.largest} bytes; max.decompressed.message.bytes of its topic"
+            f" allows {rules.record_bytes_max}."
         )
     now_ms = time.time_ns() // 1_000_000
     first_ms = now_ms - rules.before_ms_max
@@ -172,7 +177,7 @@ def _check_rules(header: BatchHeader, padded: Bytes, records: Survey, rules: Wri
     is_in_time = rules.stamps or (first_ms <= records.earliest_ms and records.latest_ms <= last_ms)
     if is_in_time and not (rules.needs_keys and records.lacks_keys):
         return
-    columns = _columns(header, padded)
+    columns = codec.read_columns(header, body)
     code = ErrorCode.INVALID_RECORD
     reasons: dict[int, str] = {}
     for index, (key, time_ms) in enumerate(zip(columns.keys, columns.timestamps, strict=True)):

@@ -115,7 +115,7 @@ class Change(Message):
     def unpacked(cls, part: Part) -> "Change":
         """Decode a change. Raises `PeerViolation`."""
         try:
-            data = decompress(CODEC_OF_NAME[PACKING], bytes(part), before=0, after=0)
+            data = decompress(CODEC_OF_NAME[PACKING], part)
         except CorruptRecord as error:
             raise PeerViolation("A packed change of members does not decompress.") from error
         return read(cls, decode_fields(data, DECOMPRESSED_BYTES_MAX))

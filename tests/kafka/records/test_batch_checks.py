@@ -11,16 +11,16 @@ import pytest
 from kafka.record.memory_records import MemoryRecords
 
 from aegis_cluster import limits, versions
-from aegis_cluster.errors import AegisError, InvalidBatch
+from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, changes_for, write_rules
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.records import batch_checks
+from aegis_cluster.wire import plain_codec
 from aegis_cluster.wire.batch import decode_batch, encode_batch, with_header
+from aegis_cluster.wire.codec import codec as record_codec
 from aegis_cluster.wire.compression import CODEC_OF_NAME, compress
 from aegis_cluster.wire.descriptions import settings_with
 from aegis_cluster.wire.layout import batch_header
-from aegis_cluster.wire.record_survey import walk
-from aegis_cluster.wire.records import PADDING_BYTES, record_codec
 from tests.kafka.batches import around, record, sized, varint
 
 TWO = record(0) + record(1)
@@ -206,7 +206,7 @@ def test_a_timestamp_must_be_near_the_brokers_clock(hours, configs, is_taken):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_short_cut_takes_only_what_the_judge_takes_and_sees_the_same(seed):
+def test_both_codecs_accept_the_same_records_and_a_client_can_read_them(seed):
     rng, outcomes = random.Random(seed), set()
     for _ in range(1_500):
         count = rng.randint(1, 3)
@@ -217,14 +217,16 @@ def test_the_short_cut_takes_only_what_the_judge_takes_and_sees_the_same(seed):
         for _ in range(rng.randrange(3)):
             records[rng.randrange(len(records))] = rng.choice((0, 1, 2, 3, 127, 128, 255))
         batch = around(bytes(records), count)
-        header, padded = batch_header(batch), batch + bytes(PADDING_BYTES)
-        quick = record_codec().survey(header, memoryview(padded)[: len(batch)])
-        try:
-            judged = walk(header, padded, len(batch))
-        except InvalidBatch:
-            judged = None
-        else:
+        summary = summary_of(record_codec, batch)
+        assert summary == summary_of(plain_codec, batch), batch
+        if summary is not None:
             assert len(read_by_kafka_python(checked(batch))) == count
-        assert quick in (None, judged), batch
-        outcomes.add((quick is None, judged is None))
-    assert outcomes == {(False, False), (True, False), (True, True)}
+        outcomes.add(summary and summary.is_usual)
+    assert outcomes == {None, False, True}
+
+
+def summary_of(implementation, batch):
+    try:
+        return implementation.validate(batch_header(batch), batch[61:])
+    except ValueError:
+        return None

@@ -1,0 +1,900 @@
+# cython: language_level=3, wraparound=False, auto_pickle=False, binding=False
+"""The work on each record, compiled. `plain_codec` does the same, and documents the interface.
+
+The rules it protects:
+
+- Input is read only through a `Cursor`, which checks each step against the end.
+- Output is written only into space that `Output.extend` has just returned.
+- It never releases the GIL, and keeps no state outside of its objects.
+"""
+
+cimport cython
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.float cimport PyFloat_AS_DOUBLE
+from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
+from libc.math cimport isfinite
+from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, int32_t, int64_t
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.string cimport memcmp, memcpy, memset
+
+import time
+from types import MemberDescriptorType
+
+import msgspec
+
+from aegis_cluster import limits
+from aegis_cluster.wire import layout, records
+
+cdef extern from "Python.h":
+    """
+    #define set_slot(slot, target, value) Py_TYPE(slot)->tp_descr_set(slot, target, value)
+    #define new_instance(kind) ((PyTypeObject *)kind)->tp_alloc((PyTypeObject *)kind, 0)
+    """
+    int set_slot(object slot, object target, object value) except -1
+    object new_instance(type kind)
+    int PyByteArray_Resize(object data, Py_ssize_t size) except -1
+    const unsigned long SOURCE_CRC  # defined by the build
+
+NAME = "compiled"
+BUILT_FROM = SOURCE_CRC
+
+cdef Py_ssize_t BATCH_HEADER_BYTES = layout.BATCH_HEADER_BYTES
+cdef Py_ssize_t ROW_EXTRA_BYTES = limits.BUFFERED_RECORD_EXTRA_BYTES
+cdef Py_ssize_t HEADERS_MAX = limits.RECORD_HEADERS_MAX
+cdef Py_ssize_t DEPTH_MAX = limits.PAYLOAD_DEPTH_MAX
+cdef int64_t TIMESTAMP_MAX = records.TIMESTAMP_MAX
+cdef object APPEND_TIME_BIT = layout.APPEND_TIME_BIT
+cdef object Encoded = records.Encoded
+cdef object IS_JSON = records.IS_JSON
+cdef object IS_TEXT = records.IS_TEXT
+cdef frozenset RESERVED_HEADERS = records.RESERVED_HEADERS
+cdef bytes RESERVED_PREFIX = records.PAYLOAD_HEADER.encode()
+cdef bytes TYPES_HEADER = records.TYPES_HEADER.encode()
+cdef object write_json = msgspec.json.Encoder().encode
+
+
+cdef struct Span:
+    const uint8_t* data
+    Py_ssize_t size  # negative: null
+
+
+cdef inline Span span_of(bytes data) noexcept:
+    if data is None:
+        return Span(NULL, -1)
+    return Span(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
+
+
+cdef inline bytes bytes_of(Span span):
+    if span.size < 0:
+        return None
+    return PyBytes_FromStringAndSize(<const char*>span.data, span.size)
+
+
+cdef inline bint begins_with(Span span, Span prefix) noexcept:
+    return span.size >= prefix.size and memcmp(span.data, prefix.data, prefix.size) == 0
+
+
+cdef inline bint is_equal(Span first, Span second) noexcept:
+    return first.size == second.size and begins_with(first, second)
+
+
+# ---- keys
+
+
+cdef uint32_t hash_of(Span key) noexcept:
+    cdef uint32_t multiplier = 0x5BD1E995U
+    cdef uint32_t state = 0x9747B28CU ^ <uint32_t>key.size
+    cdef Py_ssize_t whole = key.size & ~3
+    cdef Py_ssize_t at
+    cdef uint32_t word
+    for at in range(0, whole, 4):
+        word = little_endian(key.data + at, 4) * multiplier
+        state = (state * multiplier) ^ ((word ^ (word >> 24)) * multiplier)
+    if key.size > whole:
+        state = (state ^ little_endian(key.data + whole, key.size - whole)) * multiplier
+    state = (state ^ (state >> 13)) * multiplier
+    return state ^ (state >> 15)
+
+
+cdef inline uint32_t little_endian(const uint8_t* data, Py_ssize_t size) noexcept:
+    cdef uint32_t word = 0
+    cdef Py_ssize_t at
+    for at in range(size):
+        word |= <uint32_t>data[at] << (8 * at)
+    return word
+
+
+def murmur2(data not None):
+    return hash_of(span_of(as_bytes(data)))
+
+
+def partitions_for(keys, int64_t partitions, keyless):
+    cdef list found = []
+    for key in keys:
+        if key is None:
+            found.append(keyless)
+        else:
+            found.append(<int64_t>(hash_of(span_of(as_bytes(key))) & 0x7FFFFFFFU) % partitions)
+    return found
+
+
+def grouped(items, list partitions not None):
+    cdef dict groups = {}
+    cdef Py_ssize_t index = 0
+    for item in items:
+        partition = partitions[index]
+        group = groups.get(partition)
+        if group is None:
+            group = []
+            groups[partition] = group
+        (<list>group).append(item)
+        index += 1
+    return groups
+
+
+# ---- rows
+
+
+def now_ms():
+    return time.time_ns() // 1_000_000
+
+
+def is_plain_json(value):
+    cdef Py_ssize_t containers = 0
+    return is_plain(value, &containers)
+
+
+cdef bint is_plain(value, Py_ssize_t* containers) except -1:
+    cdef int overflow = 0
+    kind = type(value)
+    if kind is str or kind is bool or value is None:
+        return True
+    if kind is int:
+        return PyLong_AsLongLongAndOverflow(value, &overflow) != INT64_MIN and not overflow
+    if kind is float:
+        return isfinite(PyFloat_AS_DOUBLE(value)) != 0
+    containers[0] += 1
+    if containers[0] > DEPTH_MAX:
+        return False
+    if kind is dict:
+        for name, item in (<dict>value).items():
+            if type(name) is not str or not is_plain(item, containers):
+                return False
+        return True
+    if kind is list:
+        for item in <list>value:
+            if not is_plain(item, containers):
+                return False
+        return True
+    return False
+
+
+def usual_row(time_ms, value, key, headers):
+    cdef Py_ssize_t containers = 0
+    cdef list pairs = None
+    if not is_timestamp(time_ms):
+        return None
+    try:
+        if type(key) is str:
+            key = (<str>key).encode()
+        elif key is not None:
+            return None
+        if type(value) is str:
+            value = (<str>value).encode()
+            pairs = [IS_TEXT]
+        elif type(value) is bytes or value is None:
+            pass
+        elif is_plain(value, &containers):
+            value = write_json(value)
+            pairs = [IS_JSON]
+        elif isinstance(value, Encoded) and value.error is None:
+            pairs = list(value.headers)
+            value = value.value
+        else:
+            return None
+        if headers is not None:
+            pairs = pairs or []
+            if type(headers) is not dict or not add_headers(pairs, headers):
+                return None
+    except UnicodeEncodeError:
+        return None
+    return time_ms, key, value, pairs or ()
+
+
+cdef bint add_headers(list pairs, dict headers) except -1:
+    for name, content in headers.items():
+        if type(name) is not str or name in RESERVED_HEADERS:
+            return False
+        utf8_of(name)
+        if type(content) is str:
+            content = (<str>content).encode()
+        elif type(content) is not bytes:
+            return False
+        pairs.append((name, content))
+    return len(pairs) <= HEADERS_MAX
+
+
+cdef inline bint is_timestamp(time_ms) except -1:
+    cdef int overflow = 0
+    return 0 <= PyLong_AsLongLongAndOverflow(time_ms, &overflow) <= TIMESTAMP_MAX
+
+
+cpdef Py_ssize_t row_bytes(row) except -1:
+    cdef Py_ssize_t size = ROW_EXTRA_BYTES + length_of(row[1]) + length_of(row[2])
+    headers = row[3]
+    if len(headers):
+        for name, content in headers:
+            size += len(name) + length_of(content)
+    return size
+
+
+cdef inline Py_ssize_t length_of(data) except -1:
+    return 0 if data is None else len(data)
+
+
+def doubtful_rows(list rows not None, Py_ssize_t size_max, bint needs_keys):
+    cdef list found = []
+    cdef Py_ssize_t index
+    for index, row in enumerate(rows):
+        if (
+            row_bytes(row) > size_max
+            or (needs_keys and row[1] is None)
+            or not is_timestamp(row[0])
+            or len(row[3]) > HEADERS_MAX
+        ):
+            found.append(index)
+    return found
+
+
+cdef class RowQueue:
+    cdef public list items
+    cdef public Py_ssize_t left
+    cdef public Py_ssize_t size_max
+    cdef public bint needs_keys
+
+    def __init__(self, Py_ssize_t left, Py_ssize_t size_max, bint needs_keys):
+        self.items = []
+        self.left = left
+        self.size_max = size_max
+        self.needs_keys = needs_keys
+
+    def add(self, row):
+        cdef Py_ssize_t size = row_bytes(row)
+        if size > self.left or size > self.size_max or (self.needs_keys and row[1] is None):
+            return False
+        self.left -= size
+        self.items.append(row)
+        return True
+
+
+# ---- writing
+
+
+@cython.final
+@cython.internal
+cdef class Output:
+    """A bytearray that grows by doubling. Only its first `size` bytes are in use."""
+
+    cdef bytearray data
+    cdef Py_ssize_t size
+
+    def __cinit__(self):
+        self.data = bytearray()
+
+    cdef inline uint8_t* extend(self, Py_ssize_t more) except NULL:
+        """Return the space for more bytes. It is valid until Python code runs."""
+        cdef Py_ssize_t start = self.size
+        if start + more > PyByteArray_GET_SIZE(self.data):
+            PyByteArray_Resize(self.data, max(start + more, 2 * start))
+        self.size += more
+        return <uint8_t*>PyByteArray_AS_STRING(self.data) + start
+
+    cdef inline int add(self, const void* data, Py_ssize_t size) except -1:
+        if size > 0:
+            memcpy(self.extend(size), data, size)
+        return 0
+
+    cdef inline int add_varint(self, int64_t number) except -1:
+        cdef uint64_t rest = zigzag(number)
+        cdef uint8_t* target = self.extend(varint_bytes(number))
+        while rest > 0x7F:
+            target[0] = (rest & 0x7F) | 0x80
+            target += 1
+            rest >>= 7
+        target[0] = rest
+        return 0
+
+    cdef inline int add_field(self, Span field) except -1:
+        self.add_varint(field.size)
+        return self.add(field.data, field.size)
+
+    cdef bytearray finish(self):
+        PyByteArray_Resize(self.data, self.size)
+        return self.data
+
+
+cdef inline uint64_t zigzag(int64_t number) noexcept:
+    return (<uint64_t>number << 1) ^ <uint64_t>(number >> 63)
+
+
+cdef inline Py_ssize_t varint_bytes(int64_t number) noexcept:
+    cdef uint64_t rest = zigzag(number)
+    cdef Py_ssize_t size = 1
+    while rest > 0x7F:
+        rest >>= 7
+        size += 1
+    return size
+
+
+cdef inline Py_ssize_t field_bytes(Span field) noexcept:
+    return varint_bytes(field.size) + max(field.size, 0)
+
+
+cdef inline bytes as_bytes(data):
+    """Return None or bytes as they are, and a copy of any other buffer."""
+    if data is None or type(data) is bytes:
+        return <bytes>data
+    return bytes(memoryview(data))
+
+
+cdef inline Span utf8_of(text) except *:
+    cdef Py_ssize_t size = 0
+    cdef const char* data = PyUnicode_AsUTF8AndSize(text, &size)
+    return Span(<const uint8_t*>data, size)
+
+
+@cython.final
+cdef class RecordWriter:
+    cdef Output output
+    cdef Output headers  # those of the record that is being added
+    cdef readonly Py_ssize_t count
+    cdef readonly int64_t first_timestamp
+    cdef readonly int64_t max_timestamp
+
+    def __cinit__(self):
+        self.output = Output()
+        self.headers = Output()
+        memset(self.output.extend(BATCH_HEADER_BYTES), 0, BATCH_HEADER_BYTES)
+
+    @property
+    def size(self):
+        return self.output.size
+
+    def append(self, int64_t offset, int64_t time_ms, key, value, headers):
+        self.write(offset, time_ms, as_bytes(key), as_bytes(value), headers, INT64_MAX)
+
+    def fill(
+        self,
+        list rows not None,
+        Py_ssize_t start,
+        int64_t size_max,
+        Py_ssize_t count_max,
+        int64_t buffered_max,
+    ):
+        cdef int64_t buffered = 0
+        cdef Py_ssize_t size
+        while start < len(rows) and self.count < count_max:
+            row = rows[start]
+            size = row_bytes(row)
+            if buffered + size > buffered_max:
+                break
+            key = as_bytes(row[1])
+            value = as_bytes(row[2])
+            if not self.write(self.count, row[0], key, value, row[3], size_max):
+                break
+            buffered += size
+            start += 1
+        return start, buffered
+
+    cdef bint write(
+        self, int64_t offset, int64_t time_ms, bytes key, bytes value, headers, int64_t size_max
+    ) except -1:
+        """Add a record, unless others are there and the batch would exceed `size_max`."""
+        cdef Span packed = self.pack_headers(headers)
+        cdef int64_t first = self.first_timestamp if self.count else time_ms
+        cdef int64_t delay = <int64_t>(<uint64_t>time_ms - <uint64_t>first)
+        cdef Py_ssize_t length = 1 + varint_bytes(delay) + varint_bytes(offset) + packed.size
+        length += field_bytes(span_of(key)) + field_bytes(span_of(value))
+        cdef Py_ssize_t start = self.output.size
+        cdef Py_ssize_t size = varint_bytes(length) + length
+        if self.count and start + size > size_max:
+            return False
+        self.output.extend(size)  # the only step that can fail, so no record is left half written
+        self.output.size = start
+        self.output.add_varint(length)
+        self.output.add_varint(0)  # attributes, unused
+        self.output.add_varint(delay)
+        self.output.add_varint(offset)
+        self.output.add_field(span_of(key))
+        self.output.add_field(span_of(value))
+        self.output.add(packed.data, packed.size)
+        if not self.count or time_ms > self.max_timestamp:
+            self.max_timestamp = time_ms
+        self.first_timestamp = first
+        self.count += 1
+        return True
+
+    cdef Span pack_headers(self, headers) except *:
+        cdef Py_ssize_t count = len(headers)
+        self.headers.size = 0
+        self.headers.add_varint(count)
+        if count:
+            for name, content in headers:
+                data = as_bytes(content)
+                self.headers.add_field(utf8_of(name))
+                self.headers.add_field(span_of(data))
+        return Span(<const uint8_t*>PyByteArray_AS_STRING(self.headers.data), self.headers.size)
+
+    def finish(self):
+        return self.output.finish()
+
+
+# ---- reading
+
+
+cdef struct Cursor:
+    const uint8_t* at
+    const uint8_t* end
+    int int_bits  # the most bits of a length, a count or an offset
+    int long_bits  # and of a difference of times
+
+
+cdef struct Parsed:
+    Py_ssize_t length
+    int64_t delay
+    int64_t offset_delta
+    Span key
+    Span value
+    int64_t header_count
+    Span headers
+
+
+cdef inline int read_varint(Cursor* cursor, int bits, int64_t* number) except -1:
+    cdef uint64_t value = 0
+    cdef int shift = 0
+    cdef uint8_t byte = 0x80
+    while byte >= 0x80:
+        if cursor.at >= cursor.end:
+            raise ValueError("it goes beyond the batch")
+        byte = cursor.at[0]
+        cursor.at += 1
+        if bits - shift <= 7 and byte >> (bits - shift):
+            raise ValueError(f"a number has more than {bits} bits")
+        value |= <uint64_t>(byte & 0x7F) << shift
+        shift += 7
+    number[0] = <int64_t>(value >> 1) ^ -<int64_t>(value & 1)
+    return 0
+
+
+cdef inline int read_field(Cursor* cursor, Span* field) except -1:
+    cdef int64_t size
+    read_varint(cursor, cursor.int_bits, &size)
+    if size > cursor.end - cursor.at:
+        raise ValueError("it goes beyond the batch")
+    field.data = cursor.at
+    field.size = max(size, -2)  # below -1, a null is unusual
+    cursor.at += max(size, 0)
+    return 0
+
+
+cdef inline int read_header(Cursor* cursor, Span* name, Span* content) except -1:
+    read_field(cursor, name)
+    if name.size < 0:
+        raise ValueError("a header has no name")
+    return read_field(cursor, content)
+
+
+@cython.final
+@cython.internal
+cdef class Parser:
+    """Steps through the records of one batch. It is the only code that knows their layout.
+
+    is_strict: apply the rules for new batches. Stored ones may be from before these rules.
+    """
+
+    cdef Py_buffer view
+    cdef Cursor cursor
+    cdef Parsed record
+    cdef bint is_strict
+    cdef Py_ssize_t count
+    cdef Py_ssize_t index
+    cdef int64_t first_timestamp
+    cdef int64_t max_timestamp
+    cdef bint has_append_time
+    cdef bint has_gaps
+    cdef int64_t base_offset
+    cdef int64_t last_offset_delta
+    cdef int64_t previous_delta
+
+    def __cinit__(self, header, body, bint is_strict):
+        self.count = header.count
+        self.index = -1
+        self.first_timestamp = header.first_timestamp
+        self.max_timestamp = header.max_timestamp
+        self.has_append_time = header.attributes & APPEND_TIME_BIT
+        self.base_offset = header.base_offset
+        self.last_offset_delta = header.last_offset_delta
+        self.has_gaps = header.count != header.last_offset_delta + 1
+        self.previous_delta = -1
+        self.is_strict = is_strict
+        PyObject_GetBuffer(body, &self.view, PyBUF_SIMPLE)
+        self.cursor.at = <const uint8_t*>self.view.buf
+        self.cursor.end = self.cursor.at + self.view.len
+        self.cursor.int_bits = 32 if is_strict else 70
+        self.cursor.long_bits = 64 if is_strict else 70
+
+    def __dealloc__(self):
+        PyBuffer_Release(&self.view)
+
+    cdef bint advance(self) except -1:
+        """Parse the next record into `record`. Returns False after the last one."""
+        cdef Py_ssize_t left = self.cursor.end - self.cursor.at
+        self.index += 1
+        if self.index >= self.count:
+            if left:
+                raise ValueError(f"A batch has {left} bytes behind its {self.count} records.")
+            return False
+        if not left:
+            raise ValueError(f"A batch says that it has {self.count} records; it has {self.index}.")
+        try:
+            self.parse()
+        except ValueError as error:
+            raise ValueError(f"Record {self.index} of a batch cannot be read: {error}.") from None
+        return True
+
+    cdef int parse(self) except -1:
+        cdef Cursor* cursor = &self.cursor
+        cdef Parsed* record = &self.record
+        cdef int64_t length, attributes
+        cdef Span name, content
+        read_varint(cursor, cursor.int_bits, &length)
+        cdef const uint8_t* start = cursor.at
+        read_varint(cursor, 70, &attributes)
+        if self.is_strict and cursor.at != start + 1:
+            raise ValueError("it has attributes that clients do not know")
+        read_varint(cursor, cursor.long_bits, &record.delay)
+        read_varint(cursor, cursor.int_bits, &record.offset_delta)
+        read_field(cursor, &record.key)
+        read_field(cursor, &record.value)
+        read_varint(cursor, cursor.int_bits, &record.header_count)
+        if not 0 <= record.header_count <= cursor.end - cursor.at:
+            raise ValueError(f"it says that it has {record.header_count} headers")
+        record.headers.data = cursor.at
+        for _ in range(record.header_count):
+            read_header(cursor, &name, &content)
+            if self.is_strict and not is_utf8(name):
+                raise ValueError("the name of a header is not UTF-8")
+        record.headers.size = cursor.at - record.headers.data
+        record.length = cursor.at - start
+        if record.length != length:
+            raise ValueError("its length is not that of its parts")
+        if self.has_gaps:
+            if not self.previous_delta < record.offset_delta <= self.last_offset_delta:
+                raise ValueError("its offset is out of order")
+            self.previous_delta = record.offset_delta
+        return 0
+
+    cdef inline Cursor header_cursor(self) noexcept:
+        """Return a cursor for `read_header` that ends with the record."""
+        cdef Span headers = self.record.headers
+        return Cursor(headers.data, headers.data + headers.size, 70, 70)
+
+    cdef inline int64_t offset(self) noexcept:
+        cdef uint64_t delta = self.record.offset_delta if self.has_gaps else self.index
+        return <int64_t>(<uint64_t>self.base_offset + delta)
+
+    cdef inline int64_t timestamp(self) noexcept:
+        if self.has_append_time:
+            return self.max_timestamp
+        return <int64_t>(<uint64_t>self.first_timestamp + <uint64_t>self.record.delay)
+
+    cdef list headers(self):
+        cdef Cursor cursor = self.header_cursor()
+        cdef Span name, content
+        cdef list pairs = []
+        while cursor.at < cursor.end:
+            read_header(&cursor, &name, &content)
+            text = PyUnicode_DecodeUTF8(<const char*>name.data, name.size, "replace")
+            pairs.append((text, bytes_of(content)))
+        return pairs
+
+
+cdef bint is_utf8(Span text) except -1:
+    if is_ascii(text):
+        return True
+    try:
+        PyUnicode_DecodeUTF8(<const char*>text.data, text.size, NULL)
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+cdef inline bint is_ascii(Span text) noexcept:
+    cdef uint8_t bits = 0
+    cdef Py_ssize_t at
+    for at in range(text.size):
+        bits |= text.data[at]
+    return bits < 0x80
+
+
+def read_columns(header, body):
+    cdef Parser parser = Parser(header, body, False)
+    cdef list offsets = []
+    cdef list times = []
+    cdef list keys = []
+    cdef list values = []
+    cdef list headers = []
+    cdef list no_headers = []
+    cdef list shared = None
+    cdef Span shared_span = Span(NULL, -1)
+    cdef int64_t last_time = 0
+    time_ms = last_time  # one object for all records of a millisecond
+    while parser.advance():
+        if parser.timestamp() != last_time:
+            last_time = parser.timestamp()
+            time_ms = last_time
+        offsets.append(parser.offset())
+        times.append(time_ms)
+        keys.append(bytes_of(parser.record.key))
+        values.append(bytes_of(parser.record.value))
+        if not parser.record.header_count:
+            headers.append(no_headers)
+            continue
+        if not is_equal(parser.record.headers, shared_span):
+            shared_span = parser.record.headers
+            shared = parser.headers()
+        headers.append(shared)
+    return records.RecordColumns(offsets, times, keys, values, None if shared is None else headers)
+
+
+def validate(header, body):
+    cdef Parser parser = Parser(header, body, True)
+    cdef Parsed* record = &parser.record
+    cdef int64_t least_delay = 0
+    cdef int64_t most_delay = 0
+    cdef Py_ssize_t largest = 0
+    cdef bint lacks_keys = False
+    cdef bint has_reserved = False
+    cdef bint is_usual = True
+    cdef Cursor cursor
+    cdef Span name, content
+    while parser.advance():
+        if not parser.index or record.delay < least_delay:
+            least_delay = record.delay
+        if not parser.index or record.delay > most_delay:
+            most_delay = record.delay
+        largest = max(largest, record.length)
+        lacks_keys |= record.key.size < 0
+        is_usual &= record.offset_delta == parser.index
+        is_usual &= record.key.size >= -1 and record.value.size >= -1
+        cursor = parser.header_cursor()
+        while cursor.at < cursor.end:
+            read_header(&cursor, &name, &content)
+            has_reserved |= begins_with(name, span_of(RESERVED_PREFIX))
+            is_usual &= content.size >= -1
+    first = header.first_timestamp
+    return records.Summary(
+        first + least_delay, first + most_delay, largest, lacks_keys, has_reserved, is_usual
+    )
+
+
+# ---- Arrow
+
+
+@cython.final
+@cython.internal
+cdef class BinaryColumn:
+    """The three buffers of an Arrow array of the type `binary`."""
+
+    cdef Output validity
+    cdef Output ends
+    cdef Output data
+    cdef Py_ssize_t count
+    cdef uint8_t bits  # the last byte of `validity`, until it is full
+
+    def __cinit__(self):
+        cdef int32_t start = 0
+        self.validity = Output()
+        self.ends = Output()
+        self.data = Output()
+        self.ends.add(&start, sizeof(start))
+
+    cdef int add(self, Span item) except -1:
+        if item.size > INT32_MAX - self.data.size:
+            raise ValueError("The records are too large for one array.")
+        self.data.add(item.data, item.size)
+        cdef int32_t end = self.data.size
+        self.ends.add(&end, sizeof(end))
+        self.bits |= (item.size >= 0) << (self.count & 7)
+        self.count += 1
+        if not self.count & 7:
+            self.validity.add(&self.bits, 1)
+            self.bits = 0
+        return 0
+
+    cdef finish(self):
+        if self.count & 7:
+            self.validity.add(&self.bits, 1)
+        return [self.validity.finish(), self.ends.finish(), self.data.finish()]
+
+
+def read_arrow(list batches not None):
+    cdef Output offsets = Output()
+    cdef Output times = Output()
+    cdef BinaryColumn keys = BinaryColumn()
+    cdef BinaryColumn values = BinaryColumn()
+    cdef dict types = {}
+    cdef Parser parser
+    cdef int64_t number
+    cdef Span last_headers
+    values.data.extend(sum([len(body) for _, body in batches]))  # spares the copies of growing
+    values.data.size = 0
+    for header, body in batches:
+        parser = Parser(header, body, False)
+        last_headers = Span(NULL, -1)
+        while parser.advance():
+            number = parser.offset()
+            offsets.add(&number, sizeof(number))
+            number = parser.timestamp()
+            times.add(&number, sizeof(number))
+            keys.add(parser.record.key)
+            values.add(parser.record.value)
+            if parser.record.header_count and not is_equal(parser.record.headers, last_headers):
+                last_headers = parser.record.headers
+                note_types(parser.header_cursor(), types)
+    return records.ArrowBuffers(
+        offsets.finish(), times.finish(), keys.finish(), values.finish(), list(types)
+    )
+
+
+cdef int note_types(Cursor cursor, dict types) except -1:
+    cdef Span name, content
+    while cursor.at < cursor.end:
+        read_header(&cursor, &name, &content)
+        if content.size > 0 and is_equal(name, span_of(TYPES_HEADER)):
+            types[bytes_of(content)] = None
+    return 0
+
+
+# ---- messages
+
+
+def are_shallow(texts):
+    for text in texts:
+        if not is_shallow(span_of(<bytes?>text)):
+            return False
+    return True
+
+
+cdef bint is_shallow(Span text) noexcept:
+    cdef Py_ssize_t brackets = 0
+    cdef Py_ssize_t start = 0
+    cdef Py_ssize_t at
+    cdef uint8_t found
+    # `[` and `{` differ in one bit. Compilers turn a loop of fixed length into vector instructions.
+    while start + 32 <= text.size:
+        found = 0
+        for at in range(32):
+            found += (text.data[start + at] | 0x20) == c"{"
+        brackets += found
+        start += 32
+    for at in range(start, text.size):
+        brackets += (text.data[at] | 0x20) == c"{"
+    return brackets <= DEPTH_MAX
+
+
+cdef enum Form:
+    BYTES
+    JSON
+    TEXT
+    OTHER
+
+
+cdef Form form_of(list headers) except *:
+    """Return the form of a payload. With any but `OTHER`, the key is text if it is UTF-8."""
+    cdef Form form = BYTES
+    cdef Py_ssize_t index
+    for index, header in enumerate(headers):
+        if header[0] not in RESERVED_HEADERS:
+            continue
+        if index == 0 and header == IS_JSON:
+            form = JSON
+        elif index == 0 and header == IS_TEXT:
+            form = TEXT
+        else:
+            return OTHER
+    return form
+
+
+cdef slot_of(type kind, str name):
+    slot = getattr(kind, name)
+    if type(slot) is not MemberDescriptorType:
+        raise TypeError(f"{name} is no slot of {kind}")
+    return slot
+
+
+@cython.final
+@cython.no_gc_clear
+cdef class iter_messages:
+    cdef type kind
+    cdef object place, decoders, read_json
+    cdef list offsets, times, keys, values, headers
+    cdef Py_ssize_t index
+    cdef list last_headers
+    cdef Form last_form
+    cdef object key_slot, payload_slot, headers_slot, time_slot, offset_slot, place_slot
+    cdef object stored_value_slot, stored_headers_slot
+
+    def __cinit__(self, type kind not None, place, columns, Py_ssize_t start, decoders):
+        self.kind = kind
+        self.place = place
+        self.decoders = decoders
+        self.read_json = decoders.json
+        self.offsets = columns.offsets
+        self.times = columns.timestamps
+        self.keys = columns.keys
+        self.values = columns.values
+        self.headers = columns.headers if columns.has_headers else None
+        self.index = start
+        self.last_headers = []
+        self.last_form = BYTES
+        self.key_slot = slot_of(kind, "_key")
+        self.payload_slot = slot_of(kind, "_payload")
+        self.headers_slot = slot_of(kind, "_headers")
+        self.time_slot = slot_of(kind, "_time_ms")
+        self.offset_slot = slot_of(kind, "_offset")
+        self.place_slot = slot_of(kind, "_place")
+        self.stored_value_slot = slot_of(kind, "_stored_value")
+        self.stored_headers_slot = slot_of(kind, "_stored_headers")
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        cdef Py_ssize_t index = self.index
+        if index >= len(self.offsets):
+            raise StopIteration
+        if self.headers is not None and self.headers[index] is not self.last_headers:
+            self.last_form = form_of(self.headers[index])
+            self.last_headers = self.headers[index]
+        headers = self.last_headers
+        cdef Form form = self.last_form
+        cdef bytes value = self.values[index]
+        key = self.decode_key(self.keys[index], headers, form)
+        payload = value if form == BYTES else self.decode_payload(value, headers, form)
+        message = new_instance(self.kind)
+        set_slot(self.key_slot, message, key)
+        set_slot(self.payload_slot, message, payload)
+        set_slot(self.headers_slot, message, headers)
+        set_slot(self.time_slot, message, self.times[index])
+        set_slot(self.offset_slot, message, self.offsets[index])
+        set_slot(self.place_slot, message, self.place)
+        set_slot(self.stored_value_slot, message, value)
+        set_slot(self.stored_headers_slot, message, headers)
+        self.index = index + 1
+        return message
+
+    cdef decode_key(self, bytes key, headers, Form form):
+        if key is None:
+            return None
+        if form == OTHER:
+            return self.decoders.key(key, headers)
+        try:
+            return key.decode()
+        except UnicodeDecodeError:
+            return key
+
+    cdef decode_payload(self, bytes value, headers, Form form):
+        if value is None:
+            return None
+        try:
+            if form == TEXT:
+                return value.decode()
+            if form == JSON and is_shallow(span_of(value)):
+                return self.read_json(value)
+        except (ValueError, RecursionError):
+            pass  # the general decoder accepts more, and words the error
+        return self.decoders.payload(value, headers)
