@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import TaskCancelled, TaskExpired, TaskFailed, TaskNotFound, Worker
 from aegis_cluster.basics.quantities import Rate
-from aegis_cluster.broker.subscriptions.tasks import filing, ledger
+from aegis_cluster.broker.subscriptions.tasks import store, table
 from aegis_cluster.errors import AegisError, OutcomeUnknown, Refused
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.simulation import Report, Simulation
@@ -74,7 +74,7 @@ class Tasks(Workload):
     """Each task has one final state and one result, no limit is exceeded, no task starts after its
     cancellation, and none starves beside a free slot."""
 
-    knobs = ((filing, "EVERY_MS", 150), (ledger, "PAGE_BYTES", 300), (ledger, "PAGE_ROWS", 1))
+    knobs = ((store, "EVERY_MS", 150), (table, "PAGE_BYTES", 300), (table, "PAGE_ROWS", 1))
     drift = 0.0
     """That of the fastest node, whose clock may measure a rate's period."""
 

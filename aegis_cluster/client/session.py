@@ -154,8 +154,8 @@ class Session:
         """The `Isolation` that all workers share, once one has run."""
         self.append_queues: dict[str, Any] = {}
         """By topic, the queue that all `EventStore` objects of this engine share."""
-        self.ledgers: dict[str, Any] = {}
-        """By topic, the `LedgerCalls` that all its tasks share."""
+        self.task_calls: dict[str, Any] = {}
+        """By topic, the `TaskCalls` that all its tasks share."""
         self._cluster: ClusterClient | None = None
         self.connect: Callable[[], ClusterClient] | None = None
         self._background: BackgroundThread | None = None
@@ -270,12 +270,12 @@ class Session:
         self._cluster = None
         self._reporter = None
         self.append_queues.clear()
-        ledgers = self.ledgers
-        self.ledgers = {}
+        task_calls = self.task_calls
+        self.task_calls = {}
         try:
             if not (self.home and self.home.is_closed):
-                for ledger in ledgers.values():
-                    await ledger.close()
+                for calls in task_calls.values():
+                    await calls.close()
             if background is not None:
                 await background.close()
         finally:

@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.allowance import Allowance
-from aegis_cluster.broker.subscriptions.commands import Record, Settle
+from aegis_cluster.broker.subscriptions.commands import Settle, TaskChanges
 from aegis_cluster.broker.subscriptions.live import LiveSubscriptions
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks import outcomes
-from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
+from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.broker.subscriptions.turns import TurnQueue
 from aegis_cluster.testing.simulation import Verdict
 from chaos.tasks import run_seed
@@ -21,7 +21,9 @@ def the_end_of_a_cancelled_task_replaces_its_state(patch):
     right = outcomes.outcomes_of
     patch.setattr(
         "aegis_cluster.broker.subscriptions.live.outcomes_of",
-        lambda ledger, *rest: right(Ledger(ledger.stand.key, ledger.stand.log), *rest),
+        lambda task_table, *rest: right(
+            TaskTable(task_table.ownership.key, task_table.ownership.log), *rest
+        ),
     )
 
 
@@ -31,7 +33,7 @@ def an_acknowledgement_commits_without_its_result(patch):
     def write(self, commands, *rest, **options):
         if any(isinstance(command, Settle) for command in commands):
             commands = [
-                replace(command, facts=()) if isinstance(command, Record) else command
+                replace(command, rows=()) if isinstance(command, TaskChanges) else command
                 for command in commands
             ]
         return right(self, commands, *rest, **options)
@@ -61,8 +63,10 @@ def a_new_coordinator_forgets_recent_starts(patch):
 
 
 def a_ledger_moves_without_its_cancellations(patch):
-    right = Ledger.pages
-    patch.setattr(Ledger, "pages", lambda self: (replace(it, cancelled=()) for it in right(self)))
+    right = TaskTable.pages
+    patch.setattr(
+        TaskTable, "pages", lambda self: (replace(it, cancelled=()) for it in right(self))
+    )
 
 
 def a_freed_slot_does_not_wake_its_key(patch):

@@ -63,6 +63,6 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
         for queue in fold.table.subscriptions.values():
             sizes["unsettled_messages"] += queue.unsettled
             sizes["parked_messages"] += queue.parked
-        for tasks in fold.table.ledgers.values():
-            sizes["task_results_in_memory"] += len(tasks.facts)
+        for tasks in fold.table.task_tables.values():
+            sizes["task_results_in_memory"] += len(tasks.rows)
             sizes["unique_task_names"] += len(tasks.claims)

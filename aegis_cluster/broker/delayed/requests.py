@@ -65,8 +65,8 @@ class DelayRequests(Coordinators[Scheduler]):
             },
             peer_handlers={
                 messages.Ship: self._receive,
-                tasks.FileFacts: self._file,
-                tasks.FindFacts: self._find,
+                tasks.FlushRows: self._file,
+                tasks.FindRows: self._find,
             },
             tick=self._follow,
             report=self._report,
@@ -139,7 +139,7 @@ class DelayRequests(Coordinators[Scheduler]):
 
     # ---- the facts of tasks
 
-    def _file(self, exchange: Exchange, request: tasks.FileFacts) -> None:
+    def _file(self, exchange: Exchange, request: tasks.FlushRows) -> None:
         partition = self._env.leader(request.log)
         scheduler = self.leading(partition)
         batch = bytes(take_part(exchange.parts, 0, "batch"))
@@ -149,13 +149,13 @@ class DelayRequests(Coordinators[Scheduler]):
         note = Note(target=request.target, topic=request.topic, has_facts=True)
         scheduler.answer_at(scheduler.take(batch, batch_header(batch), note).index, exchange, [])
 
-    def _find(self, exchange: Exchange, request: tasks.FindFacts) -> None:
+    def _find(self, exchange: Exchange, request: tasks.FindRows) -> None:
         scheduler = self.leading(self._env.leader(request.log))
         now_ms = scheduler.clock.now().lived_ms
 
-        def find(timetable: Timetable) -> tasks.FiledFacts:
+        def find(timetable: Timetable) -> tasks.FoundRows:
             found = timetable.facts_of(request.target, request.keys, request.size, now_ms)
-            return tasks.FiledFacts(msgspec.msgpack.encode(found))
+            return tasks.FoundRows(msgspec.msgpack.encode(found))
 
         _answer(scheduler, exchange, find)
 

@@ -10,7 +10,7 @@ from another log is built again.
 
     OPEN ──its transaction commits──▶ STAGED ──Cancel, once it is forwarded──▶ CANCELLED
 
-    FILED ──at its time──▶ (deleted); see `facts`
+    FILED ──at its time──▶ (deleted); see `task_rows`
 
 Only the shard's helper thread uses it. All calls raise `IndexDamaged` and `IndexUnavailable`.
 """
@@ -24,7 +24,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.broker.delayed import clock, facts, ordering
+from aegis_cluster.broker.delayed import clock, ordering, task_rows
 from aegis_cluster.broker.delayed.commands import (
     CODEC,
     Cancel,
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.messages.delayed import Schedule
-    from aegis_cluster.wire.messages.tasks import Fact
+    from aegis_cluster.wire.messages.tasks import TaskRow
 
 OPEN, WAITING, SENDING, CANCELLED, FILED, STAGED = range(6)
 PIECE_BYTES: Final = 128 * KIB
@@ -158,7 +158,7 @@ class Timetable:
     def __init__(self, path: str | None) -> None:
         version = versions.TIMETABLES.newest
         self.file = IndexFile(
-            path, pragmas=_PRAGMAS + facts.TABLES, tables=_TABLES, version=version
+            path, pragmas=_PRAGMAS + task_rows.TABLES, tables=_TABLES, version=version
         )
         self._is_deleted: Callable[[LogId], bool] = lambda _: False
         self._touched: set[tuple[LogId, int]] = set()
@@ -316,7 +316,7 @@ class Timetable:
             db.execute(_STAGED_INDEX)
         if entries[0][1].state == FILED:
             for _, entry in entries:
-                facts.index(db, entry)
+                task_rows.index(db, entry)
 
     def _end_transaction(self, db: sqlite3.Connection, batch: memoryview) -> None:
         marker = decode_marker(batch)
@@ -354,7 +354,7 @@ class Timetable:
                 db.execute(f"DELETE FROM messages WHERE state = {SENDING} AND log = ?", (log,))
             case Cancel(messages):
                 assert note.moment is not None
-                facts.forget(db, self._filed(messages))
+                task_rows.forget(db, self._filed(messages))
                 self._touch(db, messages)
                 db.executemany(
                     f"UPDATE messages SET state = {CANCELLED}, schedule = x'', due = max(due, ?)"
@@ -377,8 +377,8 @@ class Timetable:
             f" AND due < ? LIMIT {FORGOTTEN_AT_ONCE})",
             (lived_ms - LATER_CANCELLED_KEPT_MS,),
         )
-        if forgotten := facts.due(db, lived_ms):
-            facts.forget(db, self._filed(forgotten))
+        if forgotten := task_rows.due(db, lived_ms):
+            task_rows.forget(db, self._filed(forgotten))
             db.executemany("DELETE FROM messages WHERE id = ?", zip(forgotten))
         ahead = {"ahead": wall_ms - lived_ms - clock.ROUNDING_MS}
         late = f"WHERE doubted IS NOT NULL AND due > least AND doubted - due <= :ahead - {OFF_MS}"
@@ -387,11 +387,11 @@ class Timetable:
             self._touched |= moved
 
     def _drop_replaced(self, db: sqlite3.Connection) -> None:
-        for message in facts.take_replaced(db):
+        for message in task_rows.take_replaced(db):
             for entry in list(self._filed([message])):
-                schedule = facts.without_replaced(db, entry)
+                schedule = task_rows.without_replaced(db, entry)
                 if schedule is None:
-                    facts.forget(db, [entry])
+                    task_rows.forget(db, [entry])
                     db.execute("DELETE FROM messages WHERE id = ?", (message,))
                 elif (
                     schedule != entry.schedule
@@ -486,10 +486,12 @@ class Timetable:
     def get(self, message: int) -> Entry | None:
         return next(self._entries("id = ?", message), None)
 
-    def facts_of(self, target: LogId, keys: Sequence[str], size: int, lived_ms: int) -> list[Fact]:
+    def facts_of(
+        self, target: LogId, keys: Sequence[str], size: int, lived_ms: int
+    ) -> list[TaskRow]:
         """Return the facts of tasks that are not forgotten by a time.
 
-        size: see `FindFacts`.
+        size: see `FindRows`.
         """
 
         def schedule_of(message: int) -> bytes:
@@ -498,12 +500,12 @@ class Timetable:
             return entry.schedule
 
         with self.file.opened() as db:
-            return facts.find(db, schedule_of, target, keys, size=size, lived_ms=lived_ms)
+            return task_rows.find(db, schedule_of, target, keys, size=size, lived_ms=lived_ms)
 
     def with_facts(self, target: LogId) -> list[int]:
         """Return the first messages with facts of a topic."""
         with self.file.opened() as db:
-            return facts.of_target(db, target)
+            return task_rows.of_target(db, target)
 
     def before(self, position: int) -> Iterator[Entry]:
         """Yield the messages that need the log before an offset, unless their transaction is open:

@@ -20,7 +20,7 @@ from aegis_cluster.wire.messages.subscriptions import (
     StoredRules,
     SubscriptionRequest,
 )
-from aegis_cluster.wire.messages.tasks import Fact
+from aegis_cluster.wire.messages.tasks import TaskRow
 
 ROUND_ROBIN: Final = "round_robin"
 PINNED: Final = "pinned"
@@ -325,8 +325,8 @@ class Started(Command, frozen=True, tag="started"):
 HERE, LEAVING, LEFT, ARRIVING, DELETED = range(5)
 
 
-class Stand(Command, frozen=True, tag="stand"):
-    """Say where the ledger of a topic's tasks is; see `tasks.passing`.
+class Ownership(Command, frozen=True, tag="stand"):
+    """Say where the task_table of a topic's tasks is; see `tasks.transfer`.
 
     log: the first one of the topic.
     generation: the number of its moves.
@@ -352,20 +352,20 @@ class Claim(NamedTuple):
     position: tuple[LogId, int] | None = None
 
 
-class Record(Command, frozen=True, tag="record"):
-    """Add to a ledger.
+class TaskChanges(Command, frozen=True, tag="record"):
+    """Add to a task_table.
 
     claims: replace those of each unique name.
     """
 
     key: Key
-    facts: tuple[Fact, ...] = ()
+    rows: tuple[TaskRow, ...] = ()
     claims: tuple[tuple[str, tuple[Claim, ...]], ...] = ()
     cancelled: tuple[Run, ...] = ()
 
 
-class Filed(Command, frozen=True, tag="filed"):
-    """The facts up to this version are in `__later+`."""
+class Flushed(Command, frozen=True, tag="filed"):
+    """The rows up to this version are in `__later+`."""
 
     key: Key
     through: int
@@ -390,7 +390,7 @@ Change = (
     | Started
 )
 """The commands for a subscription that exists."""
-LedgerChange = Stand | Record | Filed
-SubscriptionCommand = Create | Drop | Post | Posted | Change | LedgerChange
+TaskCommand = Ownership | TaskChanges | Flushed
+SubscriptionCommand = Create | Drop | Post | Posted | Change | TaskCommand
 
 CODEC: Final = CommandCodec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)

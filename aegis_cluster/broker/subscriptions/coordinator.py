@@ -261,8 +261,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
                 consumer.connection_closed(origin, self.now_ms, was_silent=was_silent)
                 if consumer.gone_ms is not None:
                     self.wake(key)
-        for desk in self.desks.values():
-            desk.watchers.client_gone(origin)
+        for manager in self.managers.values():
+            manager.watchers.client_gone(origin)
 
     def tick(self, now_ms: int) -> None:
         """Handle expired locks, delays and polls."""
@@ -295,8 +295,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
         for live in self.live.values():
             live.refuse_all(self.partition.not_leader())
         self.live.clear()
-        for desk in self.desks.values():
-            desk.close(self.partition.not_leader())
+        for manager in self.managers.values():
+            manager.close(self.partition.not_leader())
 
     # ---- internals
 

@@ -16,22 +16,22 @@ from aegis_cluster.broker.subscriptions.commands import (
     Create,
     Drop,
     Fail,
-    Filed,
+    Flushed,
     Handed,
     HandOut,
     Later,
+    Ownership,
     Park,
     Poll,
     Post,
     Posted,
-    Record,
     Reset,
     Run,
     Settle,
     SettleOnCommit,
-    Stand,
     Started,
     Starts,
+    TaskChanges,
     key_of,
 )
 from aegis_cluster.broker.subscriptions.consumers import Consumer, Consumers
@@ -40,9 +40,9 @@ from aegis_cluster.broker.subscriptions.readers import Batches, Readers, Report
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import Subscription, SubscriptionFold
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
-from aegis_cluster.broker.subscriptions.tasks.desk import Desk, Found
-from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger, in_pages
+from aegis_cluster.broker.subscriptions.tasks.manager import Found, TaskManager
 from aegis_cluster.broker.subscriptions.tasks.outcomes import Said, outcomes_of
+from aegis_cluster.broker.subscriptions.tasks.table import TaskTable, in_pages
 from aegis_cluster.errors import AegisError, NotReady, Refused
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
 from aegis_cluster.limits import MIB, SUBSCRIPTION_PARKED_MAX
@@ -60,7 +60,7 @@ ROOM_WAIT_MS: Final = 1_000
 """The longest time for which a report waits for room."""
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
-FACTS_OF_A_BATCH: Final = 6 * MIB
+ROW_BYTES_IN_A_FRAME: Final = 6 * MIB
 """More than the results of one request, so that these share a frame with their acknowledgement."""
 STOPS_IN_A_REPLY: Final = 10_000
 NOTHING_SAID: Final = Said()
@@ -86,7 +86,7 @@ class LiveSubscription:
     consumers: Consumers = field(default_factory=Consumers)
     readers: Readers = field(default_factory=Readers)
     batches: Batches = field(default_factory=Batches)
-    desk: Desk | None = None
+    manager: TaskManager | None = None
     """That of the topic's tasks, if this queue keeps their states."""
 
     @property
@@ -129,7 +129,7 @@ class LiveSubscription:
         progress = self.state.progress.get(log)
         if progress is None or progress.is_settled(offset) or offset in progress.failures:
             return False
-        return self.desk is not None and not self.desk.ledger.is_cancelled(log, offset)
+        return self.manager is not None and not self.manager.table.is_cancelled(log, offset)
 
     def attempt_under(self, lock: Lock) -> tuple[str, int]:
         """Return the process that has a lock, and since when by the log's clock; "" and 0 if that
@@ -213,16 +213,16 @@ class LiveSubscription:
 
     def _take_report(self, report: Report) -> None:
         exchange, request, keys, partition, _, found = report
-        log, keyed, desk = request.log, self.dispatcher.keyed, self.desk
+        log, keyed, manager = request.log, self.dispatcher.keyed, self.manager
         # A report from before a change of the rules may lack the keys; the reply asks for them.
         fits = (keys is not None) == keyed
-        if desk is None and keys is not None and request.options:
+        if manager is None and keys is not None and request.options:
             keys = list(map(key_in, keys))
-        elif desk is not None and request.names:
-            fits &= found is not None and found.is_complete(desk)
+        elif manager is not None and request.names:
+            fits &= found is not None and found.is_complete(manager)
         if request.end > request.first and self.has_room and fits:
-            if desk and found and request.first == self.dispatcher.scan_from(log):
-                desk.place(log, request.names, found)
+            if manager and found and request.first == self.dispatcher.scan_from(log):
+                manager.place(log, request.names, found)
             gaps = self.dispatcher.reported(log, request.first, request.end, request.runs, keys)
             self.skip(gaps, are_lost=request.lost)
             self._answer_polls()
@@ -231,7 +231,7 @@ class LiveSubscription:
             self._answer_polls()
         is_reader = self.readers.reader_of(partition) == request.consumer
         scan_from = self.dispatcher.scan_from(log)
-        exchange.reply(messages.Reported(scan_from, is_reader, self.has_room, keyed, bool(desk)))
+        exchange.reply(messages.Reported(scan_from, is_reader, self.has_room, keyed, bool(manager)))
 
     def settle(
         self,
@@ -353,8 +353,8 @@ class LiveSubscription:
                 self._take_report(report)
             except Refused as error:
                 report.exchange.refuse(error)
-        if self.desk is not None:
-            self.desk.answer_ends()
+        if self.manager is not None:
+            self.manager.answer_ends()
 
     def _answer_polls(self) -> None:
         """Answer waiting polls with equal shares of the ready messages, the oldest poll first."""
@@ -411,7 +411,7 @@ class LiveSubscription:
             digest=digest,
             waited_ms=self.now_ms - consumer.asked_ms,
         )
-        if self.desk is not None and (tasks := self.tasks) is not None:
+        if self.manager is not None and (tasks := self.tasks) is not None:
             consumer.stops = tasks.stops
             consumer.last.has_tasks = True
             consumer.last.cancelled = tuple(tasks.stops_for(consumer.name)[:STOPS_IN_A_REPLY])
@@ -463,17 +463,20 @@ class LiveSubscription:
         for record in of_tasks[1:]:
             self.append([record])
 
-    def _conclude(self, command: Settle, said: Said) -> tuple[list[Record], list[Fail]]:
+    def _conclude(self, command: Settle, said: Said) -> tuple[list[TaskChanges], list[Fail]]:
         """Return what follows for tasks from the deliveries that have ended."""
-        desk, tasks = self.desk, self.tasks
-        if desk is None or tasks is None:
+        manager, tasks = self.manager, self.tasks
+        if manager is None or tasks is None:
             return [], []
         released, tasks.released = tasks.released, []
-        facts, finished, failures = outcomes_of(desk.ledger, self, released, command, said)
-        records = [Record(desk.key, desk.numbered(it)) for it in in_pages(facts, FACTS_OF_A_BATCH)]
-        if claims := desk.without(finished):
-            first = records.pop(0).facts if records else ()
-            records.insert(0, Record(desk.key, first, claims))
+        rows, finished, failures = outcomes_of(manager.table, self, released, command, said)
+        records = [
+            TaskChanges(manager.key, manager.numbered(it))
+            for it in in_pages(rows, ROW_BYTES_IN_A_FRAME)
+        ]
+        if claims := manager.without(finished):
+            first = records.pop(0).rows if records else ()
+            records.insert(0, TaskChanges(manager.key, first, claims))
         return records, failures
 
     def _started(self, tasks: TaskDispatcher) -> list[Started]:
@@ -507,12 +510,14 @@ class LiveSubscription:
             raise
         self.index = placed.index
         for command in commands:
-            if not isinstance(command, Create | Drop | Post | Posted | Stand | Record | Filed):
+            if not isinstance(
+                command, Create | Drop | Post | Posted | Ownership | TaskChanges | Flushed
+            ):
                 self.state.apply(command, placed.time_ms)
-        if (desk := self.coordinator.desks.get(self.state.key)) is not None:
+        if (manager := self.coordinator.managers.get(self.state.key)) is not None:
             if any(isinstance(command, Drop | Reset) for command in commands):
-                desk.ledger.forget_claims()
-            desk.appended(commands, placed.index)
+                manager.table.forget_claims()
+            manager.appended(commands, placed.index)
 
 
 class LiveSubscriptions(Coordinator[SubscriptionFold]):
@@ -533,13 +538,13 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         self._eras = 0
         self._ending: dict[Key, LogIndex] = {}
         """Discarded subscriptions, with the index to apply before they can be loaded again."""
-        self.desks = {
-            key: Desk(self, ledger.copy(), is_written=True)
-            for key, ledger in self.fold.table.ledgers.items()
+        self.managers = {
+            key: TaskManager(self, task_table.copy(), is_written=True)
+            for key, task_table in self.fold.table.task_tables.items()
         }
         self.queue_timers: Deadlines[Key] = Deadlines()
         """When each subscription in use needs its next tick. An idle one may need none."""
-        self.task_timers: Deadlines[Key] = Deadlines((key, 0) for key in self.desks)
+        self.task_timers: Deadlines[Key] = Deadlines((key, 0) for key in self.managers)
         """The same for the states of tasks."""
 
     @property
@@ -555,31 +560,31 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         """Let the next tick visit a subscription and its tasks, whose deadlines may be new."""
         if key in self.live:
             self.queue_timers.schedule(key, 0)
-        if key in self.desks:
+        if key in self.managers:
             self.task_timers.schedule(key, 0)
 
     def wake_all(self) -> None:
-        for key in (*self.live, *self.desks):
+        for key in (*self.live, *self.managers):
             self.wake(key)
 
-    def desk_for(self, key: Key, log: LogId) -> Desk:
-        """Return the desk of a topic's tasks with one queue. log: the first one of the topic."""
-        desk = self.desks.get(key)
-        if desk is None or desk.ledger.stand.log != log:
-            if desk is not None:
-                desk.close(NotReady("The topic was created again."))
-            desk = self.desks[key] = Desk(self, Ledger(key, log), is_written=False)
-        desk.was_asked = True
+    def manager_for(self, key: Key, log: LogId) -> TaskManager:
+        """Return the manager of a topic's tasks with one queue. log: the first one of the topic."""
+        manager = self.managers.get(key)
+        if manager is None or manager.table.ownership.log != log:
+            if manager is not None:
+                manager.close(NotReady("The topic was created again."))
+            manager = self.managers[key] = TaskManager(self, TaskTable(key, log), is_written=False)
+        manager.was_asked = True
         self.wake(key)
-        return desk
+        return manager
 
-    def _desk_of(self, state: Subscription) -> Desk | None:
-        desk = self.desks.get(state.key)
-        is_its = desk is not None and desk.ledger.stand.log in state.progress
-        return desk if is_its and desk and desk.is_written and desk.is_here else None
+    def _manager_of(self, state: Subscription) -> TaskManager | None:
+        manager = self.managers.get(state.key)
+        is_its = manager is not None and manager.table.ownership.log in state.progress
+        return manager if is_its and manager and manager.is_written and manager.is_here else None
 
     def restart_dispatch(self, live: LiveSubscription) -> None:
-        live.desk = self._desk_of(live.state)
+        live.manager = self._manager_of(live.state)
         live.dispatcher = self._dispatcher_for(live.state, forgot_ms=self.now_ms)
         live.era, live.batches = self._next_era(), Batches()
         live.consumers_changed()
@@ -603,7 +608,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
     def _load_live(self, state: Subscription) -> LiveSubscription:
         dispatcher = self._dispatcher_for(state, self.forgot_ms)
         live = self.live[state.key] = LiveSubscription(self, state, dispatcher, self._next_era())
-        live.desk = self._desk_of(state)
+        live.manager = self._manager_of(state)
         self.wake(state.key)
         return live
 
@@ -611,11 +616,11 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         """forgot_ms: unknown consumers may hold the messages that were delivered before."""
         until_ms = max(self.now_ms, forgot_ms + state.rules.ack_timeout_ms)
         log_ms = self._clock_ms + self._delays_by_ms
-        desk = self._desk_of(state)
-        if desk is not None or state.rules.is_limited:
+        manager = self._manager_of(state)
+        if manager is not None or state.rules.is_limited:
             return TaskDispatcher(
                 state,
-                None if desk is None else desk.ledger,
+                None if manager is None else manager.table,
                 clock=lambda: self.now_ms,
                 age_of=self.partition.time.age,
                 log_ms=log_ms,
@@ -635,5 +640,5 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         if live.index > self.partition.applied:
             self._ending[key] = live.index
         live.refuse_all(NotReady("The coordinator starts over."))
-        if live.desk is not None:
-            live.desk.refuse_ends(NotReady("The coordinator starts over."))
+        if live.manager is not None:
+            live.manager.refuse_ends(NotReady("The coordinator starts over."))

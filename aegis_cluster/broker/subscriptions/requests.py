@@ -18,7 +18,7 @@ from aegis_cluster.broker.subscriptions.holds import holds_of
 from aegis_cluster.broker.subscriptions.losses import losses_below
 from aegis_cluster.broker.subscriptions.offers import answer_poll
 from aegis_cluster.broker.subscriptions.table import LogProgress
-from aegis_cluster.broker.subscriptions.tasks.filing import Filing
+from aegis_cluster.broker.subscriptions.tasks.store import RowStore
 from aegis_cluster.errors import NotReady, PeerViolation, SubscriptionNotFound
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId
 from aegis_cluster.limits import (
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
     from aegis_cluster.broker.subscriptions.table import Subscription
-    from aegis_cluster.broker.subscriptions.tasks.desk import Found
+    from aegis_cluster.broker.subscriptions.tasks.manager import Found
     from aegis_cluster.wire.descriptions import TopicInfo
 
 KEY_BYTES: Final = 4
@@ -51,7 +51,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         super().__init__(env, SUBSCRIPTIONS_TOPIC)
         self._logs: dict[str, tuple[TopicInfo, dict[LogId, int]]] = {}
         """The results of `_logs_of`, which each report and tick asks for."""
-        self.filing = Filing(env)
+        self.store = RowStore(env)
         env.parts.register(
             jobs=[(LOGS_KEPT_MS, self._logs.clear)],
             on_metadata=self._topics_changed,
@@ -160,7 +160,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         count = _messages_in(request)
         keys = None if request.keys is None else _keys_from(request.keys, request.options, count)
         live = self._live(request)
-        if live.desk is None or not request.names:
+        if live.manager is None or not request.names:
             live.report(exchange, request, keys)
             return
         if not all(request.first <= offset < request.end for offset, _ in request.names):
@@ -170,7 +170,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             self._live(request).report(exchange, request, keys, found)
 
         names = list(dict.fromkeys(key_named(name) for _, name in request.names))
-        self.filing.find(live.desk, names, 0, report, exchange.refuse)
+        self.store.find(live.manager, names, 0, report, exchange.refuse)
 
     def _settle(self, exchange: Exchange, request: messages.SettleMessages) -> None:
         if any(mark.end < mark.first for mark in request.marks):
@@ -211,7 +211,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             limits=tuple(limits),
             running=tuple(_running(live, request.running)) if request.running else (),
             taken_back=sum(ranges.count for ranges in state.taken_back.values()),
-            has_tasks=live.desk is not None,
+            has_tasks=live.manager is not None,
         )
 
     def _parked(

@@ -32,15 +32,14 @@ from aegis_cluster.broker.subscriptions.commands import (
     Drop,
     Fail,
     Failure,
-    Filed,
+    Flushed,
     Handed,
     HandOut,
     Key,
-    LedgerChange,
+    Ownership,
     Poll,
     Post,
     Posted,
-    Record,
     Remember,
     Replay,
     Reset,
@@ -50,16 +49,17 @@ from aegis_cluster.broker.subscriptions.commands import (
     Settle,
     SettleOnCommit,
     Shelve,
-    Stand,
     Started,
     Starts,
     SubscriptionCommand,
     TakeBack,
+    TaskChanges,
+    TaskCommand,
     add_starts,
 )
 from aegis_cluster.broker.subscriptions.parking import Parked, Parking
 from aegis_cluster.broker.subscriptions.ranges import Ranges
-from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
+from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT, SUBSCRIPTIONS_DELETED_KEPT
@@ -592,7 +592,7 @@ class SubscriptionTable:
         self.outbox: list[Parcel] = []
         self.left: dict[Key, Remember] = {}
         """What deleted subscriptions have left, the oldest first."""
-        self.ledgers: dict[Key, Ledger] = {}
+        self.task_tables: dict[Key, TaskTable] = {}
 
     def apply(self, command: SubscriptionCommand, time_ms: int) -> None:
         """Apply one committed command.
@@ -610,8 +610,8 @@ class SubscriptionTable:
             case Drop():
                 self.subscriptions.pop(command.key, None)
                 self._forget_claims(command.key)
-            case Stand() | Record() | Filed():
-                self._change_ledger(command)
+            case Ownership() | TaskChanges() | Flushed():
+                self._change_task_table(command)
             case Post():  # the fold knows the frame
                 self.outbox.append(Parcel(0, 0, command.batch, command.target))
             case Posted():
@@ -625,17 +625,17 @@ class SubscriptionTable:
                     elif isinstance(command, Reset):
                         self._forget_claims(command.key)
 
-    def _change_ledger(self, command: LedgerChange) -> None:
-        if isinstance(command, Stand) and command.key not in self.ledgers:
-            self.ledgers[command.key] = Ledger(command.key, command.log)
-        if (ledger := self.ledgers.get(command.key)) is not None:
-            ledger.apply(command)
-            if ledger.stand.state == DELETED:
-                del self.ledgers[command.key]
+    def _change_task_table(self, command: TaskCommand) -> None:
+        if isinstance(command, Ownership) and command.key not in self.task_tables:
+            self.task_tables[command.key] = TaskTable(command.key, command.log)
+        if (task_table := self.task_tables.get(command.key)) is not None:
+            task_table.apply(command)
+            if task_table.ownership.state == DELETED:
+                del self.task_tables[command.key]
 
     def _forget_claims(self, key: Key) -> None:
-        if key in self.ledgers:
-            self.ledgers[key].forget_claims()
+        if key in self.task_tables:
+            self.task_tables[key].forget_claims()
 
     def end_transaction(self, producer: ProducerId, epoch: int, *, committed: bool) -> Key | None:
         """Apply a transaction's marker.
@@ -659,8 +659,8 @@ class SubscriptionTable:
         states = [state.copy() for _, state in sorted(self.subscriptions.items())]
         left = [[REMEMBERED, key, old.periods, old.replayed] for key, old in self.left.items()]
         outbox = [[OUTBOX, *(parcel if parcel.target else parcel[:3])] for parcel in self.outbox]
-        ledgers = [ledger.copy() for _, ledger in sorted(self.ledgers.items())]
-        commands = (command for it in ledgers for command in chain([it.stand], it.pages()))
+        task_tables = [task_table.copy() for _, task_table in sorted(self.task_tables.items())]
+        commands = (command for it in task_tables for command in chain([it.ownership], it.pages()))
         of_ledgers = ([LEDGER, CODEC.encode(command)] for command in commands)
         return chain(outbox, left, _slices(states), of_ledgers)
 
@@ -672,7 +672,7 @@ class SubscriptionTable:
             self.outbox.append(Parcel(key, index, batch, *map(tuple, target)))
             return
         if kind == LEDGER:
-            self._change_ledger(CODEC.decode(key))
+            self._change_task_table(CODEC.decode(key))
             return
         if kind == STARTS:
             self.subscriptions[Key(*key)].starts[values[0]].extend(Starts(*r) for r in values[1])

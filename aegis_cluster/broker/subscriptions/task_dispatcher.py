@@ -28,7 +28,7 @@ from aegis_cluster.wire.task_header import HIGH, LOW, key_in, max_deliveries_in
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.lines import Waiting
     from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
-    from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
+    from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import Run as DeliveredRun
     from aegis_cluster.wire.messages.tasks import Position
@@ -55,7 +55,7 @@ class Released(NamedTuple):
 class TaskDispatcher(Dispatcher):
     """Delivers in turns, within the limits.
 
-    ledger: None if the queue only has limits.
+    task_table: None if the queue only has limits.
     clock: returns the coordinator's time.
     age_of: returns the age of a time on the log's clock.
     """
@@ -63,7 +63,7 @@ class TaskDispatcher(Dispatcher):
     def __init__(
         self,
         state: Subscription,
-        ledger: Ledger | None,
+        task_table: TaskTable | None,
         *,
         clock: Callable[[], int],
         age_of: Callable[[int], int],
@@ -72,7 +72,7 @@ class TaskDispatcher(Dispatcher):
     ) -> None:
         rules = state.rules
         now_ms = clock()
-        self.ledger = ledger
+        self.task_table = task_table
         self._clock = clock
         self.whole = Allowance(rules.limit, rules.rate_limit)
         self.by_key = Allowance(rules.limit_per_key, rules.rate_limit_per_key)
@@ -95,9 +95,9 @@ class TaskDispatcher(Dispatcher):
         self._doubted: dict[Position, int] = {}
         """The tasks whose locks were lost, with the time until which they may still begin."""
         self._ends: dict[LogId, int] = {}
-        self._catch_up_ms = 0 if ledger is None else now_ms + CATCH_UP_MS
+        self._catch_up_ms = 0 if task_table is None else now_ms + CATCH_UP_MS
         self._turns = TurnQueue(rules, self._has_room_for, self._admits)
-        self._turns.lowest = LOW if ledger is None else HIGH
+        self._turns.lowest = LOW if task_table is None else HIGH
         super().__init__(
             state, now_ms=now_ms, log_ms=log_ms, locked_until_ms=locked_until_ms, queue=self._turns
         )
@@ -110,19 +110,19 @@ class TaskDispatcher(Dispatcher):
             self._count((log, offset, progress.open[offset].key))
             if self._is_cancelled(log, offset):
                 self.stopping[log, offset] = None
-        elif self.needs_letter(log, offset) and offset not in progress.failures and self.ledger:
+        elif self.needs_letter(log, offset) and offset not in progress.failures and self.task_table:
             self.released.append(Released(log, offset, None))
 
     # ---- the backlog
 
     @property
     def keyed(self) -> bool:
-        return self.ledger is not None or super().keyed
+        return self.task_table is not None or super().keyed
 
     @property
     def is_full(self) -> bool:
         """Priorities and the limits of keys need to know the whole backlog."""
-        is_deep = self.ledger is not None or self.state.rules.has_key_limits
+        is_deep = self.task_table is not None or self.state.rules.has_key_limits
         return self._turns.is_full or (not is_deep and self.ready >= SUBSCRIPTION_READY_MAX)
 
     def ends_at(self, log: LogId, offset: int) -> None:
@@ -148,7 +148,7 @@ class TaskDispatcher(Dispatcher):
 
     @property
     def _has_many_results(self) -> bool:
-        return self.ledger is not None and self.ledger.size >= TASK_UNFILED_BYTES_MAX
+        return self.task_table is not None and self.task_table.size >= TASK_UNFILED_BYTES_MAX
 
     @property
     def can_deliver(self) -> bool:
@@ -185,14 +185,14 @@ class TaskDispatcher(Dispatcher):
 
     def _admits(self, message: Waiting) -> bool:
         log, offset, label = message
-        ledger = self.ledger
-        if ledger is not None and (ledger.cancelled or ledger.claims):
+        task_table = self.task_table
+        if task_table is not None and (task_table.cancelled or task_table.claims):
             if self.state.of(log).is_settled(offset):
                 return False
-            if ledger.is_cancelled(log, offset):
+            if task_table.is_cancelled(log, offset):
                 self._drop(log, offset)
                 return False
-            if ledger.is_behind_another(log, offset):
+            if task_table.is_behind_another(log, offset):
                 self._behind[log, offset] = label
                 return False
         self._count(message)
@@ -251,7 +251,7 @@ class TaskDispatcher(Dispatcher):
     def _unlock(self, log: LogId, offset: int) -> None:
         lock = self._locks[log][offset]
         super()._unlock(log, offset)
-        if self.ledger is not None and not lock.dead_letter:
+        if self.task_table is not None and not lock.dead_letter:
             self.released.append(Released(log, offset, lock))
             self.stopping.pop((log, offset), None)
         if (log, offset) in self._counted:
@@ -315,10 +315,10 @@ class TaskDispatcher(Dispatcher):
     # ---- cancelling
 
     def _is_cancelled(self, log: LogId, offset: int) -> bool:
-        return self.ledger is not None and self.ledger.is_cancelled(log, offset)
+        return self.task_table is not None and self.task_table.is_cancelled(log, offset)
 
     def cancel(self, log: LogId, offset: int) -> None:
-        """Note that the ledger has cancelled an unfinished task."""
+        """Note that the task_table has cancelled an unfinished task."""
         progress = self.state.of(log)
         if self.lock_of(log, offset) is not None:
             self.stopping[log, offset] = None
@@ -345,7 +345,7 @@ class TaskDispatcher(Dispatcher):
         return dropped
 
     def _doubt(self, position: Position, now_ms: int) -> None:
-        if self.ledger is not None:
+        if self.task_table is not None:
             self._doubted.pop(position, None)
             self._doubted[position] = now_ms + DOUBT_MS
 

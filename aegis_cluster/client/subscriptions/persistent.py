@@ -55,7 +55,7 @@ from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, Result, most_at_once
-from aegis_cluster.client.tasks.ledger import require_tasks
+from aegis_cluster.client.tasks.calls import require_tasks
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
 from aegis_cluster.client.user_functions import is_async

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
+from aegis_cluster.client.tasks.calls import TaskCalls
 from aegis_cluster.client.tasks.ids import id_at, id_named
-from aegis_cluster.client.tasks.ledger import LedgerCalls
 from aegis_cluster.wire.task_header import TaskHeader, header_in
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Binding:
         if has_seen_tasks and not versions.may_write(versions.TASKS, cluster.metadata.release):
             await cluster.refresh([], deadline)
         if versions.may_write(versions.TASKS, cluster.metadata.release):
-            ledger = LedgerCalls(cluster, await cluster.topic(topic, deadline))
+            ledger = TaskCalls(cluster, await cluster.topic(topic, deadline))
             holder = await ledger.bind(name, deadline, creates=has_seen_tasks)
             if has_seen_tasks and holder not in (name, self._holder):
                 self._holder = holder

@@ -22,8 +22,8 @@ from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.delayed import UNDATED, When
 from aegis_cluster.client.publish.many import all_or_partly
+from aegis_cluster.client.tasks.calls import calls_for_writing, task_calls
 from aegis_cluster.client.tasks.ids import id_at, id_named, is_position
-from aegis_cluster.client.tasks.ledger import ledger_of, used_ledger
 from aegis_cluster.client.tasks.options import TaskConfig
 from aegis_cluster.client.tasks.task import Task
 from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, Misuse, TopicNotFound
@@ -123,15 +123,15 @@ async def enqueue(
         return [await send_named(session, topic, row, header, naming, deadline)]
     added = (TASK_HEADER, header.encode())
     rows = [_with(to_row(message, time_ms, key, headers), added) for message, key in tasks]
-    if (known := session.ledgers.get(topic)) is None or not known.is_used:
-        await used_ledger(session, topic, deadline)
+    if (known := session.task_calls.get(topic)) is None or not known.is_used:
+        await calls_for_writing(session, topic, deadline)
     if len(rows) == 1:
         receipts = [await (await producer.send_row(topic, rows[0], deadline)).receipt()]
     else:
         receipts = await _publish(producer, topic, rows, deadline)
     info = session.cluster.metadata.topic(topic)
     expires_ms = header.terms.expires_ms
-    await ledger_of(session, topic, deadline)  # the topic may have been created again
+    await task_calls(session, topic, deadline)  # the topic may have been created again
     return [
         Task(session, _id_of(info, row[0], receipt), is_new=True, expires_ms=expires_ms)
         for row, receipt in zip(rows, receipts, strict=True)
@@ -191,7 +191,7 @@ async def send_named(
 async def _store(
     session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
 ) -> tuple[str, bool]:
-    calls = await used_ledger(session, topic, deadline)
+    calls = await calls_for_writing(session, topic, deadline)
     return await calls.enqueue(*named_task(session, topic, row, header, naming), deadline)
 
 

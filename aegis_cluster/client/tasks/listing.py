@@ -12,8 +12,8 @@ from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
+from aegis_cluster.client.tasks.calls import calls_for_reading
 from aegis_cluster.client.tasks.ids import id_at, id_named, parse_id
-from aegis_cluster.client.tasks.ledger import read_ledger
 from aegis_cluster.client.tasks.status import (
     DELAYED,
     TaskState,
@@ -31,7 +31,7 @@ from aegis_cluster.wire.task_header import header_in
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.tasks.ledger import LedgerCalls
+    from aegis_cluster.client.tasks.calls import TaskCalls
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.records import Record
 
@@ -51,7 +51,7 @@ async def list_tasks(
         raise refusal("state", state, one_of(*STATES).allowed)
     await session.cluster.look_again(topic, deadline)
     await session.cluster.topic(topic, deadline)
-    calls = await read_ledger(session, topic, deadline)
+    calls = await calls_for_reading(session, topic, deadline)
     if calls is None or not await exists(session.cluster, deadline, LATER_TOPIC):
         return []
     found: dict[str, TaskStatus] = {}
@@ -74,7 +74,7 @@ async def list_tasks(
 
 
 async def _status(
-    session: Session, calls: LedgerCalls, task_id: str, record: Record | None, deadline: float
+    session: Session, calls: TaskCalls, task_id: str, record: Record | None, deadline: float
 ) -> TaskStatus:
     task = parse_id(task_id)
     if task is None:
@@ -85,7 +85,7 @@ async def _status(
     return status_of(task_id, sighting, session.time_at(now_ms()))
 
 
-async def _pages(calls: LedgerCalls, state: str | None, deadline: float) -> AsyncGenerator[Page]:
+async def _pages(calls: TaskCalls, state: str | None, deadline: float) -> AsyncGenerator[Page]:
     if state in (None, DELAYED, WAITING):
         await calls.until_sent(deadline)
         after = None
@@ -108,7 +108,7 @@ async def _pages(calls: LedgerCalls, state: str | None, deadline: float) -> Asyn
 
 
 async def _spans(
-    calls: LedgerCalls, state: str | None, deadline: float
+    calls: TaskCalls, state: str | None, deadline: float
 ) -> dict[LogId, Sequence[int]]:
     """Return the offsets of each log at which tasks in this state can be."""
     ends = await list_offsets(calls.cluster, calls.topic, deadline)
@@ -131,7 +131,7 @@ async def _spans(
 
 
 async def _newest_first(
-    calls: LedgerCalls, spans: dict[LogId, Sequence[int]], deadline: float
+    calls: TaskCalls, spans: dict[LogId, Sequence[int]], deadline: float
 ) -> AsyncGenerator[Page]:
     """Merge the partitions by the timestamps of their tasks."""
     reader = RecordReader(calls.cluster, calls.topic)

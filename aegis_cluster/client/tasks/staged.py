@@ -17,8 +17,8 @@ from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed
 from aegis_cluster.client.session import caller
+from aegis_cluster.client.tasks.calls import calls_for_writing
 from aegis_cluster.client.tasks.enqueueing import named_task
-from aegis_cluster.client.tasks.ledger import used_ledger
 from aegis_cluster.client.tasks.planned import ExpectedTask, require_planned_tasks
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.publish.accumulator import Accumulator
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.tasks.ledger import LedgerCalls
+    from aegis_cluster.client.tasks.calls import TaskCalls
     from aegis_cluster.client.tasks.planned import PlannedTask
     from aegis_cluster.client.tasks.task import Task
     from aegis_cluster.wire.messages.tasks import NamedTask
@@ -44,7 +44,7 @@ class StagedTasks:
     def __init__(self, session: Session, is_open: Callable[[], bool]) -> None:
         self._is_open = is_open
         self._session = session
-        self._staged: list[tuple[LedgerCalls, NamedTask, bytes]] = []
+        self._staged: list[tuple[TaskCalls, NamedTask, bytes]] = []
         self._is_aborted = False
 
     async def add(self, accumulator: Accumulator, task: PlannedTask, deadline: float) -> Task:
@@ -54,7 +54,7 @@ class StagedTasks:
         await require_planned_tasks(session.cluster, deadline)
         row, header, naming = task.prepare(session)
         await delayed.checked_topic(accumulator, session.cluster, task.topic, row, deadline)
-        calls = await used_ledger(session, task.topic, deadline)
+        calls = await calls_for_writing(session, task.topic, deadline)
         named, schedule = named_task(session, task.topic, row, header, naming)
         staged = msgspec.structs.replace(
             SCHEDULE.decode(schedule), staged_task=msgspec.msgpack.encode(named)
@@ -80,7 +80,7 @@ class StagedTasks:
         staged = self._staged
         self._staged = []
 
-        async def forward(task: tuple[LedgerCalls, NamedTask, bytes]) -> None:
+        async def forward(task: tuple[TaskCalls, NamedTask, bytes]) -> None:
             calls, named, schedule = task
             await calls.enqueue(named, schedule, deadline)
 

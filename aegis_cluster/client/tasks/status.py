@@ -31,8 +31,8 @@ from aegis_cluster.wire.messages.tasks import (
     UNKNOWN,
     WAITING,
     EndTask,
-    Fact,
     Failure,
+    TaskRow,
     TaskView,
     position_in,
 )
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from aegis_cluster.client.session import Session
+    from aegis_cluster.client.tasks.calls import TaskCalls
     from aegis_cluster.client.tasks.ids import TaskId
-    from aegis_cluster.client.tasks.ledger import LedgerCalls
     from aegis_cluster.wire.messages.delayed import Schedule
     from aegis_cluster.wire.messages.tasks import Position
 
@@ -120,12 +120,12 @@ class Sighting(NamedTuple):
 
     view: that of its position, once it has one.
     record: its message; None if that is gone.
-    enqueued: the fact of a task with a name.
+    enqueued: the row of a task with a name.
     """
 
     view: TaskView
     record: Record | None = None
-    enqueued: Fact | None = None
+    enqueued: TaskRow | None = None
 
     @property
     def header(self) -> TaskHeader:
@@ -146,11 +146,11 @@ class Sighting(NamedTuple):
 
 def place_of(view: TaskView) -> str:
     """Return the key under which a task with the state `PLACED` goes on."""
-    return cast("bytes", cast("Fact", view.fact(PLACE)).data).decode()
+    return cast("bytes", cast("TaskRow", view.row(PLACE)).data).decode()
 
 
 async def sight(
-    calls: LedgerCalls, task: TaskId, deadline: float, record: Record | None = None
+    calls: TaskCalls, task: TaskId, deadline: float, record: Record | None = None
 ) -> Sighting:
     """Find out all about a task.
 
@@ -159,7 +159,7 @@ async def sight(
     view = await calls.view(task.key, deadline)
     if view.state == PLACED and position_in(place_of(view)) is None:  # an alias
         view = await calls.view(place_of(view), deadline)
-    enqueued = view.fact(ENQUEUED)
+    enqueued = view.row(ENQUEUED)
     if enqueued is not None and record is None:
         stored: Schedule = SCHEDULE.decode(enqueued.data or b"")
         named = Record(0, enqueued.time_ms, stored.key, stored.value, stored.headers)
@@ -180,7 +180,7 @@ async def sight(
 
 
 async def _read(
-    calls: LedgerCalls, position: Position, deadline: float, *, is_sure: bool
+    calls: TaskCalls, position: Position, deadline: float, *, is_sure: bool
 ) -> tuple[bool, Record | None]:
     """Return whether a position ever had a message, and the message if it is still there."""
     cluster = calls.cluster
@@ -201,7 +201,7 @@ async def _read(
 
 
 async def with_expiry(
-    session: Session, calls: LedgerCalls, sighting: Sighting, deadline: float
+    session: Session, calls: TaskCalls, sighting: Sighting, deadline: float
 ) -> Sighting:
     """Let a task expire that waits beyond its time. Otherwise only its worker would notice."""
     expires_ms = sighting.header.terms.expires_ms
@@ -229,8 +229,8 @@ def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
         return TaskStatus(task_id, "unknown")
     header = sighting.header
     due_ms = sighting.due_ms
-    outcome = view.fact(OUTCOME) if view.state in FINAL_STATES else None
-    progress = view.fact(PROGRESS) if outcome or view.state != EXPIRED else None
+    outcome = view.row(OUTCOME) if view.state in FINAL_STATES else None
+    progress = view.row(PROGRESS) if outcome or view.state != EXPIRED else None
     history = _history(view, outcome)
     failed = next((it for it in reversed(history) if it.error and view.state != SUCCEEDED), None)
     is_delayed = view.state == WAITING and position_in(view.key) is None and (due_ms or 0) > time_ms
@@ -255,23 +255,23 @@ def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
 
 
 def why_expired(view: TaskView) -> str:
-    return FORGOTTEN if view.fact(OUTCOME) is None else TOO_LATE
+    return FORGOTTEN if view.row(OUTCOME) is None else TOO_LATE
 
 
-def failure_in(fact: Fact | None) -> Failure:
-    if fact is None or not fact.data:
+def failure_in(row: TaskRow | None) -> Failure:
+    if row is None or not row.data:
         return Failure("It was given up, and its error is no longer kept.")
-    return msgspec.msgpack.decode(fact.data, type=Failure)
+    return msgspec.msgpack.decode(row.data, type=Failure)
 
 
-def _history(view: TaskView, outcome: Fact | None) -> tuple[TaskAttempt, ...]:
+def _history(view: TaskView, outcome: TaskRow | None) -> tuple[TaskAttempt, ...]:
     attempts = {}
     last = [outcome] if outcome and (outcome.state in (SUCCEEDED, FAILED) or outcome.worker) else []
-    for fact in [*(fact for fact in view.facts if fact.slot >= ATTEMPT), *last]:
-        failure = failure_in(fact) if fact.state in ("", FAILED) else ()
-        times = _time(fact.started_ms), _time(fact.time_ms)
-        if fact.state != EXPIRED:
-            attempts[fact.attempt] = TaskAttempt(fact.attempt, fact.worker, *times, *failure)
+    for row in [*(row for row in view.rows if row.slot >= ATTEMPT), *last]:
+        failure = failure_in(row) if row.state in ("", FAILED) else ()
+        times = _time(row.started_ms), _time(row.time_ms)
+        if row.state != EXPIRED:
+            attempts[row.attempt] = TaskAttempt(row.attempt, row.worker, *times, *failure)
     if view.state == RUNNING:
         attempts[view.attempts] = TaskAttempt(view.attempts, view.worker, _time(view.started_ms))
     return tuple(attempts[number] for number in sorted(attempts))

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.tasks.calls import calls_for_reading
 from aegis_cluster.client.tasks.ids import parse_id
-from aegis_cluster.client.tasks.ledger import read_ledger
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.client.tasks.status import (
     Sighting,
@@ -54,7 +54,7 @@ from aegis_cluster.wire.task_header import header_in
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.tasks.ledger import LedgerCalls
+    from aegis_cluster.client.tasks.calls import TaskCalls
 
 NEAR_MS: Final = 2_000
 """A delayed message is looked for within this distance of its due time."""
@@ -108,10 +108,10 @@ class Task:
         `TaskNotFound`, and `ResultTimeout`.
         """
         view = await self._final_view(timeout)
-        outcome = view.fact(OUTCOME)
+        outcome = view.row(OUTCOME)
         if outcome is not None and outcome.data is None:  # it was too large for that reply
             view = (await self._sight(self._session.deadline(None)))[1].view
-            outcome = view.fact(OUTCOME)
+            outcome = view.row(OUTCOME)
         if view.state == SUCCEEDED and outcome is not None:
             return decode_value(outcome.data)
         raise self._error_of(view)
@@ -156,11 +156,11 @@ class Task:
                 await _withdraw(calls, key[1:], sighting.due_ms)
         return True
 
-    async def _sight(self, deadline: float) -> tuple[LedgerCalls | None, Sighting]:
+    async def _sight(self, deadline: float) -> tuple[TaskCalls | None, Sighting]:
         unknown = Sighting(TaskView("", UNKNOWN))
         task = parse_id(self.id)
         for _ in range(2):  # the topic may have been created again
-            calls = task and await read_ledger(self._session, task.topic, deadline)
+            calls = task and await calls_for_reading(self._session, task.topic, deadline)
             if task is None or calls is None:
                 break
             with suppress(TopicNotFound):
@@ -185,7 +185,7 @@ class Task:
     async def _watch(self) -> TaskView:
         session = self._session
         task = parse_id(self.id)
-        calls = session.ledgers.get(self.topic) if self.is_new else None
+        calls = session.task_calls.get(self.topic) if self.is_new else None
         key = task and task.key
         expires_ms = self._expires_ms
         while True:
@@ -216,7 +216,7 @@ class Task:
 
     def _error_of(self, view: TaskView) -> AegisError:
         if view.state == FAILED:
-            error, trace, error_class = failure_in(view.fact(OUTCOME))
+            error, trace, error_class = failure_in(view.row(OUTCOME))
             failed = TaskFailed(
                 f"The task {self.id} has failed at attempt {view.attempts}: {error}",
                 id=self.id,
@@ -234,7 +234,7 @@ class Task:
         return TaskNotFound(f"There is no task {self.id!r:.300}.", id=self.id)
 
 
-async def _withdraw(calls: LedgerCalls, name: str, due_ms: int) -> None:
+async def _withdraw(calls: TaskCalls, name: str, due_ms: int) -> None:
     """Remove the delayed message of a cancelled task, if a short search finds it."""
     cluster = calls.cluster
     topic = calls.topic

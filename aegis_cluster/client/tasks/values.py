@@ -1,6 +1,6 @@
 """Values that a program stores and awaits under its own IDs, such as the results of Celery's tasks.
 
-They are facts in the ledger of a topic, so they are batched, kept and watched as results are.
+They are rows in the ledger of a topic, so they are batched, kept and watched as results are.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Literal
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal, text
-from aegis_cluster.client.tasks.ledger import LedgerCalls, read_ledger, used_ledger
+from aegis_cluster.client.tasks.calls import TaskCalls, calls_for_reading, calls_for_writing
 from aegis_cluster.errors import MessageTooLarge, ResultTimeout, TopicNotFound
 from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_VALUE_BYTES_MAX
-from aegis_cluster.wire.messages.tasks import COUNT, OUTCOME, Fact, TaskView, ValueChange
+from aegis_cluster.wire.messages.tasks import COUNT, OUTCOME, TaskRow, TaskView, ValueChange
 from aegis_cluster.wire.task_header import NAME_CHARS_MAX
 
 if TYPE_CHECKING:
@@ -51,8 +51,8 @@ class Values:
         )
 
     async def load(self, id: str) -> bytes | None:
-        fact = _value_in(await self._view(id))
-        return None if fact is None else fact.data
+        row = _value_in(await self._view(id))
+        return None if row is None else row.data
 
     async def wait(
         self, id: str, timeout: Timeout = None, *, unlike: bytes | Literal[False] | None = False
@@ -69,14 +69,12 @@ class Values:
                 while True:
                     calls = await self._calls()
                     view = await calls.watcher.wait(key, seen)
-                    if any(fact.data is None for fact in view.facts):
+                    if any(row.data is None for row in view.rows):
                         view = await self._view(id)
-                    seen = max(
-                        [seen, *(fact.version for fact in view.facts if fact.slot == OUTCOME)]
-                    )
-                    fact = _value_in(view)
-                    if fact and (fact.state != "open" if unlike is False else fact.data != unlike):
-                        return fact.data or b""
+                    seen = max([seen, *(row.version for row in view.rows if row.slot == OUTCOME)])
+                    row = _value_in(view)
+                    if row and (row.state != "open" if unlike is False else row.data != unlike):
+                        return row.data or b""
         except TimeoutError:
             raise ResultTimeout(f"There is no value for {id} within {timeout}.") from None
 
@@ -94,13 +92,13 @@ class Values:
 
     async def counted(self, id: str) -> int:
         """Return the number of members of a count."""
-        fact = (await self._view(id)).fact(COUNT)
-        return 0 if fact is None else fact.attempt
+        row = (await self._view(id)).row(COUNT)
+        return 0 if row is None else row.attempt
 
-    async def _calls(self) -> LedgerCalls:
+    async def _calls(self) -> TaskCalls:
         deadline = self._session.deadline(None)
-        calls = await read_ledger(self._session, self._topic, deadline)
-        return calls or await used_ledger(self._session, self._topic, deadline)  # it says why
+        calls = await calls_for_reading(self._session, self._topic, deadline)
+        return calls or await calls_for_writing(self._session, self._topic, deadline)  # it says why
 
     async def _view(self, id: str) -> TaskView:
         return await (await self._calls()).view(_key(id), self._session.deadline(None))
@@ -113,11 +111,11 @@ class Values:
         session = self._session
         deadline = self._session.deadline(None)
         try:
-            return await (await used_ledger(session, self._topic, deadline)).change(
+            return await (await calls_for_writing(session, self._topic, deadline)).change(
                 change, data, deadline
             )
         except TopicNotFound:  # it may have been created again
-            return await (await used_ledger(session, self._topic, deadline)).change(
+            return await (await calls_for_writing(session, self._topic, deadline)).change(
                 change, data, deadline
             )
 
@@ -130,6 +128,6 @@ def _key(id: str) -> str:
         raise refusal("id", id, kind.allowed) from error
 
 
-def _value_in(view: TaskView) -> Fact | None:
-    fact = view.fact(OUTCOME)
-    return None if fact is None or fact.state == "delete" else fact
+def _value_in(view: TaskView) -> TaskRow | None:
+    row = view.row(OUTCOME)
+    return None if row is None or row.state == "delete" else row

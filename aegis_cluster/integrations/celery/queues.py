@@ -12,7 +12,7 @@ from aegis_cluster.basics.concurrency.tasks import meanwhile, together
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.client.subscriptions.persistent import session_of
 from aegis_cluster.client.subscriptions.providing import provide_queue
-from aegis_cluster.client.tasks.ledger import read_ledger
+from aegis_cluster.client.tasks.calls import calls_for_reading
 from aegis_cluster.errors import (
     MessageTooLarge,
     RequestTimeout,
@@ -139,7 +139,7 @@ class Queue:
     async def _cancel_delayed(self) -> int:
         engine = self._engine
         deadline = engine.deadline(None)
-        if ledger := await read_ledger(engine.session, self.topic, deadline):
+        if ledger := await calls_for_reading(engine.session, self.topic, deadline):
             await ledger.until_sent(deadline)
         cancelled = 0
         while waiting := await engine.list_waiting(self.topic, AT_ONCE):

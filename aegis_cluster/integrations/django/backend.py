@@ -35,7 +35,7 @@ from aegis_cluster.client.portal import result_of
 from aegis_cluster.client.session import OBSERVERS
 from aegis_cluster.client.subscriptions.descriptions import RULE_OF
 from aegis_cluster.client.subscriptions.providing import provide_queue
-from aegis_cluster.client.tasks.ledger import has_tasks
+from aegis_cluster.client.tasks.calls import has_tasks
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
 from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for, is_legacy, new_id
 from aegis_cluster.integrations.django.options import OwnOptions, options_of

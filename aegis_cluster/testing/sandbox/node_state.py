@@ -55,9 +55,9 @@ def state_of(shard: Shard) -> NodeState:
         if coordinator.fold.table.outbox:
             waits += [0]
         # Results expire where they are filed.
-        for desk in coordinator.desks.values():
-            desk.file_ms = 0
-            if desk.ledger.facts:
+        for manager in coordinator.managers.values():
+            manager.file_ms = 0
+            if manager.table.rows:
                 waits += [0]
         for key, live in coordinator.live.items():
             waits.append(live.dispatcher.idle_in_ms(live.now_ms))

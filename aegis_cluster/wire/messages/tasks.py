@@ -1,6 +1,6 @@
-"""Requests about tasks, and the facts that the cluster keeps of them.
+"""Requests about tasks, and the rows that the cluster keeps of them.
 
-The facts of a topic's tasks are in its *ledger*, at the coordinator of the queue that runs them.
+The rows of a topic's tasks are in its *ledger*, at the coordinator of the queue that runs them.
 Until there is one, it is with the name "", where every search begins. A ledger that has moved
 refuses a request with `SubscriptionNotFound`, whose detail `holder` is the next name to try.
 
@@ -53,7 +53,7 @@ PLACED: Final = "placed"
 FINAL_STATES: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, EXPIRED, UNKNOWN})
 
 OUTCOME, PROGRESS, ENQUEUED, PLACE, ATTEMPT = range(5)
-"""The slots of a task's facts. Failed attempts take `ATTEMPTS_KEPT` slots in turn."""
+"""The slots of a task's rows. Failed attempts take `ATTEMPTS_KEPT` slots in turn."""
 ATTEMPTS_KEPT: Final = 100
 COUNT: Final = ENQUEUED
 MEMBER: Final = PLACE
@@ -78,10 +78,10 @@ def position_in(key: str) -> Position | None:
     return LogId(int(log)), int(offset)
 
 
-class Fact(Message, gc=False):
+class TaskRow(Message, gc=False):
     """Something that is known of a task. It replaces an older one with the same key and slot.
 
-    version: rises with each fact of a topic.
+    version: rises with each row of a topic.
     keep_ms: it is forgotten so long after `time_ms`.
     data: by its slot, a result or a `Failure`, the progress, the task's `Schedule`, or the key of
         its position. None if a reply had no room for it.
@@ -98,13 +98,13 @@ class Fact(Message, gc=False):
     worker: str = ""
     started_ms: int = 0
 
-    def within(self, size: int) -> "Fact":
+    def within(self, size: int) -> "TaskRow":
         """Return it without its data, if that is larger."""
         fits = len(self.data or b"") <= max(size, SMALL_BYTES)
         return self if fits else msgspec.structs.replace(self, data=None)
 
 
-FACTS: Final = msgspec.msgpack.Decoder(list[Fact])
+TASK_ROWS: Final = msgspec.msgpack.Decoder(list[TaskRow])
 
 
 class Failure(NamedTuple):
@@ -146,19 +146,19 @@ class TaskView(Message, gc=False):
 
     key: str
     state: str
-    facts: tuple[Fact, ...] = ()
+    rows: tuple[TaskRow, ...] = ()
     attempts: int = 0
     worker: str = ""
     started_ms: int = 0
 
-    def fact(self, slot: int) -> Fact | None:
-        for fact in self.facts:
-            if fact.slot == slot:
-                return fact
+    def row(self, slot: int) -> TaskRow | None:
+        for row in self.rows:
+            if row.slot == slot:
+                return row
         return None
 
 
-class LedgerRequest(SubscriptionRequest[R]):
+class TaskRequest(SubscriptionRequest[R]):
     """A request to the queue that keeps the states of tasks.
 
     name: the queue that has the ledger.
@@ -168,7 +168,7 @@ class LedgerRequest(SubscriptionRequest[R]):
     log: Log
 
 
-class UseTasks(LedgerRequest[Nothing]):
+class UseTasks(TaskRequest[Nothing]):
     """Create the ledger, by which a queue with a long backlog learns to look for tasks."""
 
     api = Api.TASK_USE
@@ -180,7 +180,7 @@ class Holder(Message):
     name: Text
 
 
-class BindTasks(LedgerRequest[Holder]):
+class BindTasks(TaskRequest[Holder]):
     """Move the ledger to this queue, unless another one has it.
 
     creates: also if there is none.
@@ -214,7 +214,7 @@ class Enqueued(Message):
     tasks: tuple[tuple[Text, bool], ...]
 
 
-class EnqueueTasks(LedgerRequest[Enqueued]):
+class EnqueueTasks(TaskRequest[Enqueued]):
     """Store tasks whose names are unknown. The raw part has their schedules as `BLOBS`."""
 
     api = Api.TASK_ENQUEUE
@@ -244,7 +244,7 @@ class TaskViews(Message):
     unsent: tuple[Number, ...] = ()
 
 
-class AskTasks(LedgerRequest[TaskViews]):
+class AskTasks(TaskRequest[TaskViews]):
     """Describe tasks. Without any, the reply has the queue's reach, and what is unsent."""
 
     api = Api.TASK_DESCRIBE
@@ -264,7 +264,7 @@ class Ended(Message):
     doubt_ms: Number = 0
 
 
-class EndTask(LedgerRequest[Ended]):
+class EndTask(TaskRequest[Ended]):
     """Give a task this state, unless it has a final one. A running task does not expire."""
 
     api = Api.TASK_END
@@ -282,7 +282,7 @@ class Watched(Message):
     is_lost: bool = False
 
 
-class WatchTasks(LedgerRequest[Watched]):
+class WatchTasks(TaskRequest[Watched]):
     """Change the tasks that a watcher waits for. The reply comes when one ends, or with the next
     request.
 
@@ -316,7 +316,7 @@ class Counted(Message):
     numbers: tuple[Number, ...]
 
 
-class ChangeValues(LedgerRequest[Counted]):
+class ChangeValues(TaskRequest[Counted]):
     """Change values in this order. The raw part has their data as `BLOBS`."""
 
     api = Api.TASK_VALUES
@@ -347,7 +347,7 @@ class NoteProgress(ConsumerRequest[Noted]):
 # ---- between shards
 
 
-class PassLedger(LedgerRequest[Nothing]):
+class TransferTable(TaskRequest[Nothing]):
     """Take the next part of a ledger, a command in the raw part.
 
     generation: counts its moves.
@@ -358,7 +358,7 @@ class PassLedger(LedgerRequest[Nothing]):
     is_last: bool
 
 
-class FileFacts(Request[Nothing]):
+class FlushRows(Request[Nothing]):
     """Keep the batch in the raw part in a log of `__later+`.
 
     target: the topic's first log.
@@ -370,17 +370,17 @@ class FileFacts(Request[Nothing]):
     topic: TopicName
 
 
-class FiledFacts(Message):
-    """Stored facts about tasks.
+class FoundRows(Message):
+    """Stored rows about tasks.
 
-    facts: as `FACTS` reads them.
+    rows: as `TASK_ROWS` reads them.
     """
 
-    facts: bytes
+    rows: bytes
 
 
-class FindFacts(Request[FiledFacts]):
-    """Read the filed facts of tasks.
+class FindRows(Request[FoundRows]):
+    """Read the filed rows of tasks.
 
     size: the bytes of data that the reply may have beside small ones. With 0, it also lacks the
         progress and the attempts.

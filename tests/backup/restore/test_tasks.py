@@ -5,7 +5,7 @@ from tests.waiting import PATIENCE_S
 
 
 def test_tasks_go_on_after_a_restore(orders, monkeypatch):
-    monkeypatch.setattr("aegis_cluster.broker.subscriptions.tasks.filing.EVERY_MS", 0)
+    monkeypatch.setattr("aegis_cluster.broker.subscriptions.tasks.store.EVERY_MS", 0)
     worker = Worker("jobs", "workers", lambda job: job.payload)
     with orders.open(orders.old) as engine:
         engine.create_topic("jobs", partitions=1)

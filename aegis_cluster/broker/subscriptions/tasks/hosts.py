@@ -1,4 +1,4 @@
-"""What a desk needs of its queue and of its coordinator, which both use the desk in turn."""
+"""What a manager needs of its queue and of its coordinator, which both use the manager in turn."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Host(Protocol):
     def live(self) -> Mapping[Key, Queue]: ...
 
     @property
-    def desks(self) -> Mapping[Key, object]: ...
+    def managers(self) -> Mapping[Key, object]: ...
 
     @property
     def now_ms(self) -> int: ...

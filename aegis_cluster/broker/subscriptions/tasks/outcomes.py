@@ -1,4 +1,4 @@
-"""Turns the ends of deliveries into facts, which are committed with the queue's own command.
+"""Turns the ends of deliveries into rows, which are committed with the queue's own command.
 
 The rule it protects: a task is acknowledged or given up in the same frame that has its outcome.
 """
@@ -20,8 +20,8 @@ from aegis_cluster.wire.messages.tasks import (
     FAILED,
     OUTCOME,
     SUCCEEDED,
-    Fact,
     Failure,
+    TaskRow,
     key_at,
 )
 from aegis_cluster.wire.task_header import is_task
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Settle
     from aegis_cluster.broker.subscriptions.task_dispatcher import Released
     from aegis_cluster.broker.subscriptions.tasks.hosts import Queue
-    from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
+    from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.wire.messages.subscriptions import Mark
     from aegis_cluster.wire.messages.tasks import Position
 
@@ -49,13 +49,13 @@ class Outcomes(NamedTuple):
     failures: they tell the next coordinator which tasks are given up.
     """
 
-    facts: list[Fact]
+    rows: list[TaskRow]
     finished: list[Position]
     failures: list[Fail]
 
 
 def outcomes_of(
-    ledger: Ledger, queue: Queue, ends: Sequence[Released], command: Settle, said: Said
+    table: TaskTable, queue: Queue, ends: Sequence[Released], command: Settle, said: Said
 ) -> Outcomes:
     """Decide before the command is applied."""
     outcomes = Outcomes([], [], [])
@@ -78,34 +78,34 @@ def outcomes_of(
         # The replay of a dead letter has lost its label.
         if delivery is None or not (is_task(delivery.key) or progress.is_replayed(offset)):
             continue
-        if ledger.is_cancelled(log, offset):  # it has its outcome
+        if table.is_cancelled(log, offset):  # it has its outcome
             outcomes.finished.append(position)
             continue
         mark = marks.get((log, offset, delivery.count))
-        fact = Fact(key_at(log, offset), OUTCOME, 0, now_ms, keep_ms)
-        fact.attempt = progress.deliveries(offset)
+        row = TaskRow(key_at(log, offset), OUTCOME, 0, now_ms, keep_ms)
+        row.attempt = progress.deliveries(offset)
         if lock is not None:
-            fact.worker, fact.started_ms = attempts[lock]
+            row.worker, row.started_ms = attempts[lock]
         if mark is not None and mark.kind == "ack":
-            fact.state = EXPIRED if mark.reason else SUCCEEDED
-            fact.attempt -= bool(mark.reason)
-            fact.data = said.results.get(position, b"")
+            row.state = EXPIRED if mark.reason else SUCCEEDED
+            row.attempt -= bool(mark.reason)
+            row.data = said.results.get(position, b"")
         elif position in parked or dispatcher.needs_letter(log, offset):
-            fact.state = FAILED
+            row.state = FAILED
             failure = _failure(mark, dispatcher.failure_of(log, offset)[0] or parked.get(position))
-            fact.data = msgspec.msgpack.encode(failure)
+            row.data = msgspec.msgpack.encode(failure)
             if position not in parked and not (mark and mark.reason):
                 why = LetterFailure(dispatcher.failure_of(log, offset)[0] if mark is None else "")
                 outcomes.failures.append(Fail(state.key, log, (offset,), why))
         elif mark.kind == "nack" if mark else lock and not lock.unseen and not delivery.at_ms:
-            fact.slot = ATTEMPT + fact.attempt % ATTEMPTS_KEPT
+            row.slot = ATTEMPT + row.attempt % ATTEMPTS_KEPT
             if mark:
-                fact.keep_ms += mark.delay_ms
-            fact.data = msgspec.msgpack.encode(_failure(mark, NO_RESULT))
+                row.keep_ms += mark.delay_ms
+            row.data = msgspec.msgpack.encode(_failure(mark, NO_RESULT))
         else:  # it was given back unseen
             continue
-        outcomes.facts.append(fact)
-        if fact.state:
+        outcomes.rows.append(row)
+        if row.state:
             outcomes.finished.append(position)
     return outcomes
 

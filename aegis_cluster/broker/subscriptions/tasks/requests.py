@@ -13,8 +13,8 @@ from aegis_cluster import versions
 from aegis_cluster.broker.delayed import checks
 from aegis_cluster.broker.records.produce import check_takes_messages
 from aegis_cluster.broker.subscriptions.commands import DELETED, LEFT, key_of
-from aegis_cluster.broker.subscriptions.tasks import passing, values
-from aegis_cluster.broker.subscriptions.tasks.desk import Found
+from aegis_cluster.broker.subscriptions.tasks import transfer, values
+from aegis_cluster.broker.subscriptions.tasks.manager import Found
 from aegis_cluster.errors import (
     AegisError,
     CorruptRecord,
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
     from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
-    from aegis_cluster.broker.subscriptions.tasks.desk import Desk
+    from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
 
 EVERY_MS: Final = 100
 SWEEP_MS: Final = 2_000
@@ -58,7 +58,7 @@ class TaskRequests:
     ) -> None:
         self._env = env
         self._subscriptions = subscriptions
-        self._filing = subscriptions.filing
+        self._filing = subscriptions.store
         self._shelves = shelves
         env.parts.register(
             jobs=[(EVERY_MS, self.tick)],
@@ -72,12 +72,15 @@ class TaskRequests:
                 messages.ChangeValues: self._change_values,
                 messages.NoteProgress: self._note_progress,
             },
-            peer_handlers={messages.PassLedger: self._receive, messages.EnqueueTasks: self._store},
+            peer_handlers={
+                messages.TransferTable: self._receive,
+                messages.EnqueueTasks: self._store,
+            },
         )
 
-    # ---- ledgers
+    # ---- task_tables
 
-    def _any_desk(self, request: messages.LedgerRequest[Any]) -> Desk:
+    def _any_manager(self, request: messages.TaskRequest[Any]) -> TaskManager:
         coordinator = self._subscriptions.of(request)
         table = self._env.table
         topic = table.topics.get(request.topic)
@@ -87,63 +90,65 @@ class TaskRequests:
             raise NotReady("This node does not know the newest topics yet; ask again.")
         if topic is None or topic.identity != request.log:
             raise _no_topic(request.topic)
-        return coordinator.desk_for(key_of(request), request.log)
+        return coordinator.manager_for(key_of(request), request.log)
 
-    def _desk(self, request: messages.LedgerRequest[Any]) -> Desk:
-        """Return the desk of a ledger that is here."""
-        desk = self._any_desk(request)
-        stand = desk.ledger.stand
-        if stand.state == LEFT:
-            raise SubscriptionNotFound("The states of the tasks have moved.", holder=stand.holder)
-        if not desk.is_here:
-            raise NotReady(passing.MOVING)
-        return desk
+    def _manager(self, request: messages.TaskRequest[Any]) -> TaskManager:
+        """Return the manager of a table that is here."""
+        manager = self._any_manager(request)
+        ownership = manager.table.ownership
+        if ownership.state == LEFT:
+            raise SubscriptionNotFound(
+                "The states of the tasks have moved.", holder=ownership.holder
+            )
+        if not manager.is_here:
+            raise NotReady(transfer.MOVING)
+        return manager
 
     def _use(self, exchange: Exchange, request: messages.UseTasks) -> None:
-        desk = self._desk(request)
-        if not desk.is_written:
-            desk.append([])
-        desk.answer(exchange, [])
+        manager = self._manager(request)
+        if not manager.is_written:
+            manager.append([])
+        manager.answer(exchange, [])
 
     def _bind(self, exchange: Exchange, request: messages.BindTasks) -> None:
-        desk = self._desk(request)
-        if not (desk.is_written or request.creates):
-            desk.answer(exchange, [""])
-        elif request.name == request.queue or desk.queue() is not None:
-            if not desk.is_written:
-                desk.append([])
-            desk.answer(exchange, [request.name])
+        manager = self._manager(request)
+        if not (manager.is_written or request.creates):
+            manager.answer(exchange, [""])
+        elif request.name == request.queue or manager.queue() is not None:
+            if not manager.is_written:
+                manager.append([])
+            manager.answer(exchange, [request.name])
         else:
-            passing.leave(desk, request.queue)
-            send = partial(passing.send, self._env, self._filing, desk)
-            desk.coordinator.partition.on_commit(desk.index, send, lambda _: None)
-            raise NotReady(passing.MOVING)
+            transfer.leave(manager, request.queue)
+            send = partial(transfer.send, self._env, self._filing, manager)
+            manager.coordinator.partition.on_commit(manager.index, send, lambda _: None)
+            raise NotReady(transfer.MOVING)
 
-    def _receive(self, exchange: Exchange, request: messages.PassLedger) -> None:
-        desk = self._any_desk(request)
-        passing.receive(desk, request, bytes(take_part(exchange.parts, 0, "page")))
-        desk.answer(exchange, [])
+    def _receive(self, exchange: Exchange, request: messages.TransferTable) -> None:
+        manager = self._any_manager(request)
+        transfer.receive(manager, request, bytes(take_part(exchange.parts, 0, "page")))
+        manager.answer(exchange, [])
 
     # ---- tasks
 
-    def _with_facts(
+    def _with_rows(
         self,
         exchange: Exchange,
-        desk: Desk,
+        manager: TaskManager,
         keys: Sequence[str],
         then: Callable[[Found], None],
         size: int = 0,
     ) -> None:
-        self._filing.find(desk, list(dict.fromkeys(keys)), size, then, exchange.refuse)
+        self._filing.find(manager, list(dict.fromkeys(keys)), size, then, exchange.refuse)
 
     def _enqueue(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
-        self._desk(request)
+        self._manager(request)
         self._check_schedules(request.topic, self._blobs(exchange, len(request.tasks)))
         self._store(exchange, request)
 
     def _store(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
         """Store checked tasks. Those of transactions come from `broker.delayed.staged`."""
-        desk = self._desk(request)
+        manager = self._manager(request)
         coordinator = self._subscriptions.of(request)
         schedules = self._blobs(exchange, len(request.tasks))
         outbox = coordinator.fold.table.outbox
@@ -152,12 +157,12 @@ class TaskRequests:
             raise Throttled("Tasks come faster than they reach their topics.")
 
         def enqueue(found: Found) -> None:
-            desk.answer(exchange, [desk.enqueue(request.tasks, schedules, found)])
+            manager.answer(exchange, [manager.enqueue(request.tasks, schedules, found)])
             send = partial(self._shelves.send, coordinator)
-            coordinator.partition.on_commit(desk.index, send, lambda _: None)
+            coordinator.partition.on_commit(manager.index, send, lambda _: None)
 
         keys = [messages.key_named(task.name) for task in request.tasks]
-        self._with_facts(exchange, desk, keys, enqueue)
+        self._with_rows(exchange, manager, keys, enqueue)
 
     def _blobs(self, exchange: Exchange, count: int) -> list[bytes]:
         """Return the data that a request wants to store. Raises `Refused`."""
@@ -181,15 +186,15 @@ class TaskRequests:
             raise PeerViolation(f"A task is malformed. {error}") from error
 
     def _describe(self, exchange: Exchange, request: messages.AskTasks) -> None:
-        desk = self._desk(request)
+        manager = self._manager(request)
 
         def describe(found: Found) -> None:
-            views = desk.views(request.keys, found)
+            views = manager.views(request.keys, found)
             left = REPLY_BYTES
             for view in views:
-                view.facts = tuple([fact.within(left) for fact in view.facts])
-                left -= sum([len(fact.data or b"") for fact in view.facts])
-            queue = None if request.keys else desk.queue()
+                view.rows = tuple([row.within(left) for row in view.rows])
+                left -= sum([len(row.data or b"") for row in view.rows])
+            queue = None if request.keys else manager.queue()
             progress = {} if queue is None else queue.state.progress
             reach = [
                 messages.Reach(
@@ -200,29 +205,29 @@ class TaskRequests:
                 )
                 for log, it in progress.items()
             ]
-            desk.answer(exchange, [views, reach, () if request.keys else desk.unsent()])
+            manager.answer(exchange, [views, reach, () if request.keys else manager.unsent()])
 
-        self._with_facts(exchange, desk, request.keys, describe, REPLY_BYTES)
+        self._with_rows(exchange, manager, request.keys, describe, REPLY_BYTES)
 
     def _end(self, exchange: Exchange, request: messages.EndTask) -> None:
-        desk = self._desk(request)
+        manager = self._manager(request)
         position = position_in(request.task)
         if position is not None and position[0] not in self._subscriptions.of(request).logs_of(
             request.topic
         ):
             raise NotReady(f"No partition of {request.topic} has log {position[0]} (yet).")
-        end = partial(desk.end, exchange, request.task, request.state)
-        self._with_facts(exchange, desk, [request.task], end)
+        end = partial(manager.end, exchange, request.task, request.state)
+        self._with_rows(exchange, manager, [request.task], end)
 
     def _watch(self, exchange: Exchange, request: messages.WatchTasks) -> None:
-        desk = self._desk(request)
-        desk.queue()  # it may refuse, and then nothing has changed
-        watcher = desk.watchers.take(exchange, request, desk.coordinator.now_ms)
+        manager = self._manager(request)
+        manager.queue()  # it may refuse, and then nothing has changed
+        watcher = manager.watchers.take(exchange, request, manager.coordinator.now_ms)
         if watcher is not None:
-            self._look_at(desk, dict(request.added), partial(desk.watchers.remove, watcher))
+            self._look_at(manager, dict(request.added), partial(manager.watchers.remove, watcher))
 
     def _look_at(
-        self, desk: Desk, seen: Mapping[str, int], otherwise: Callable[[AegisError], None]
+        self, manager: TaskManager, seen: Mapping[str, int], otherwise: Callable[[AegisError], None]
     ) -> None:
         """Tell the watchers of those tasks that have ended already.
 
@@ -230,35 +235,35 @@ class TaskRequests:
         """
 
         def tell(keys: Sequence[str], found: Found) -> None:
-            for view in desk.views(keys, found):
+            for view in manager.views(keys, found):
                 if _has_news(view, seen[view.key]):
-                    desk.watchers.tell(view)
-            desk.watchers.flush(desk.coordinator.now_ms)
+                    manager.watchers.tell(view)
+            manager.watchers.flush(manager.coordinator.now_ms)
 
         try:
-            queue = desk.queue()
+            queue = manager.queue()
             in_memory = []
             on_disk = []
             for key in seen:
                 position = position_in(key)
-                if any(fact.slot == OUTCOME for fact in desk.ledger.facts.get(key, ())):
+                if any(row.slot == OUTCOME for row in manager.table.rows.get(key, ())):
                     in_memory.append(key)
                 elif queue is None or position is None or not queue.is_unfinished(*position):
                     on_disk.append(key)
-            tell(in_memory, Found(desk, ()))
+            tell(in_memory, Found(manager, ()))
             if on_disk:
-                self._filing.find(desk, on_disk, 0, partial(tell, on_disk), otherwise)
+                self._filing.find(manager, on_disk, 0, partial(tell, on_disk), otherwise)
         except Refused as error:
             otherwise(error)
 
     def _change_values(self, exchange: Exchange, request: messages.ChangeValues) -> None:
-        desk = self._desk(request)
+        manager = self._manager(request)
         data = self._blobs(exchange, len(request.changes))
 
         def change(found: Found) -> None:
-            desk.answer(exchange, [values.change(desk, request.changes, data, found)])
+            manager.answer(exchange, [values.change(manager, request.changes, data, found)])
 
-        self._with_facts(exchange, desk, values.keys_of(request.changes), change)
+        self._with_rows(exchange, manager, values.keys_of(request.changes), change)
 
     def _note_progress(self, exchange: Exchange, request: messages.NoteProgress) -> None:
         live = self._subscriptions.of(request).known(key_of(request), request.token)
@@ -267,8 +272,8 @@ class TaskRequests:
         if len(progress) > TASK_PROGRESS_BYTES_MAX:
             raise MessageTooLarge(f"A progress of {len(progress)} bytes is too large.")
         is_held = live.dispatcher.holds(*position, request.count)
-        if is_held and live.desk is not None and not live.desk.ledger.is_cancelled(*position):
-            live.desk.note_progress(position, progress, live.state.rules.result_ttl_ms)
+        if is_held and live.manager is not None and not live.manager.table.is_cancelled(*position):
+            live.manager.note_progress(position, progress, live.state.rules.result_ttl_ms)
         live.answer(exchange, [is_held])
 
     # ---- regular work
@@ -278,46 +283,48 @@ class TaskRequests:
             timers = coordinator.task_timers
             if timers and coordinator.is_current:
                 for key in timers.pop_due(coordinator.now_ms, len(timers)):
-                    if (desk := coordinator.desks.get(key)) is not None:
-                        self._visit(coordinator, desk)
+                    if (manager := coordinator.managers.get(key)) is not None:
+                        self._visit(coordinator, manager)
 
-    def _visit(self, coordinator: SubscriptionCoordinator, desk: Desk) -> None:
+    def _visit(self, coordinator: SubscriptionCoordinator, manager: TaskManager) -> None:
         """Do the regular work for the tasks of one queue, and schedule the next visit."""
-        desk.watchers.tick(coordinator.now_ms)
-        desk.answer_ends()
-        if desk.is_here:
-            self._filing.file(desk)
+        manager.watchers.tick(coordinator.now_ms)
+        manager.answer_ends()
+        if manager.is_here:
+            self._filing.file(manager)
         else:
-            passing.send(self._env, self._filing, desk)
-        if desk.sweep_ms <= coordinator.now_ms or coordinator.is_deleted(desk.ledger.stand.log):
-            desk.sweep_ms = coordinator.now_ms + SWEEP_MS
+            transfer.send(self._env, self._filing, manager)
+        if manager.sweep_ms <= coordinator.now_ms or coordinator.is_deleted(
+            manager.table.ownership.log
+        ):
+            manager.sweep_ms = coordinator.now_ms + SWEEP_MS
             try:
-                self._sweep(coordinator, desk)
-                desk.was_asked = False
+                self._sweep(coordinator, manager)
+                manager.was_asked = False
             except Refused:
-                coordinator.task_timers.schedule(desk.key, desk.sweep_ms)
-        if (due_ms := desk.due_ms) < math.inf:
-            coordinator.task_timers.schedule(desk.key, int(due_ms))
+                coordinator.task_timers.schedule(manager.key, manager.sweep_ms)
+        if (due_ms := manager.due_ms) < math.inf:
+            coordinator.task_timers.schedule(manager.key, int(due_ms))
 
-    def _sweep(self, coordinator: SubscriptionCoordinator, desk: Desk) -> None:
+    def _sweep(self, coordinator: SubscriptionCoordinator, manager: TaskManager) -> None:
         """Do what no request or command asks for, since tasks can also be lost or skipped."""
-        stand = desk.ledger.stand
-        is_deleted = coordinator.is_deleted(stand.log)
-        if is_deleted and desk.is_written:
-            desk.append([replace(stand, state=DELETED)])
-        if is_deleted or not (desk.is_written or desk.watchers or desk.was_asked):
-            desk.close(_no_topic(desk.key.topic))
-            del coordinator.desks[desk.key]
-        elif desk.is_here:
-            desk.sweep()
-            if desk.watchers and desk.key in coordinator.live:
-                placed = {key: 0 for key in desk.watchers.next_keys() if position_in(key)}
-                self._look_at(desk, placed, lambda _: None)
+        ownership = manager.table.ownership
+        is_deleted = coordinator.is_deleted(ownership.log)
+        if is_deleted and manager.is_written:
+            manager.append([replace(ownership, state=DELETED)])
+        if is_deleted or not (manager.is_written or manager.watchers or manager.was_asked):
+            manager.close(_no_topic(manager.key.topic))
+            del coordinator.managers[manager.key]
+        elif manager.is_here:
+            manager.sweep()
+            if manager.watchers and manager.key in coordinator.live:
+                placed = {key: 0 for key in manager.watchers.next_keys() if position_in(key)}
+                self._look_at(manager, placed, lambda _: None)
 
 
 def _has_news(view: messages.TaskView, seen: int) -> bool:
     if view.key[0] == "$":
-        return (value := view.fact(OUTCOME)) is not None and value.version > seen
+        return (value := view.row(OUTCOME)) is not None and value.version > seen
     return view.state in FINAL_STATES or view.state == PLACED
 
 

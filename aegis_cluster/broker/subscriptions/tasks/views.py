@@ -1,4 +1,4 @@
-"""Says what state a task has, from its facts and from its queue."""
+"""Says what state a task has, from its rows and from its queue."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from aegis_cluster.wire.messages.tasks import (
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.tasks.hosts import Queue
-    from aegis_cluster.broker.subscriptions.tasks.ledger import Ledger
+    from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.tasks import Fact
+    from aegis_cluster.wire.messages.tasks import TaskRow
 
 
-def view_of(key: str, facts: tuple[Fact, ...], ledger: Ledger, queue: Queue | None) -> TaskView:
+def view_of(key: str, rows: tuple[TaskRow, ...], table: TaskTable, queue: Queue | None) -> TaskView:
     """Return the state of one task.
 
-    facts: all that are not forgotten. Whether a position has a task at all is not known here.
+    rows: all that are not forgotten. Whether a position has a task at all is not known here.
     """
-    view = TaskView(key, WAITING, facts)
-    outcome = view.fact(OUTCOME)
+    view = TaskView(key, WAITING, rows)
+    outcome = view.row(OUTCOME)
     position = position_in(key)
     if position is None:
-        view.state = PLACED if view.fact(PLACE) else WAITING if facts else UNKNOWN
-    elif ledger.is_cancelled(*position):
+        view.state = PLACED if view.row(PLACE) else WAITING if rows else UNKNOWN
+    elif table.is_cancelled(*position):
         view.state = EXPIRED
     elif queue is not None and position[0] in queue.state.progress:
         _look_into(queue, *position, view)
@@ -57,7 +57,7 @@ def _look_into(queue: Queue, log: LogId, offset: int, view: TaskView) -> None:
             view.attempts = progress.parked[offset].count
         elif offset in progress.shelved:
             view.state = RETRYING
-            view.attempts = max((fact.attempt for fact in view.facts), default=0)
+            view.attempts = max((row.attempt for row in view.rows), default=0)
         elif progress.is_settled(offset):
             view.state = EXPIRED
         return

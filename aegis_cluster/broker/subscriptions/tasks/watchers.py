@@ -1,4 +1,4 @@
-"""The clients that wait for tasks of one ledger.
+"""The clients that wait for tasks of one table.
 
 A watcher names each task once, and keeps one request waiting here. The rule it protects: it never
 misses an end. If a request or a reply is lost, it is told to begin again.
@@ -86,11 +86,11 @@ class Watchers:
 
     def tell(self, view: TaskView) -> None:
         """Note that a task has ended, or has a place. `flush` has to follow."""
-        facts = [fact for fact in view.facts if fact.slot in (OUTCOME, PLACE)]
+        rows = [row for row in view.rows if row.slot in (OUTCOME, PLACE)]
         for watcher in self.by_key.pop(view.key, ()):
-            fitting = tuple([fact.within(READY_BYTES - watcher.size) for fact in facts])
-            watcher.size += sum([len(fact.data or b"") for fact in fitting])
-            watcher.ready.append(replace(view, facts=fitting))
+            fitting = tuple([row.within(READY_BYTES - watcher.size) for row in rows])
+            watcher.size += sum([len(row.data or b"") for row in fitting])
+            watcher.ready.append(replace(view, rows=fitting))
             del watcher.keys[view.key]
             self._told[watcher] = None
 

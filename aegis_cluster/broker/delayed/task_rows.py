@@ -1,9 +1,9 @@
-"""The filed facts of tasks, which a timetable keeps as messages that never arrive.
+"""The filed rows of tasks, which a timetable keeps as messages that never arrive.
 
-Such a message has many facts, and is due when the last of them is forgotten. So it is replicated,
-backed up and copied along its log like any other. The tables here find a fact by its task.
+Such a message has many rows, and is due when the last of them is forgotten. So it is replicated,
+backed up and copied along its log like any other. The tables here find a row by its task.
 
-A fact that a newer one has replaced is cut out of its message. So the next copy of the message
+A row that a newer one has replaced is cut out of its message. So the next copy of the message
 lacks it, and the log frees its bytes.
 """
 
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster.wire.messages.delayed import SCHEDULE
-from aegis_cluster.wire.messages.tasks import ATTEMPT, FACTS, PROGRESS, Fact
+from aegis_cluster.wire.messages.tasks import ATTEMPT, PROGRESS, TASK_ROWS, TaskRow
 
 if TYPE_CHECKING:
     import sqlite3
@@ -32,43 +32,43 @@ CREATE TABLE IF NOT EXISTS facts (
     target, key, slot, version, message, place, PRIMARY KEY (target, key, slot)
 ) WITHOUT ROWID;
 CREATE TEMP TABLE replaced (message INTEGER PRIMARY KEY);
-CREATE TEMP TRIGGER replacing AFTER UPDATE ON facts BEGIN
+CREATE TEMP TRIGGER replacing AFTER UPDATE ON rows BEGIN
     INSERT INTO replaced SELECT old.message WHERE old.message NOT IN replaced;
 END;
 """
 """Files of earlier releases lack them, and those releases pass over them."""
 FORGOTTEN_AT_ONCE: Final = 200
-"""Messages, of which each may have some hundred facts."""
-_GAP: Final = Fact("", 0, 0, 0, 0)
-"""Keeps the place of a fact that was cut out."""
+"""Messages, of which each may have some hundred rows."""
+_GAP: Final = TaskRow("", 0, 0, 0, 0)
+"""Keeps the place of a row that was cut out."""
 
 
-def facts_in(schedule: bytes) -> list[Fact]:
-    return FACTS.decode(SCHEDULE.decode(schedule).value)
+def rows_in(schedule: bytes) -> list[TaskRow]:
+    return TASK_ROWS.decode(SCHEDULE.decode(schedule).value)
 
 
 def index(db: sqlite3.Connection, entry: Entry) -> None:
-    """Add the facts of a message, unless it is a copy of a known one."""
+    """Add the rows of a message, unless it is a copy of a known one."""
     row = entry.id, entry.target, entry.due_ms
     is_current = False
     if db.execute("INSERT OR IGNORE INTO filed VALUES (?, ?, ?)", row).rowcount:
-        facts = [(place, fact) for place, fact in enumerate(facts_in(entry.schedule)) if fact.key]
+        rows = [(place, row) for place, row in enumerate(rows_in(entry.schedule)) if row.key]
         indexed = db.executemany(
             "INSERT INTO facts VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (target, key, slot) DO UPDATE"
             " SET version = excluded.version, message = excluded.message, place = excluded.place"
             " WHERE (excluded.version, excluded.message) > (version, message)",
             [
-                (entry.target, fact.key, fact.slot, fact.version, entry.id, place)
-                for place, fact in facts
+                (entry.target, row.key, row.slot, row.version, entry.id, place)
+                for place, row in rows
             ],
         )
-        is_current = indexed.rowcount == len(facts)
-    if not is_current:  # newer facts have come first, or may have since the copy was made
+        is_current = indexed.rowcount == len(rows)
+    if not is_current:  # newer rows have come first, or may have since the copy was made
         db.execute("INSERT OR IGNORE INTO replaced VALUES (?)", (entry.id,))
 
 
 def take_replaced(db: sqlite3.Connection) -> list[int]:
-    """Return the messages in which facts have been replaced since the last call."""
+    """Return the messages in which rows have been replaced since the last call."""
     messages = [message for (message,) in db.execute("SELECT message FROM replaced")]
     if messages:
         db.execute("DELETE FROM replaced")
@@ -76,17 +76,17 @@ def take_replaced(db: sqlite3.Connection) -> list[int]:
 
 
 def without_replaced(db: sqlite3.Connection, entry: Entry) -> bytes | None:
-    """Return the schedule of a message with its current facts, each in its place; None if the
-    message has no current fact."""
+    """Return the schedule of a message with its current rows, each in its place; None if the
+    message has no current row."""
     query = "SELECT message, place FROM facts WHERE target = ? AND key = ? AND slot = ?"
-    facts = facts_in(entry.schedule)
-    for place, fact in enumerate(facts):
-        current = db.execute(query, (entry.target, fact.key, fact.slot)).fetchone()
-        if not fact.key or current != (entry.id, place):
-            facts[place] = _GAP
-    if all(fact is _GAP for fact in facts):
+    rows = rows_in(entry.schedule)
+    for place, row in enumerate(rows):
+        current = db.execute(query, (entry.target, row.key, row.slot)).fetchone()
+        if not row.key or current != (entry.id, place):
+            rows[place] = _GAP
+    if all(row is _GAP for row in rows):
         return None
-    value = msgspec.msgpack.encode(facts)
+    value = msgspec.msgpack.encode(rows)
     return SCHEDULE.encode(msgspec.structs.replace(SCHEDULE.decode(entry.schedule), value=value))
 
 
@@ -95,18 +95,18 @@ def forget(db: sqlite3.Connection, entries: Iterable[Entry]) -> None:
         db.execute("DELETE FROM filed WHERE message = ?", (entry.id,))
         db.executemany(
             "DELETE FROM facts WHERE target = ? AND key = ? AND slot = ? AND message = ?",
-            [(entry.target, fact.key, fact.slot, entry.id) for fact in facts_in(entry.schedule)],
+            [(entry.target, row.key, row.slot, entry.id) for row in rows_in(entry.schedule)],
         )
 
 
 def due(db: sqlite3.Connection, lived_ms: int) -> list[int]:
-    """Return the first messages whose facts are forgotten by a time."""
+    """Return the first messages whose rows are forgotten by a time."""
     query = f"SELECT message FROM filed WHERE due <= ? LIMIT {FORGOTTEN_AT_ONCE}"
     return [message for (message,) in db.execute(query, (lived_ms,))]
 
 
 def of_target(db: sqlite3.Connection, target: LogId) -> list[int]:
-    """Return the first messages with facts of a topic."""
+    """Return the first messages with rows of a topic."""
     query = f"SELECT message FROM filed WHERE target = ? LIMIT {FORGOTTEN_AT_ONCE}"
     return [message for (message,) in db.execute(query, (target,))]
 
@@ -119,10 +119,10 @@ def find(
     *,
     size: int,
     lived_ms: int,
-) -> list[Fact]:
-    """Return the facts of tasks that are not forgotten by a time.
+) -> list[TaskRow]:
+    """Return the rows of tasks that are not forgotten by a time.
 
-    size: see `FindFacts`.
+    size: see `FindRows`.
     """
     query = (
         "SELECT message, due, place FROM facts JOIN filed USING (message, target)"
@@ -134,10 +134,10 @@ def find(
     found = []
     for (message, due_ms), its_rows in groupby(rows, key=lambda row: row[:2]):
         schedule = SCHEDULE.decode(schedule_of(message))
-        facts = FACTS.decode(schedule.value)
+        rows = TASK_ROWS.decode(schedule.value)
         age_ms = schedule.delay_ms - (due_ms - lived_ms)
         for *_, place in its_rows:
-            if age_ms < facts[place].keep_ms:  # its neighbors may be kept for longer
-                found.append(facts[place].within(size))
+            if age_ms < rows[place].keep_ms:  # its neighbors may be kept for longer
+                found.append(rows[place].within(size))
                 size -= len(found[-1].data or b"")
     return found

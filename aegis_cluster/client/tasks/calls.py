@@ -29,8 +29,8 @@ from aegis_cluster.wire.messages.tasks import (
     BindTasks,
     ChangeValues,
     EnqueueTasks,
-    LedgerRequest,
     NamedTask,
+    TaskRequest,
     TaskView,
     UseTasks,
     ValueChange,
@@ -67,7 +67,7 @@ async def require_tasks(cluster: ClusterClient, deadline: float, what: str = "Ta
         raise versions.not_finalized(what, cluster.metadata.release)
 
 
-class LedgerCalls:
+class TaskCalls:
     """The calls about one topic. A later topic of the same name needs another object."""
 
     def __init__(self, cluster: ClusterClient, info: TopicInfo) -> None:
@@ -88,7 +88,7 @@ class LedgerCalls:
         return Watcher(self._watch, self._tasks)
 
     async def ask(
-        self, kind: type[LedgerRequest[R]], *fields: Any, deadline: float, **options: Any
+        self, kind: type[TaskRequest[R]], *fields: Any, deadline: float, **options: Any
     ) -> R:
         """Send a request with these further fields to wherever the ledger is."""
         while True:
@@ -123,9 +123,9 @@ class LedgerCalls:
         return (await self.ask(BindTasks, queue, creates, deadline=deadline)).name
 
     async def view(self, key: str, deadline: float) -> TaskView:
-        """Describe a task, with all its facts."""
+        """Describe a task, with all its rows."""
         view = await self._views.call(key, ROW_BYTES + 4 * len(key), deadline)
-        if any(fact.data is None for fact in view.facts):  # others have filled the reply
+        if any(row.data is None for row in view.rows):  # others have filled the reply
             (view,) = await self._describe([key], deadline)
         return view
 
@@ -183,36 +183,36 @@ class LedgerCalls:
         return await self.ask(WatchTasks, *fields, deadline=deadline, ask_s=WATCH_S)
 
 
-async def ledger_of(session: Session, topic: str, deadline: float) -> LedgerCalls:
+async def task_calls(session: Session, topic: str, deadline: float) -> TaskCalls:
     """Return the calls that all tasks of a topic share in this engine. Raises `TopicNotFound`."""
     cluster = session.cluster
     info = cluster.metadata.topics.get(topic) or await cluster.topic(topic, deadline)
-    calls: LedgerCalls | None = session.ledgers.get(topic)
+    calls: TaskCalls | None = session.task_calls.get(topic)
     if calls is None or calls.log != info.identity:
         if calls is not None:
             calls.watcher.end(cluster.topic_gone(topic))
-        calls = session.ledgers[topic] = LedgerCalls(cluster, info)
+        calls = session.task_calls[topic] = TaskCalls(cluster, info)
     return calls
 
 
-async def used_ledger(session: Session, topic: str, deadline: float) -> LedgerCalls:
+async def calls_for_writing(session: Session, topic: str, deadline: float) -> TaskCalls:
     """The same for calls that write. Raises `UnsupportedVersion`, too."""
-    calls = await ledger_of(session, topic, deadline)
+    calls = await task_calls(session, topic, deadline)
     try:
         await calls.use(deadline)
     except TopicNotFound:  # it may have been created again
-        calls = await ledger_of(session, topic, deadline)
+        calls = await task_calls(session, topic, deadline)
         await calls.use(deadline)
     return calls
 
 
-async def read_ledger(session: Session, topic: str, deadline: float) -> LedgerCalls | None:
+async def calls_for_reading(session: Session, topic: str, deadline: float) -> TaskCalls | None:
     """The same for calls that only read; None if the topic can have no tasks."""
     cluster = session.cluster
     if not versions.may_write(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
     try:
-        calls = await ledger_of(session, topic, deadline)
+        calls = await task_calls(session, topic, deadline)
     except TopicNotFound:
         return None
     return calls if versions.may_write(versions.TASKS, cluster.metadata.release) else None

@@ -1,6 +1,6 @@
 """What one partition of `__subscriptions` knows of the tasks of a topic.
 
-The rule it protects: its size does not depend on the number of waiting or finished tasks. Facts
+The rule it protects: its size does not depend on the number of waiting or finished tasks. Rows
 stay only until they are filed, and claims and cancellations have limits.
 """
 
@@ -15,56 +15,56 @@ from aegis_cluster.broker.subscriptions.commands import (
     HERE,
     LEFT,
     Claim,
-    Filed,
-    Record,
+    Flushed,
+    Ownership,
     Run,
-    Stand,
+    TaskChanges,
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.limits import KIB, TASK_CANCELLED_RUNS_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.commands import Key, LedgerChange
+    from aegis_cluster.broker.subscriptions.commands import Key, TaskCommand
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.tasks import Fact, Position
+    from aegis_cluster.wire.messages.tasks import Position, TaskRow
 
-FACT_BYTES: Final = 100
-"""About the size of a stored fact beside its key and data."""
+ROW_BYTES: Final = 100
+"""About the size of a stored row beside its key and data."""
 PAGE_BYTES = 256 * KIB
 PAGE_ROWS = 500
 
 
-def size_of(fact: Fact) -> int:
-    return FACT_BYTES + len(fact.key) + len(fact.data or b"")
+def size_of(row: TaskRow) -> int:
+    return ROW_BYTES + len(row.key) + len(row.data or b"")
 
 
-def in_pages(facts: list[Fact], size: int) -> Iterator[list[Fact]]:
-    """Yield the facts in parts of at most this size, or of one fact."""
-    page: list[Fact] = []
+def in_pages(rows: list[TaskRow], size: int) -> Iterator[list[TaskRow]]:
+    """Yield the rows in parts of at most this size, or of one row."""
+    page: list[TaskRow] = []
     left = size
-    for fact in facts:
-        left -= (taken := size_of(fact))
+    for row in rows:
+        left -= (taken := size_of(row))
         if page and left < 0:
             yield page
             page = []
             left = size - taken
-        page.append(fact)
+        page.append(row)
     if page:
         yield page
 
 
-class Ledger:
-    """The ledger of a topic with one queue.
+class TaskTable:
+    """The table of a topic with one queue.
 
-    stand: whether it is here; see `Stand`.
+    ownership: whether it is here; see `Ownership`.
     """
 
     def __init__(self, key: Key, log: LogId) -> None:
-        self.stand = Stand(key, log, 0, HERE)
+        self.ownership = Ownership(key, log, 0, HERE)
         self._clear()
 
     def _clear(self) -> None:
-        self.facts: dict[str, tuple[Fact, ...]] = {}
+        self.rows: dict[str, tuple[TaskRow, ...]] = {}
         """Those that are not filed yet, by their keys."""
         self.size = 0
         self.claims: dict[str, tuple[Claim, ...]] = {}
@@ -74,18 +74,18 @@ class Ledger:
         self.cancelled: dict[LogId, Ranges] = {}
         """The tasks that may never begin, even after a reset."""
 
-    def copy(self) -> Ledger:
-        made = Ledger(self.stand.key, self.stand.log)
-        made.stand = self.stand
-        made.facts = dict(self.facts)
+    def copy(self) -> TaskTable:
+        made = TaskTable(self.ownership.key, self.ownership.log)
+        made.ownership = self.ownership
+        made.rows = dict(self.rows)
         made.size = self.size
         made.claims = dict(self.claims)
         made.unique_of = dict(self.unique_of)
         made.cancelled = {log: offsets.copy() for log, offsets in self.cancelled.items()}
         return made
 
-    def all_facts(self) -> list[Fact]:
-        return list(chain.from_iterable(self.facts.values()))
+    def all_rows(self) -> list[TaskRow]:
+        return list(chain.from_iterable(self.rows.values()))
 
     def is_cancelled(self, log: LogId, offset: int) -> bool:
         return log in self.cancelled and offset in self.cancelled[log]
@@ -97,41 +97,41 @@ class Ledger:
 
     # ---- commands
 
-    def apply(self, command: LedgerChange) -> None:
+    def apply(self, command: TaskCommand) -> None:
         match command:
-            case Record():
-                for fact in command.facts:
-                    self._put(fact)
+            case TaskChanges():
+                for row in command.rows:
+                    self._put(row)
                 for unique, claims in command.claims:
                     self._claim(unique, claims)
                 for log, first, end in command.cancelled:
                     offsets = self.cancelled.setdefault(log, Ranges())
                     offsets.add(first, end)
                     offsets.keep_last(TASK_CANCELLED_RUNS_MAX)
-            case Filed():
-                left = [fact for fact in self.all_facts() if fact.version > command.through]
-                self.facts = {}
+            case Flushed():
+                left = [row for row in self.all_rows() if row.version > command.through]
+                self.rows = {}
                 self.size = 0
-                for fact in left:
-                    self._put(fact)
-            case Stand():
-                if command.log != self.stand.log or command.state in (ARRIVING, LEFT):
+                for row in left:
+                    self._put(row)
+            case Ownership():
+                if command.log != self.ownership.log or command.state in (ARRIVING, LEFT):
                     self._clear()
-                self.stand = command
+                self.ownership = command
 
     def forget_claims(self) -> None:
         """Free all unique names, since the queue may never meet their tasks."""
         self.claims = {}
         self.unique_of = {}
 
-    def _put(self, fact: Fact) -> None:
-        self.size += size_of(fact)
-        known = self.facts.get(fact.key)
+    def _put(self, row: TaskRow) -> None:
+        self.size += size_of(row)
+        known = self.rows.get(row.key)
         if known is None:
-            self.facts[fact.key] = (fact,)
+            self.rows[row.key] = (row,)
             return
-        self.size -= sum(size_of(old) for old in known if old.slot == fact.slot)
-        self.facts[fact.key] = (*(old for old in known if old.slot != fact.slot), fact)
+        self.size -= sum(size_of(old) for old in known if old.slot == row.slot)
+        self.rows[row.key] = (*(old for old in known if old.slot != row.slot), row)
 
     def _claim(self, unique: str, claims: tuple[Claim, ...]) -> None:
         for claim in self.claims.pop(unique, ()):
@@ -142,14 +142,14 @@ class Ledger:
         for claim in claims:
             self.unique_of[claim.key] = self.unique_of[claim.position or claim.key] = unique
 
-    def pages(self) -> Iterator[Record]:
-        """Yield commands that fill an empty ledger like this one, which must not change."""
-        key = self.stand.key
-        for facts in in_pages(sorted(self.all_facts(), key=lambda fact: fact.version), PAGE_BYTES):
-            yield Record(key, facts=tuple(facts))
+    def pages(self) -> Iterator[TaskChanges]:
+        """Yield commands that fill an empty table like this one, which must not change."""
+        key = self.ownership.key
+        for rows in in_pages(sorted(self.all_rows(), key=lambda row: row.version), PAGE_BYTES):
+            yield TaskChanges(key, rows=tuple(rows))
         claims = list(self.claims.items())
         for start in range(0, len(claims), PAGE_ROWS):
-            yield Record(key, claims=tuple(claims[start : start + PAGE_ROWS]))
+            yield TaskChanges(key, claims=tuple(claims[start : start + PAGE_ROWS]))
         runs = [Run(log, *span) for log, spans in sorted(self.cancelled.items()) for span in spans]
         for start in range(0, len(runs), PAGE_ROWS):
-            yield Record(key, cancelled=tuple(runs[start : start + PAGE_ROWS]))
+            yield TaskChanges(key, cancelled=tuple(runs[start : start + PAGE_ROWS]))
