@@ -179,6 +179,9 @@ TASKS_AT_ONCE_MAX: Final = 1_000
 """The tasks that one request names."""
 TASK_RESULT_MS_DEFAULT: Final = 24 * 3_600_000
 TASK_KEPT_MS_MAX: Final = LATER_DELAY_MS_MAX
+TASK_NAME_KEPT_MS: Final = 366 * 24 * 3_600_000
+"""How long the name of a task is known if its topic keeps messages for ever."""
+TASK_PURGES_KEPT: Final = 100
 TASK_UNFILED_BYTES_MAX: Final = 32 * MIB
 """Results of one topic that wait in memory for their way to disk. Above it, no task begins."""
 TASK_UNIQUE_NAMES_MAX: Final = 200_000

@@ -105,7 +105,7 @@ JOURNALS: Final = Format("journals", {1: 1})
 SEGMENTS: Final = Format("segments", {1: 1})
 SPARSE_INDEXES: Final = Format("indexes of segments", {1: 1})
 STREAM_INDEX: Final = Format("`streams-N.sqlite`, which is built again when needed", {1: 1})
-TIMETABLES: Final = Format("`later-N.sqlite`, which is built again when needed", {1: 3})
+TIMETABLES: Final = Format("`later-N.sqlite`, which is built again when needed", {1: 3, 2: 6})
 
 FORMATS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Format))
 
@@ -548,6 +548,17 @@ STREAM_RUNS: Final = Addition(
     "folders of partitions, and their snapshots",
     "the files `run-N` with the versions, settings and event ids of streams",
     6,
+)
+PURGES: Final = Addition(
+    "commands in `__subscriptions`, and its snapshots",
+    "the tasks and shelved messages that a purge has dropped",
+    6,
+)
+TASK_DEPARTURES: Final = Addition(
+    "rows of tasks in `__subscriptions` and `__later+`; requests; a header of dead letters",
+    "where the message of a named task has arrived; the unique names and options of failed tasks",
+    6,
+    True,
 )
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))

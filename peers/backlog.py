@@ -90,14 +90,14 @@ async def _work(stage: Stage, deliveries: int) -> Costs:
     async with Background(stage.engine, worker):
         await last.result()
         is_read.set()
-        begun_s = _cpu_s(stage)
+        begun_s = cpu_s(stage)
         await is_done.wait()
-        delivery_us = (_cpu_s(stage) - begun_s) / deliveries * 1e6
+        delivery_us = (cpu_s(stage) - begun_s) / deliveries * 1e6
         worker_mb = psutil.Process().memory_info().rss / 1e6
         return Costs(OurNodes(stage).memory_mb(), worker_mb, delivery_us)
 
 
-def _cpu_s(stage: Stage) -> float:
+def cpu_s(stage: Stage) -> float:
     """Return the CPU time of the worker and all nodes."""
     times = [process.cpu_times() for node in stage.nodes for process in family(node)]
     return time.process_time() + float(sum(it.user + it.system for it in times))

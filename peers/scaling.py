@@ -10,7 +10,7 @@ from aegis_cluster.bench.figures import FSYNC, less_is_better
 from aegis_cluster.bench.run import Plan, run
 from aegis_cluster.bench.scenarios import GROWTH
 from aegis_cluster.cli.connection import cluster_status
-from peers import asking, backlog, events, later, shards
+from peers import asking, backlog, events, later, shards, task_lists
 from peers.later import Figure
 from peers.ours import nodes_in
 
@@ -23,6 +23,7 @@ NAMES: Final = (
     *(scenario.name for scenario in GROWTH),
     "later",
     "backlog",
+    "task_lists",
     "sql_memory",
     "event_costs",
     "shards",
@@ -47,6 +48,8 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
         figures = await later.figures(place, rounds, how.tell)
     elif name == "backlog":
         figures = await backlog.figures(place, how.tell)
+    elif name == "task_lists":
+        figures = await task_lists.figures(place, how.tell)
     elif name == "sql_memory":
         figures = await asking.memory(place)
     elif name == "shards":

@@ -514,16 +514,29 @@ class EngineCalls:
     ) -> list[TaskStatus]:
         """The tasks of a topic: the delayed ones by their time, and then the others, newest first.
 
-        state: only those with this one. A rare final state may take a search of the whole topic.
-        before: the last ID of the previous page.
+        state: only those with this one.
+        before: the last ID of the previous page, even if that task has left the list since.
 
-        Raises `TopicNotFound`, `RequestTimeout`.
+        Raises `TopicNotFound`, `RequestTimeout`, and `TaskNotFound` for an unknown `before`.
         """
         from aegis_cluster.client.tasks.listing import list_tasks
 
         topic = arguments.name(topic)
         limit = arguments.whole(limit, "limit", least=1)
         return await list_tasks(self.session, topic, state, limit, before, self.deadline(timeout))
+
+    async def cancel_tasks(self, topic: str, *, key: Key, timeout: Timeout = None) -> int:
+        """Cancel all tasks with a key that are delayed, waiting, retrying or running, as
+        `Task.cancel` does. Returns their number. The call may be repeated after any failure.
+
+        timeout: for each step of 500 tasks.
+
+        Raises `TopicNotFound`, `OutcomeUnknown`.
+        """
+        from aegis_cluster.client.tasks.cancelling import cancel_by_key
+
+        topic = arguments.name(topic)
+        return await cancel_by_key(self.session, topic, key, lambda: self.deadline(timeout))
 
     def _task_producer(self) -> Producer:
         """A task's ID is its position, so it must be stored once, and by a majority."""

@@ -79,6 +79,7 @@ class Channel(Generic[PayloadT]):
     enqueue = _on_topic(EngineCalls.enqueue)
     enqueue_many = _on_topic(EngineCalls.enqueue_many)
     list_tasks = _on_topic(EngineCalls.list_tasks)
+    cancel_tasks = _on_topic(EngineCalls.cancel_tasks)
     list_waiting = _on_topic(EngineCalls.list_waiting)
     find = _on_topic(EngineCalls.find)
     to_arrow = _on_topic(EngineCalls.to_arrow)

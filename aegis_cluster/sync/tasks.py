@@ -13,6 +13,8 @@ class Task(Blocking[task.Task]):
     result = blocking(task.Task.result)
     wait = blocking(task.Task.wait)
     cancel = blocking(task.Task.cancel)
+    retry = blocking(task.Task.retry)
+    dismiss = blocking(task.Task.dismiss)
 
     @property
     def id(self) -> str:

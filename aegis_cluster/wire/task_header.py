@@ -8,6 +8,7 @@ The header begins with a label's options, which are all that a queue needs befor
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
@@ -24,6 +25,7 @@ NAME_CHARS_MAX: Final = 255
 NO_KEY: Final = 0xFFFFFFFF
 """Marks a message without a key. Hashes of keys only have 31 bits."""
 OPTIONS_SHIFT: Final = 32
+KEY_DIGEST_BYTES: Final = 16
 
 _OPTIONS: Final = struct.Struct("<I")
 _Ms = Annotated[int, msgspec.Meta(ge=0, le=2**47)]
@@ -61,6 +63,10 @@ class TaskHeader(NamedTuple):
         """The upper bits of its label, which are never 0."""
         return self.priority + 1 | self.max_deliveries << 2
 
+    def without_expiry(self) -> TaskHeader:
+        """Return the header by which a replayed task runs."""
+        return self._replace(terms=msgspec.structs.replace(self.terms, expires_ms=None))
+
     def encode(self) -> bytes:
         terms = b"" if self.terms == _NO_TERMS else msgspec.msgpack.encode(self.terms)
         return _OPTIONS.pack(self.options) + terms
@@ -85,6 +91,11 @@ def _decoded(content: bytes) -> TaskHeader | None:
         return None
     is_valid = options & 3 and options >> 2 <= DELIVERIES_MAX
     return TaskHeader((options & 3) - 1, options >> 2, terms) if is_valid else None
+
+
+def key_digest(key: bytes) -> bytes:
+    """Return what distinguishes a key from others with the same hash."""
+    return hashlib.blake2b(key, digest_size=KEY_DIGEST_BYTES).digest()
 
 
 def is_task(label: int | None) -> bool:

@@ -7,7 +7,7 @@ from aegis_cluster.broker.subscriptions.allowance import Allowance
 from aegis_cluster.broker.subscriptions.commands import Settle, TaskChanges
 from aegis_cluster.broker.subscriptions.live import LiveSubscriptions
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
-from aegis_cluster.broker.subscriptions.tasks import outcomes
+from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.broker.subscriptions.turns import TurnQueue
 from aegis_cluster.testing.simulation import Verdict
@@ -18,13 +18,14 @@ pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(900)]
 
 
 def the_end_of_a_cancelled_task_replaces_its_state(patch):
-    right = outcomes.outcomes_of
-    patch.setattr(
-        "aegis_cluster.broker.subscriptions.live.outcomes_of",
-        lambda task_table, *rest: right(
-            TaskTable(task_table.ownership.key, task_table.ownership.log), *rest
-        ),
-    )
+    right = TaskMachine.conclude
+
+    def conclude(self, position, result):
+        right(self, position, result)
+        if result is not None and result not in self.effects.records:
+            self.effects.records.append(result)
+
+    patch.setattr(TaskMachine, "conclude", conclude)
 
 
 def an_acknowledgement_commits_without_its_result(patch):

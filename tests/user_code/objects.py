@@ -435,6 +435,14 @@ def replay_parked(form, give):
     return form.call(jobs.parked)
 
 
+@row("setting", "PersistentSubscription.dismiss_parked", effect=[])
+def dismiss_parked(form, give):
+    jobs, job = a_job(form)
+    form.call(job.park)
+    form.call(jobs.dismiss_parked, give(form.call(jobs.parked)), then=give.spoil)
+    return form.call(jobs.parked)
+
+
 @row("setting", "EventStore.subscribe EventStore.persistent_subscription", effect=["B", "B"])
 def event_types(form, give):
     form.call((store := form.store()).append, "cart", [Event("A"), Event("B")])

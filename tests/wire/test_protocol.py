@@ -246,7 +246,10 @@ def test_api_numbers_never_change() -> None:
     later |= {"WRITE_MARKERS": 106, "VERIFY_TRANSACTION": 107}
     later |= {"DESCRIBE_PRODUCERS": 108, "DELETE_RECORDS": 109}
     later |= {"SUBSCRIPTION_REPLAY_LETTERS": 93}
+    later |= {"SUBSCRIPTION_PURGE": 94, "SUBSCRIPTION_DISMISS": 95}
+    later |= {"SUBSCRIPTION_DISMISS_LETTERS": 96, "SUBSCRIPTION_HOLDS": 99}
     of_tasks = "USE BIND ENQUEUE DESCRIBE END WATCH PROGRESS PASS FILE FIND VALUES"
+    of_tasks += " LIST OUTCOMES CANCEL RESOLVE LOG_START REMOVED"
     later |= {f"TASK_{name}": number for number, name in enumerate(of_tasks.split(), 150)}
     backups = ("PIN", "HOLD", "CUT", "STATE", "FRAMES", "NOTE")
     later |= {f"BACKUP_{name}": 170 + at for at, name in enumerate(backups)}

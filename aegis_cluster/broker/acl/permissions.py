@@ -292,6 +292,9 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     subscriptions.ReplayLetters: Declared(
         (*_queue(READ), _topic(READ, "log")), is_audited=True, producer=_republisher
     ),
+    subscriptions.DismissParked: Declared(_queue(READ), is_audited=True),
+    subscriptions.DismissLetters: Declared((*_queue(READ), _topic(READ, "log")), is_audited=True),
+    subscriptions.PurgeSubscription: Declared(_queue(READ), is_audited=True),
     subscriptions.ResetSubscription: Declared(_queue(READ), is_audited=True),
     subscriptions.DescribeSubscription: Declared(
         (
@@ -313,6 +316,11 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     tasks.EndTask: Declared(
         (_topic(WRITE, "topic"), _topic(READ, "topic")), audits=lambda r: r.state == "cancelled"
     ),
+    tasks.CancelTasks: Declared((_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True),
+    tasks.ResolveTask: Declared((_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True),
+    tasks.ListTasks: Declared((_topic(READ, "topic"),)),
+    tasks.ListOutcomes: Declared((_topic(READ, "topic"),)),
+    tasks.ListRemoved: Declared((_topic(READ, "topic"),)),
     tasks.NoteProgress: _CONSUME,
     # ---- transactions
     transactions.BeginProducer: Declared((_id(WRITE),)),

@@ -10,7 +10,6 @@ The rule it protects: a shipment is appended once, however often and late it is 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.delayed.commands import Note, decode_note
@@ -20,11 +19,14 @@ from aegis_cluster.errors import AegisError, Unavailable
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
 from aegis_cluster.wire.batch import batch_header, with_append_time
 from aegis_cluster.wire.kafka_configs import stamps_append_time
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.delayed import Shipped
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.broker.replica.frames import Stamp
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
@@ -86,24 +88,33 @@ class Arrivals(Fold):
 
 
 def receive(
-    partition: Partition, exchange: Exchange, ship: Ship, append: Callable[[Note], LogIndex]
+    partition: Partition,
+    exchange: Exchange,
+    ship: Ship,
+    append: Callable[[Note], tuple[LogIndex, int]],
 ) -> None:
     """Call `append` unless the log has the shipment, and answer once that is committed. It gets
-    the note for its frame, and returns the index of that. Raises `Refused`."""
+    the note for its frame, and returns the index and first offset of that. Raises `Refused`."""
     arrivals = partition.state.of(Arrivals)
     index = arrivals.index_of(ship)
+    offset = None
     if index is None:
-        index = append(Note(arrived=(ship.source, ship.term, ship.index)))
+        index, offset = append(Note(arrived=(ship.source, ship.term, ship.index)))
         arrivals.appended(ship, index)
-    partition.on_commit(index, partial(exchange.reply, []), exchange.refuse)
+
+    def answer() -> None:
+        is_repeat = offset is None
+        exchange.reply([partition.high_watermark - 1 if is_repeat else offset, not is_repeat])
+
+    partition.on_commit(index, answer, exchange.refuse)
 
 
-def append_to_topic(env: Environment, partition: Partition, batch: bytes, note: Note) -> LogIndex:
+def append_to_topic(env: Environment, partition: Partition, batch: bytes, note: Note) -> Stamp:
     """Append messages that are due. They were checked against their topic when they were
     published, so a stricter setting since then does not refuse them."""
     if stamps_append_time(env.settings_of(partition.log_id)):
         batch = with_append_time(batch, partition.time.now())
-    return partition.append(batch, batch_header(batch), note.encode()).index
+    return partition.append(batch, batch_header(batch), note.encode())
 
 
 class Shipper:
@@ -113,13 +124,13 @@ class Shipper:
         self._env = env
         self._leaders = Leaders(env)
 
-    def send(self, ship: Ship, batch: bytes, done: Callable[[AegisError | None], None]) -> None:
-        """Try once. `done` gets None if the batch is committed."""
+    def send(self, ship: Ship, batch: bytes, done: Callable[[AegisError | Shipped], None]) -> None:
+        """Try once. `done` gets a reply if the batch is committed."""
 
         def answered(reply: Reply | AegisError) -> None:
             if isinstance(reply, AegisError):
                 self._leaders.failed(ship.log, reply)
-            done(reply if isinstance(reply, AegisError) else None)
+            done(reply if isinstance(reply, AegisError) else read(Shipped, reply.fields))
 
         key = self._leaders.of(ship.log)
         if key is None:

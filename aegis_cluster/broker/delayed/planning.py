@@ -12,6 +12,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.delayed.commands import Cancel, Keep, Send, Sent
+from aegis_cluster.broker.delayed.departures import Leaving, leaving
 from aegis_cluster.broker.delayed.timetable import CANCELLED, FILED, SENDING, STAGED, within
 from aegis_cluster.limits import KIB, MIB, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.batch import encode_batch
@@ -72,10 +73,12 @@ class Shipment(NamedTuple):
     """A batch of due messages.
 
     first: its first message, which names its log and the frame that has decided it.
+    tasks: those of its messages that are named tasks.
     """
 
     first: Entry
     batch: bytes
+    tasks: Sequence[Leaving] = ()
 
 
 @dataclass(slots=True)
@@ -98,6 +101,8 @@ class Plan:
     next_ms: int = NEVER
     foreign: set[int] = field(default_factory=set)
     """The cancellations of `Facts.only_own` that name another user's message."""
+    cancelled_tasks: dict[LogId, list[Leaving]] = field(default_factory=dict)
+    """By target, the named tasks whose messages the commands cancel."""
     staged: list[list[Entry]] = field(default_factory=list)
     """The tasks to forward now, by topic."""
 
@@ -150,10 +155,13 @@ def _cancel(timetable: Timetable, facts: Facts, plan: Plan) -> set[int]:
         if entry.state in (SENDING, CANCELLED):
             continue
         user = facts.only_own.get(place)
-        if user is not None and SCHEDULE.decode(entry.schedule).owner not in ("", user):
+        schedule = SCHEDULE.decode(entry.schedule)
+        if user is not None and schedule.owner not in ("", user):
             plan.foreign.add(place)
         if not (facts.is_enforced and place in plan.foreign):
             cancelled.add(entry.id)
+            if tasks := leaving(timetable, [(entry, schedule.headers)]):
+                plan.cancelled_tasks.setdefault(entry.target, []).extend(tasks)
     if cancelled:
         plan.commands.append(Cancel(sorted(cancelled)))
     return cancelled
@@ -176,9 +184,11 @@ def _ship(timetable: Timetable, facts: Facts, plan: Plan) -> set[LogId]:
         if not route.logs:
             _drop(plan, [entry.id for entry in timetable.shipment(log)])
         elif size < ROUND_BYTES:
-            rows = [_row_of(entry, facts.now) for entry in timetable.shipment(log)]
+            entries = list(timetable.shipment(log))
+            rows = [_row_of(entry, facts.now) for entry in entries]
+            tasks = leaving(timetable, zip(entries, (row[3] for row in rows), strict=True))
             batch = encode_batch(rows, compression=route.compression)
-            plan.shipments.append(Shipment(first, batch))
+            plan.shipments.append(Shipment(first, batch, tuple(tasks)))
             size += len(batch) + len(rows) * (ROUND_BYTES // ROUND_MESSAGES)
         else:
             plan.next_ms = 0

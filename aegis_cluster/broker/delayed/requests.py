@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_cluster.broker.command_log import Coordinators
-from aegis_cluster.broker.delayed import arrivals, checks
+from aegis_cluster.broker.delayed import arrivals, checks, task_rows
 from aegis_cluster.broker.delayed.arrivals import Shipper
 from aegis_cluster.broker.delayed.commands import Note
 from aegis_cluster.broker.delayed.follower import Follower
@@ -21,7 +21,7 @@ from aegis_cluster.broker.delayed.shelves import Shelves
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.broker.index_file import IndexUnavailable
 from aegis_cluster.broker.subscriptions.commands import CODEC
-from aegis_cluster.errors import AegisError, DiskFull
+from aegis_cluster.errors import AegisError, DiskFull, NotReady
 from aegis_cluster.ids import LATER_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.batch import batch_header, decode_columns
@@ -62,6 +62,8 @@ class DelayRequests(Coordinators[Scheduler]):
                 messages.CancelLater: self.passes(Scheduler.cancel),
                 messages.ListLater: self._list,
                 messages.CountLater: self._count,
+                tasks.ListOutcomes: self._list_outcomes,
+                tasks.ListRemoved: self._list_removed,
             },
             peer_handlers={
                 messages.Ship: self._receive,
@@ -120,7 +122,7 @@ class DelayRequests(Coordinators[Scheduler]):
         partition = self._env.leader(ship.log)
         batch = bytes(take_part(exchange.parts, 0, "batch"))
 
-        def append(note: Note) -> LogIndex:
+        def append(note: Note) -> tuple[LogIndex, int]:
             if partition.name.topic == LATER_TOPIC:
                 topic, target = ship.target or (SUBSCRIPTIONS_TOPIC, ship.source)
                 scheduler = self.leading(partition)
@@ -128,16 +130,17 @@ class DelayRequests(Coordinators[Scheduler]):
                 index = scheduler.take(batch, batch_header(batch), note).index
                 if ship.target:  # most tasks are due at once
                     partition.on_commit(index, scheduler.hurry, lambda _: None)
-                return index
+                return index, 0
             if partition.name.topic == SUBSCRIPTIONS_TOPIC:
                 returns = [CODEC.decode(value or b"") for value in decode_columns(batch).values]
                 long_delays = self._subscriptions.leading(partition).long_delays
-                return long_delays.take_returns(returns, note.encode())
-            return arrivals.append_to_topic(self._env, partition, batch, note)
+                return long_delays.take_returns(returns, note.encode()), 0
+            stamp = arrivals.append_to_topic(self._env, partition, batch, note)
+            return stamp.index, stamp.base_offset
 
         arrivals.receive(partition, exchange, ship, append)
 
-    # ---- the facts of tasks
+    # ---- the rows of tasks
 
     def _file(self, exchange: Exchange, request: tasks.FlushRows) -> None:
         partition = self._env.leader(request.log)
@@ -154,10 +157,39 @@ class DelayRequests(Coordinators[Scheduler]):
         now_ms = scheduler.clock.now().lived_ms
 
         def find(timetable: Timetable) -> tasks.FoundRows:
-            found = timetable.facts_of(request.target, request.keys, request.size, now_ms)
+            found = timetable.rows_of(request.target, request.keys, request.size, now_ms)
             return tasks.FoundRows(msgspec.msgpack.encode(found))
 
         _answer(scheduler, exchange, find)
+
+    def _list_outcomes(self, exchange: Exchange, request: tasks.ListOutcomes) -> None:
+        scheduler = self.of(request)
+        target = self._target_of(request)
+        now_ms = scheduler.clock.now().lived_ms
+
+        def find(timetable: Timetable) -> tasks.Candidates:
+            with timetable.file.opened() as db:
+                return task_rows.outcomes(db, target, request, now_ms)
+
+        _answer(scheduler, exchange, find)
+
+    def _list_removed(self, exchange: Exchange, request: tasks.ListRemoved) -> None:
+        scheduler = self.of(request)
+        target = self._target_of(request)
+        now_ms = scheduler.clock.now().lived_ms
+
+        def find(timetable: Timetable) -> tasks.RemovedTasks:
+            with timetable.file.opened() as db:
+                return tasks.RemovedTasks(
+                    task_rows.removed(db, target, request.after, request.count), now_ms
+                )
+
+        _answer(scheduler, exchange, find)
+
+    def _target_of(self, request: messages.AboutLater[Any]) -> LogId:
+        if (topic := self._env.table.topics.get(request.topic)) is None:
+            raise NotReady(f"This node does not know the topic {request.topic} (yet).")
+        return topic.identity
 
     # ---- queries
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from aegis_cluster.broker.command_log import Coordinator
-from aegis_cluster.broker.delayed import planning
+from aegis_cluster.broker.delayed import departures, planning
 from aegis_cluster.broker.delayed.clock import DelayFold, LivedClock
 from aegis_cluster.broker.delayed.commands import CODEC, Note
 from aegis_cluster.broker.delayed.planning import NEVER, Facts, Route
@@ -32,10 +33,11 @@ from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.security.acl.model import Kind, Mode, Need, Operation
 from aegis_cluster.security.acl.rules import Decision, decide
 from aegis_cluster.wire.batch import batch_header, encode_batch
-from aegis_cluster.wire.messages.delayed import Ship
+from aegis_cluster.wire.messages.delayed import Ship, Shipped
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.arrivals import Shipper
+    from aegis_cluster.broker.delayed.departures import Leaving
     from aegis_cluster.broker.delayed.follower import Follower
     from aegis_cluster.broker.delayed.planning import Plan, Shipment
     from aegis_cluster.broker.delayed.timetable import Target
@@ -270,8 +272,10 @@ class Scheduler(Coordinator[Any]):
             return
         self._planned = None
         batch = encode_batch([(0, None, CODEC.encode(command), []) for command in plan.commands])
-        note = Note(self.clock.note(), dropped=plan.dropped)
         try:
+            for target, tasks in plan.cancelled_tasks.items():
+                self._note_departures(target, tasks, None)
+            note = Note(self.clock.note(), dropped=plan.dropped)
             stamp = self.partition.append(
                 batch, batch_header(batch), note.encode(), frees_room=True
             )
@@ -306,8 +310,14 @@ class Scheduler(Coordinator[Any]):
         log_id = first.log
         assert log_id is not None
 
-        def done(error: AegisError | None) -> None:
+        def done(reply: AegisError | Shipped) -> None:
             self._under_way.discard(log_id)
+            error = reply if isinstance(reply, AegisError) else None
+            if isinstance(reply, Shipped) and reply.offset >= 0 and self.is_current:
+                try:
+                    self._note_departures(first.target, shipment.tasks, (log_id, reply))
+                except AegisError as refusal:
+                    error = refusal
             if error is None:
                 self._failing.pop(log_id, None)
                 self._arrived.add(log_id)
@@ -325,6 +335,17 @@ class Scheduler(Coordinator[Any]):
             self._failing[log_id].again_ms = NEVER
         ship = Ship(log_id, self.partition.log_id, first.term, first.frame)
         self._shipper.send(ship, shipment.batch, done)
+
+    def _note_departures(
+        self, target: LogId, tasks: Sequence[Leaving], arrival: tuple[LogId, Shipped] | None
+    ) -> None:
+        """Append the departures of named tasks, even to a full disk, since they take less space
+        than the messages that they replace. Raises `Refused`."""
+        if tasks and (topic := self._env.topic_of(target)) is not None:
+            moment = self.clock.note()
+            batch = departures.batch_for(tasks, topic, moment, arrival)
+            note = Note(moment, target=target, topic=topic.name, has_facts=True)
+            self.partition.append(batch, batch_header(batch), note.encode(), frees_room=True)
 
 
 def _need(request: CancelLater) -> Need:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
     from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
     from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.messages.delayed import Shipped
 
 EVERY_MS: Final = 100
 CREATE_MS: Final = 1_000
@@ -68,9 +69,9 @@ class Shelves:
             return
         term, index, batch, target = outbox[0]
 
-        def done(error: AegisError | None) -> None:
+        def done(reply: AegisError | Shipped) -> None:
             self._under_way.discard(source.log_id)
-            if error is None and coordinator.is_current:
+            if not isinstance(reply, AegisError) and coordinator.is_current:
                 with suppress(Refused):  # it is sent again, and recognised
                     coordinator.long_delays.posted(index, lambda: self.send(coordinator))
 

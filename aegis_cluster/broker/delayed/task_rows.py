@@ -1,7 +1,8 @@
-"""The filed rows of tasks, which a timetable keeps as messages that never arrive.
+"""The flushed rows of tasks, which a timetable keeps as messages that never arrive.
 
 Such a message has many rows, and is due when the last of them is forgotten. So it is replicated,
-backed up and copied along its log like any other. The tables here find a row by its task.
+backed up and copied along its log like any other. The tables here find a row by its task, and
+a task by its outcome.
 
 A row that a newer one has replaced is cut out of its message. So the next copy of the message
 lacks it, and the log frees its bytes.
@@ -10,33 +11,49 @@ lacks it, and the log frees its bytes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import groupby
+from heapq import merge
+from itertools import groupby, islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from aegis_cluster.wire.messages.delayed import SCHEDULE
-from aegis_cluster.wire.messages.tasks import ATTEMPT, PROGRESS, TASK_ROWS, TaskRow
+from aegis_cluster.wire.messages.tasks import (
+    TASK_ROWS,
+    Candidates,
+    State,
+    TaskRow,
+    is_position_key,
+    position_in,
+)
+from aegis_cluster.wire.task_records import Slot, TaskRecords
 
 if TYPE_CHECKING:
     import sqlite3
 
     from aegis_cluster.broker.delayed.commands import Entry
     from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.messages.tasks import ListOutcomes
 
 TABLES: Final = """
 CREATE TABLE IF NOT EXISTS filed (message INTEGER PRIMARY KEY, target, due);
 CREATE INDEX IF NOT EXISTS filed_by_time ON filed (due);
 CREATE INDEX IF NOT EXISTS filed_by_target ON filed (target);
 CREATE TABLE IF NOT EXISTS facts (
-    target, key, slot, version, message, place, PRIMARY KEY (target, key, slot)
+    target, key, slot, version, message, place, state, major, minor,
+    PRIMARY KEY (target, key, slot)
 ) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS by_state ON facts (target, state, major, minor, message)
+    WHERE state IS NOT NULL;
 CREATE TEMP TABLE replaced (message INTEGER PRIMARY KEY);
-CREATE TEMP TRIGGER replacing AFTER UPDATE ON rows BEGIN
+CREATE TEMP TRIGGER replacing AFTER UPDATE ON facts BEGIN
     INSERT INTO replaced SELECT old.message WHERE old.message NOT IN replaced;
 END;
 """
-"""Files of earlier releases lack them, and those releases pass over them."""
+"""`major` and `minor` are the position of an outcome, or the order of a cancelled message."""
+REMOVED: Final = "removed"
+OUTCOMES_PASSED_AT_ONCE = 20_000
+"""The outcomes that one search for expired tasks passes over."""
 FORGOTTEN_AT_ONCE: Final = 200
 """Messages, of which each may have some hundred rows."""
 _GAP: Final = TaskRow("", 0, 0, 0, 0)
@@ -54,11 +71,13 @@ def index(db: sqlite3.Connection, entry: Entry) -> None:
     if db.execute("INSERT OR IGNORE INTO filed VALUES (?, ?, ?)", row).rowcount:
         rows = [(place, row) for place, row in enumerate(rows_in(entry.schedule)) if row.key]
         indexed = db.executemany(
-            "INSERT INTO facts VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (target, key, slot) DO UPDATE"
-            " SET version = excluded.version, message = excluded.message, place = excluded.place"
+            "INSERT INTO facts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
+            " ON CONFLICT (target, key, slot) DO UPDATE"
+            " SET version = excluded.version, message = excluded.message, place = excluded.place,"
+            " state = excluded.state, major = excluded.major, minor = excluded.minor"
             " WHERE (excluded.version, excluded.message) > (version, message)",
             [
-                (entry.target, row.key, row.slot, row.version, entry.id, place)
+                (entry.target, row.key, row.slot, row.version, entry.id, place, *_listed_as(row))
                 for place, row in rows
             ],
         )
@@ -88,6 +107,17 @@ def without_replaced(db: sqlite3.Connection, entry: Entry) -> bytes | None:
         return None
     value = msgspec.msgpack.encode(rows)
     return SCHEDULE.encode(msgspec.structs.replace(SCHEDULE.decode(entry.schedule), value=value))
+
+
+def _listed_as(row: TaskRow) -> tuple[str, int, int] | tuple[None, None, None]:
+    """Return the state, major and minor under which a row is indexed."""
+    if row.state and is_position_key(row.key) and (position := position_in(row.key)):
+        return row.state, *position
+    if row.slot == Slot.DEPARTURE:
+        departure = TaskRecords.decode([row]).departure
+        if departure is not None and departure.arrival is None:
+            return REMOVED, *departure.order
+    return None, None, None
 
 
 def forget(db: sqlite3.Connection, entries: Iterable[Entry]) -> None:
@@ -129,7 +159,7 @@ def find(
         " WHERE target = ? AND key = ? AND due > ?"
     )
     if not size:
-        query += f" AND slot != {PROGRESS} AND slot < {ATTEMPT}"
+        query += f" AND slot != {Slot.PROGRESS} AND slot < {Slot.FIRST_ATTEMPT}"
     rows = sorted(row for key in keys for row in db.execute(query, (target, key, lived_ms)))
     found = []
     for (message, due_ms), its_rows in groupby(rows, key=lambda row: row[:2]):
@@ -141,3 +171,56 @@ def find(
                 found.append(rows[place].within(size))
                 size -= len(found[-1].data or b"")
     return found
+
+
+def submission_due(db: sqlite3.Connection, target: LogId, key: str) -> int:
+    """Return when the submission of a named task is forgotten; 0 if there is none."""
+    query = "SELECT due FROM facts JOIN filed USING (message) WHERE facts.target = ? AND key = ?"
+    found = db.execute(f"{query} AND slot = {Slot.SUBMISSION}", (target, key)).fetchone()
+    return 0 if found is None else int(found[0])
+
+
+def outcomes(
+    db: sqlite3.Connection, target: LogId, request: ListOutcomes, lived_ms: int
+) -> Candidates:
+    """Return the highest offsets with an outcome; for expired tasks, those without another."""
+
+    def falling(state: str, count: int) -> list[int]:
+        rows = db.execute(
+            "SELECT minor FROM facts INDEXED BY by_state CROSS JOIN filed USING (message)"
+            " WHERE facts.target = ? AND state = ? AND major = ? AND minor < ? AND due > ?"
+            " ORDER BY minor DESC LIMIT ?",
+            (target, state, request.of_log, request.below, lived_ms, count),
+        )
+        return [offset for (offset,) in rows]
+
+    spans: list[tuple[int, int]] = []
+    if request.state != State.EXPIRED.value:
+        offsets = falling(request.state, request.count)
+        for offset in offsets:
+            end = spans.pop()[1] if spans and spans[-1][0] == offset + 1 else offset + 1
+            spans.append((offset, end))
+        return Candidates(tuple(spans), offsets[-1] if len(offsets) == request.count else 0)
+    most = OUTCOMES_PASSED_AT_ONCE
+    others = (State.SUCCEEDED.value, State.FAILED.value, State.CANCELLED.value)
+    offsets = list(islice(merge(*(falling(state, most) for state in others), reverse=True), most))
+    end = request.below
+    for offset in offsets if len(offsets) == most else [*offsets, -1]:
+        if offset + 1 < end:
+            spans.append((offset + 1, end))
+        end = max(0, offset)
+        if len(spans) == request.count:
+            break
+    return Candidates(tuple(spans), end)
+
+
+def removed(
+    db: sqlite3.Connection, target: LogId, after: tuple[int, int], count: int
+) -> tuple[tuple[int, int, str], ...]:
+    """Return the order and key of the next tasks whose delayed messages were cancelled."""
+    rows = db.execute(
+        "SELECT major, minor, key FROM facts INDEXED BY by_state WHERE target = ? AND state = ?"
+        " AND (major, minor) > (?, ?) ORDER BY major, minor LIMIT ?",
+        (target, REMOVED, *after, count),
+    )
+    return tuple(rows)

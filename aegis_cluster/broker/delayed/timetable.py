@@ -486,10 +486,10 @@ class Timetable:
     def get(self, message: int) -> Entry | None:
         return next(self._entries("id = ?", message), None)
 
-    def facts_of(
+    def rows_of(
         self, target: LogId, keys: Sequence[str], size: int, lived_ms: int
     ) -> list[TaskRow]:
-        """Return the facts of tasks that are not forgotten by a time.
+        """Return the rows of tasks that are not forgotten by a time.
 
         size: see `FindRows`.
         """
@@ -501,6 +501,11 @@ class Timetable:
 
         with self.file.opened() as db:
             return task_rows.find(db, schedule_of, target, keys, size=size, lived_ms=lived_ms)
+
+    def name_known_until(self, target: LogId, key: str) -> int:
+        """Return when the submission of a named task is forgotten; 0 if it is not here."""
+        with self.file.opened() as db:
+            return task_rows.submission_due(db, target, key)
 
     def with_facts(self, target: LogId) -> list[int]:
         """Return the first messages with facts of a topic."""

@@ -9,6 +9,7 @@ its logs are different, so offsets can't be confused.
 from __future__ import annotations
 
 from collections.abc import MutableSequence
+from enum import IntEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from aegis_cluster import versions
@@ -281,6 +282,13 @@ class Return(Command, frozen=True, tag="return"):
     messages: tuple[Shelved, ...]
 
 
+class ClearShelves(Command, frozen=True, tag="clear_shelves"):
+    """Give up the shelved messages that count as settled, by giving their shelves a new name."""
+
+    key: Key
+    name: str
+
+
 class Post(Command, frozen=True, tag="post"):
     """Put a batch for `__later+` into the outbox of this log. A frame has one at most.
 
@@ -322,11 +330,18 @@ class Started(Command, frozen=True, tag="started"):
     forget_ms: int
 
 
-HERE, LEAVING, LEFT, ARRIVING, DELETED = range(5)
+class Residence(IntEnum):
+    """Whether a partition has a task table."""
+
+    HERE = 0
+    LEAVING = 1
+    LEFT = 2
+    ARRIVING = 3
+    DELETED = 4
 
 
 class Ownership(Command, frozen=True, tag="stand"):
-    """Say where the task_table of a topic's tasks is; see `tasks.transfer`.
+    """Say where the task table of a topic is; see `tasks.transfer`.
 
     log: the first one of the topic.
     generation: the number of its moves.
@@ -336,14 +351,14 @@ class Ownership(Command, frozen=True, tag="stand"):
     key: Key
     log: LogId
     generation: int
-    state: int
+    state: Residence
     holder: str = ""
 
 
 class Claim(NamedTuple):
     """An unfinished task with a unique name.
 
-    until_ms: when it cannot begin any more; see `Later`.
+    until_ms: when it expires; see `Later`.
     position: None until it has arrived in its topic.
     """
 
@@ -352,16 +367,27 @@ class Claim(NamedTuple):
     position: tuple[LogId, int] | None = None
 
 
-class TaskChanges(Command, frozen=True, tag="record"):
-    """Add to a task_table.
+class Purge(NamedTuple):
+    """For `keep_ms`, the tasks in these spans that may never begin have the state `cancelled`."""
 
-    claims: replace those of each unique name.
+    time_ms: int
+    keep_ms: int
+    spans: tuple[Run, ...]
+
+
+class TaskChanges(Command, frozen=True, tag="record"):
+    """Add to a task table.
+
+    claims: replace these entries; see `tasks.claims`.
+    cancelled: the tasks that may never begin.
     """
 
     key: Key
     rows: tuple[TaskRow, ...] = ()
     claims: tuple[tuple[str, tuple[Claim, ...]], ...] = ()
     cancelled: tuple[Run, ...] = ()
+    purge: Purge | None = None
+    omits_empty_end = True
 
 
 class Flushed(Command, frozen=True, tag="filed"):
@@ -387,6 +413,7 @@ Change = (
     | Remember
     | Shelve
     | Return
+    | ClearShelves
     | Started
 )
 """The commands for a subscription that exists."""

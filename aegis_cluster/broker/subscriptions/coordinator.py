@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -26,13 +26,11 @@ from aegis_cluster.broker.subscriptions.commands import (
     Drop,
     Key,
     Remember,
-    Replay,
     Reset,
     Rules,
     key_of,
 )
 from aegis_cluster.broker.subscriptions.live import LiveSubscription, LiveSubscriptions
-from aegis_cluster.broker.subscriptions.replaying import replay_letters
 from aegis_cluster.broker.subscriptions.table import created
 from aegis_cluster.errors import (
     ConfigError,
@@ -42,13 +40,13 @@ from aegis_cluster.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.limits import ACK_TIMEOUT_MS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.ids import LogId, ProducerId
     from aegis_cluster.wire.messages import subscriptions as messages
 
 DRIFT_MS: Final = 10_000
@@ -175,8 +173,9 @@ class SubscriptionCoordinator(LiveSubscriptions):
         keeps_others = request.keeps_others is True
         command = Reset(key, request.token, pairs(request.starts), keeps_others)
         past = periods.at_reset(live.state, command, self.partition.time.now())
-        live.append([command, *self._if_finalized(past)])
-        self.restart_dispatch(live)
+        with self._restarting_tasks(key):
+            live.append([command, *self._if_finalized(past)])
+            self.restart_dispatch(live)
         live.answer(exchange, [])
 
     def drop(self, exchange: Exchange, request: messages.DeleteSubscription) -> None:
@@ -190,53 +189,26 @@ class SubscriptionCoordinator(LiveSubscriptions):
 
     def _drop(self, live: LiveSubscription) -> None:
         key = live.state.key
-        live.append([Drop(key), *self._if_finalized(periods.at_deletion(live.state))])
-        self.live.pop(key)
-        self._ending[key] = live.index
+        with self._restarting_tasks(key):
+            live.append([Drop(key), *self._if_finalized(periods.at_deletion(live.state))])
+            self.live.pop(key)
+            self._ending[key] = live.index
         for consumer in live.consumers.values():
             if consumer.exchange is not None:
                 self.refuse_at(live.index, consumer.exchange, _not_found(key))
         live.readers.refuse_all(NotReady("The subscription is being deleted."))
 
-    def replay(self, exchange: Exchange, request: messages.ReplayParked) -> None:
-        """Deliver parked messages again. Replies [number of messages]."""
-        key = key_of(request)
-        live = self.known(key)
-        parked = {
-            (log, offset)
-            for log, progress in live.state.progress.items()
-            for offset in progress.parked
-        }
-        if request.messages is not None:
-            parked &= set(pairs(request.messages))
-        chosen = sorted(parked)
-        if chosen:
-            live.append([Replay(key, self.partition.time.now(), tuple(chosen))])
-            for log, offset in chosen:
-                live.dispatcher.replayed(log, offset)
-        live.answer(exchange, [len(chosen)])
-        live.serve()
-
-    def replay_letters(self, exchange: Exchange, request: messages.ReplayLetters) -> None:
-        """Deliver the messages of dead letters again. Replies [offsets of the letters that were not
-        replayed before]."""
-        key = key_of(request)
-        live = self.known(key)
-        if request.number and not versions.may_write(versions.DEAD_LETTER_STATES, self.release()):
-            raise NotReady("This node has not heard yet that the cluster is finalized.")
-        if request.republishes:
-            producer = ProducerId(request.producer)
-            if not self.accepts(exchange, producer, request.epoch, f"subscription {key}"):
-                return
-        logs = self.logs_of(key.topic)
-        log_ms = self.partition.time.now()
-        offsets, commands, reopened = replay_letters(live.state, request, logs, log_ms)
-        if commands:
-            live.append(commands)
-        for message in reopened:
-            live.dispatcher.replayed(message.log, message.offset)
-        live.answer(exchange, [offsets], own=bool(commands))
-        live.serve()
+    @contextmanager
+    def _restarting_tasks(self, key: Key) -> Iterator[None]:
+        """Let the tasks keep their unique names while the block resets or deletes their queue."""
+        manager = self.managers.get(key)
+        claims = None if manager is None else manager.table.claims
+        yield
+        if manager is not None and claims and manager.is_here:
+            machine = manager.machine(self.live[key].deliveries if key in self.live else None)
+            machine.restart(claims)
+            with suppress(Refused):  # the tasks claim their names again when they are reported
+                self.carry_out(manager, machine.effects)
 
     def committed(self, key: Key) -> Subscription:
         """Return the committed state. Raises `SubscriptionNotFound`."""

@@ -142,6 +142,10 @@ class Dispatcher:
         """Return the next offset that consumers should report for a log."""
         return self._scanned.setdefault(log, self.state.of(log).position)
 
+    def skip_reports(self, log: LogId, end: int) -> None:
+        """Note that all messages below an offset are settled or open, so that none is reported."""
+        self._scanned[log] = max(self.scan_from(log), end)
+
     @property
     def queue(self) -> ReadyQueue:
         return self._ready
@@ -342,7 +346,8 @@ class Dispatcher:
                 stop += 1
             alone = 1 < most == count - not_counted
             suspect = is_unanswered and (alone or count - not_counted >= SUSPECT_TRIES)
-            yield DeliveredRun(log, start, stop, count, deliveries, alone or suspect, True, suspect)
+            run_options = (alone or suspect, True, suspect, progress.is_replayed(start))
+            yield DeliveredRun(log, start, stop, count, deliveries, *run_options)
             start = stop
 
     def take_dead_letters(self, consumer: str, now_ms: int) -> list[DeadLetter]:

@@ -40,19 +40,27 @@ from aegis_cluster.broker.subscriptions.readers import Batches, Readers, Report
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import Subscription, SubscriptionFold
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
-from aegis_cluster.broker.subscriptions.tasks.manager import Found, TaskManager
-from aegis_cluster.broker.subscriptions.tasks.outcomes import Said, outcomes_of
-from aegis_cluster.broker.subscriptions.tasks.table import TaskTable, in_pages
+from aegis_cluster.broker.subscriptions.tasks.deliveries import (
+    Answers,
+    Deliveries,
+    conclude,
+    sparing_replays,
+)
+from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
+from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.errors import AegisError, NotReady, Refused
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
-from aegis_cluster.limits import MIB, SUBSCRIPTION_PARKED_MAX
+from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX
+from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages import subscriptions as messages
-from aegis_cluster.wire.task_header import key_in
+from aegis_cluster.wire.task_header import NO_KEY, OPTIONS_SHIFT, key_in
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.commands import Key, SubscriptionCommand
+    from aegis_cluster.broker.subscriptions.tasks.effects import Effects
+    from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 
     LogsOf = Callable[[str], dict[LogId, int]]
 
@@ -60,10 +68,8 @@ ROOM_WAIT_MS: Final = 1_000
 """The longest time for which a report waits for room."""
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
-ROW_BYTES_IN_A_FRAME: Final = 6 * MIB
-"""More than the results of one request, so that these share a frame with their acknowledgement."""
 STOPS_IN_A_REPLY: Final = 10_000
-NOTHING_SAID: Final = Said()
+NO_ANSWERS: Final = Answers()
 OUTDATED: Final = "A newer poll has taken this one's place."
 
 logger = logging.getLogger(__name__)
@@ -95,6 +101,11 @@ class LiveSubscription:
         return self.dispatcher if isinstance(self.dispatcher, TaskDispatcher) else None
 
     @property
+    def deliveries(self) -> Deliveries:
+        """The queue as the state machine of its tasks sees it."""
+        return Deliveries(self.state, self.dispatcher, self.attempt_under)
+
+    @property
     def has_room(self) -> bool:
         """Whether more messages may be reported."""
         return not self.dispatcher.is_full
@@ -124,12 +135,11 @@ class LiveSubscription:
             limits.append("parked")
         return limits
 
-    def is_unfinished(self, log: LogId, offset: int) -> bool:
-        """Whether it is certain that a message waits or runs."""
-        progress = self.state.progress.get(log)
-        if progress is None or progress.is_settled(offset) or offset in progress.failures:
-            return False
-        return self.manager is not None and not self.manager.table.is_cancelled(log, offset)
+    def label_of(self, hashed: int | None, digest: bytes, options: int) -> int | None:
+        """Return the label of a message that is delivered again; see `wire.task_header`."""
+        if self.manager is None or not options:
+            return hashed if self.dispatcher.keyed else None
+        return options << OPTIONS_SHIFT | (NO_KEY if hashed is None else hashed)
 
     def attempt_under(self, lock: Lock) -> tuple[str, int]:
         """Return the process that has a lock, and since when by the log's clock; "" and 0 if that
@@ -188,7 +198,7 @@ class LiveSubscription:
         exchange: Exchange,
         request: messages.ReportMessages,
         keys: Sequence[int | None] | None,
-        found: Found | None = None,
+        lookup: Lookup | None = None,
     ) -> None:
         """Take in a consumer's report of the messages in a range of a log. Without room for the
         messages, it waits for some, for a short time."""
@@ -205,24 +215,27 @@ class LiveSubscription:
         if known is not None:
             known.heard_ms = self.now_ms
         until_ms = self.now_ms + min(exchange.request.ms_left // 2, ROOM_WAIT_MS)
-        report = Report(exchange, request, keys, partition, until_ms, found)
+        report = Report(exchange, request, keys, partition, until_ms, lookup)
         if known is not None and request.end > request.first and not self.has_room:
             self.readers.keep(report)
         else:
             self._take_report(report)
 
     def _take_report(self, report: Report) -> None:
-        exchange, request, keys, partition, _, found = report
+        exchange, request, keys, partition, _, lookup = report
         log, keyed, manager = request.log, self.dispatcher.keyed, self.manager
         # A report from before a change of the rules may lack the keys; the reply asks for them.
         fits = (keys is not None) == keyed
         if manager is None and keys is not None and request.options:
             keys = list(map(key_in, keys))
         elif manager is not None and request.names:
-            fits &= found is not None and found.is_complete(manager)
+            fits &= lookup is not None and lookup.is_complete(manager.table)
         if request.end > request.first and self.has_room and fits:
-            if manager and found and request.first == self.dispatcher.scan_from(log):
-                manager.place(log, request.names, found)
+            if manager and lookup and request.first == self.dispatcher.scan_from(log):
+                machine = manager.machine(self.deliveries, lookup)
+                for offset, name in request.names:
+                    machine.place((log, offset), name)
+                self.coordinator.carry_out(manager, machine.effects)
             gaps = self.dispatcher.reported(log, request.first, request.end, request.runs, keys)
             self.skip(gaps, are_lost=request.lost)
             self._answer_polls()
@@ -248,9 +261,10 @@ class LiveSubscription:
             refused = before.refused if before.number == number else ()
             self.answer(exchange, [list(refused)], own=False)
             return
-        outcome = settle(
-            self.dispatcher, session, request.marks, now_ms=self.now_ms, log_ms=self.log_ms
+        marks = (
+            request.marks if self.manager is None else sparing_replays(self.state, request.marks)
         )
+        outcome = settle(self.dispatcher, session, marks, now_ms=self.now_ms, log_ms=self.log_ms)
         if outcome.done or outcome.later or outcome.parked:
             command = Settle(
                 self.state.key,
@@ -262,8 +276,8 @@ class LiveSubscription:
                 tuple(outcome.refused),
                 outcome.lost,
             )
-            said = Said(request.marks, {(log, at): result for log, at, result in results})
-            self._record_outcome(command, outcome.failures, said)
+            answers = Answers(marks, {(log, at): result for log, at, result in results})
+            self._record_outcome(command, outcome.failures, answers)
         self.answer(exchange, [outcome.refused, outcome.crowded])
         self.serve()
 
@@ -354,7 +368,7 @@ class LiveSubscription:
             except Refused as error:
                 report.exchange.refuse(error)
         if self.manager is not None:
-            self.manager.answer_ends()
+            self.manager.answer_ends(self.tasks, self.now_ms)
 
     def _answer_polls(self) -> None:
         """Answer waiting polls with equal shares of the ready messages, the oldest poll first."""
@@ -446,10 +460,18 @@ class LiveSubscription:
                 logger.error(text, self.state.key, len(parked), messages.NO_RESULT)
 
     def _record_outcome(
-        self, command: Settle, failures: Sequence[Fail] = (), said: Said = NOTHING_SAID
+        self, command: Settle, failures: Sequence[Fail] = (), answers: Answers = NO_ANSWERS
     ) -> None:
         """Append the outcome of messages, in several batches if there are many reasons."""
-        of_tasks, more_failures = self._conclude(command, said)
+        manager = self.manager
+        tasks = self.tasks
+        machine = None
+        given_up: Sequence[Fail] = ()
+        if manager is not None and tasks is not None:
+            deliveries = self.deliveries
+            machine = manager.machine(deliveries)
+            given_up = conclude(machine, deliveries, tasks.released, command, answers)
+            tasks.released = []
         if not versions.may_write(versions.DEAD_LETTER_STATES, self.coordinator.release()):
             for failure in failures:  # only this coordinator knows them
                 self.state.apply(failure, 0)
@@ -459,25 +481,10 @@ class LiveSubscription:
             self.append([Settle(command.key, parked=parked[:PARKS_OF_A_BATCH])])
             parked = parked[PARKS_OF_A_BATCH:]
         command = msgspec.structs.replace(command, parked=parked)
-        self.append([command, *failures, *more_failures, *of_tasks[:1]])
-        for record in of_tasks[1:]:
-            self.append([record])
-
-    def _conclude(self, command: Settle, said: Said) -> tuple[list[TaskChanges], list[Fail]]:
-        """Return what follows for tasks from the deliveries that have ended."""
-        manager, tasks = self.manager, self.tasks
-        if manager is None or tasks is None:
-            return [], []
-        released, tasks.released = tasks.released, []
-        rows, finished, failures = outcomes_of(manager.table, self, released, command, said)
-        records = [
-            TaskChanges(manager.key, manager.numbered(it))
-            for it in in_pages(rows, ROW_BYTES_IN_A_FRAME)
-        ]
-        if claims := manager.without(finished):
-            first = records.pop(0).rows if records else ()
-            records.insert(0, TaskChanges(manager.key, first, claims))
-        return records, failures
+        if manager is None or machine is None:
+            self.append([command, *failures])
+        else:
+            self.coordinator.carry_out(manager, machine.effects, [command, *failures, *given_up])
 
     def _started(self, tasks: TaskDispatcher) -> list[Started]:
         """Return the starts that the log lacks. They are written no later than their ends."""
@@ -517,7 +524,8 @@ class LiveSubscription:
         if (manager := self.coordinator.managers.get(self.state.key)) is not None:
             if any(isinstance(command, Drop | Reset) for command in commands):
                 manager.table.forget_claims()
-            manager.appended(commands, placed.index)
+            manager.appended(commands, placed.index, self.now_ms)
+            self.coordinator.wake(manager.key)
 
 
 class LiveSubscriptions(Coordinator[SubscriptionFold]):
@@ -539,7 +547,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         self._ending: dict[Key, LogIndex] = {}
         """Discarded subscriptions, with the index to apply before they can be loaded again."""
         self.managers = {
-            key: TaskManager(self, task_table.copy(), is_written=True)
+            key: TaskManager(task_table.copy(), partition.time, self._answer_for, is_written=True)
             for key, task_table in self.fold.table.task_tables.items()
         }
         self.queue_timers: Deadlines[Key] = Deadlines()
@@ -573,10 +581,86 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         if manager is None or manager.table.ownership.log != log:
             if manager is not None:
                 manager.close(NotReady("The topic was created again."))
-            manager = self.managers[key] = TaskManager(self, TaskTable(key, log), is_written=False)
+            table = TaskTable(key, log)
+            manager = TaskManager(table, self.partition.time, self._answer_for, is_written=False)
+            self.managers[key] = manager
         manager.was_asked = True
         self.wake(key)
         return manager
+
+    def queue_of(self, manager: TaskManager) -> LiveSubscription | None:
+        """Return the queue that runs a table's tasks, if it exists. Raises `NotReady`."""
+        live = self.find(manager.key)
+        is_same_topic = live is not None and manager.table.ownership.log in live.state.progress
+        return live if is_same_topic else None
+
+    def deliveries_of(self, manager: TaskManager) -> Deliveries | None:
+        """Return that queue for the state machine. Raises `NotReady`."""
+        live = self.queue_of(manager)
+        return None if live is None else live.deliveries
+
+    def dispatcher_of(self, manager: TaskManager) -> TaskDispatcher | None:
+        """Return the dispatcher that obeys a table, if its queue is in use."""
+        live = self.live.get(manager.key)
+        tasks = None if live is None else live.tasks
+        return tasks if tasks is not None and tasks.task_table is manager.table else None
+
+    def serve_tasks(self, manager: TaskManager) -> None:
+        """Let the queue act on a decision that has dropped or unblocked tasks."""
+        if self.dispatcher_of(manager) is not None:
+            self.live[manager.key].serve()
+
+    def carry_out(
+        self, manager: TaskManager, effects: Effects, commands: Sequence[SubscriptionCommand] = ()
+    ) -> None:
+        """Write a decision about tasks to the log, and inform the dispatcher. Raises `Refused`.
+
+        commands: those of the queue that belong into the same frame.
+        """
+        table = manager.table
+        if effects.purge is not None and not versions.may_write(versions.PURGES, self.release()):
+            effects.purge = None
+        changes = table.changes_for(effects, manager.log_ms)
+        if effects.schedules:
+            rows = [(0, table.topic.encode(), schedule, ()) for schedule in effects.schedules]
+            post = Post(encode_batch(rows), (table.topic, table.ownership.log))
+            self.append_for(manager, [*changes, post])
+            changes = []
+        elif commands:
+            self.live[manager.key].append([*commands, *changes[:1]])
+            del changes[:1]
+        for change in changes:
+            self.append_for(manager, [change])
+        if (tasks := self.dispatcher_of(manager)) is not None:
+            for unique in effects.claims.names():
+                if (position := table.claims.next_to_run(unique)) is not None:
+                    tasks.let_follow(position)
+            for position in effects.dropped:
+                tasks.cancel(*position)
+
+    def append_for(self, manager: TaskManager, commands: Sequence[SubscriptionCommand]) -> None:
+        """Append commands that change only a task table, and apply them. Raises `Refused`."""
+        commands = commands if manager.is_written else [manager.table.ownership, *commands]
+        index = self.write(commands).index
+        manager.is_written = True
+        manager.appended(commands, index, self.now_ms)
+        self.wake(manager.key)
+        if live := self.live.get(manager.key):
+            live.index = index
+            is_new = manager.is_here and self.dispatcher_of(manager) is None
+            if is_new and self.queue_of(manager) is live:
+                self.restart_dispatch(live)
+                live.serve()
+
+    def _answer_for(self, manager: TaskManager, exchange: Exchange, reply: Iterable[Any]) -> None:
+        live = self.live.get(manager.key)
+        index = manager.index if live is None else max(manager.index, live.index)
+        self.answer_at(index, exchange, reply)
+
+    def unsent_of(self, manager: TaskManager) -> list[int]:
+        """Return the log indexes of a topic's batches of tasks in the outbox."""
+        target = (manager.key.topic, manager.table.ownership.log)
+        return [entry.index for entry in self.fold.table.outbox if entry.target == target]
 
     def _manager_of(self, state: Subscription) -> TaskManager | None:
         manager = self.managers.get(state.key)

@@ -59,6 +59,15 @@ class Ranges:
         """Remove the lowest ranges, if there are more than so many."""
         del self._firsts[:-count], self._ends[:-count]
 
+    def gaps(self, first: int, end: int) -> Iterator[tuple[int, int]]:
+        """Yield the ranges within [first, end) that are not in the set."""
+        for at in range(bisect_right(self._ends, first), bisect_left(self._firsts, end)):
+            if first < self._firsts[at]:
+                yield first, self._firsts[at]
+            first = self._ends[at]
+        if first < end:
+            yield first, end
+
     @property
     def first(self) -> int | None:
         """The lowest number, or None for an empty set."""

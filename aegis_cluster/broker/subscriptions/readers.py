@@ -17,7 +17,7 @@ from aegis_cluster.errors import NotReady
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.subscriptions.tasks.manager import Found
+    from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import Offer, PollSubscription, ReportMessages
@@ -34,7 +34,7 @@ class Report(NamedTuple):
     keys: Sequence[int | None] | None
     partition: int
     until_ms: int
-    found: Found | None = None
+    lookup: Lookup | None = None
     """The rows of the tasks that it names."""
 
 

@@ -9,7 +9,6 @@ The rule it protects: a letter is replayed once, however often and by whomever i
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.broker.subscriptions.commands import (
@@ -24,13 +23,14 @@ from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.errors import NotReady, Throttled
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_UNSETTLED_MAX
-from aegis_cluster.wire.messages.subscriptions import Letter
+from aegis_cluster.wire.messages.subscriptions import Letter, ReplayLetters
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Change
+    from aegis_cluster.broker.subscriptions.live import LiveSubscription
     from aegis_cluster.broker.subscriptions.table import Subscription
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import ReplayLetters, WrittenLetter
+    from aegis_cluster.wire.messages.subscriptions import DismissLetters, WrittenLetter
 
 
 class Replay(NamedTuple):
@@ -44,15 +44,12 @@ class Replay(NamedTuple):
     reopened: tuple[Reopened, ...] = ()
 
 
-def replay_letters(
-    state: Subscription, request: ReplayLetters, logs: Container[LogId], log_ms: int
-) -> Replay:
-    """Decide on a request.
-
-    logs: those of the subscription's topic.
+def replay_letters(live: LiveSubscription, request: ReplayLetters | DismissLetters) -> Replay:
+    """Decide on a request. Dismissed letters count as replayed, but no message is opened.
 
     Raises `NotReady`, and `Throttled` while many messages are unsettled.
     """
+    state = live.state
     log = request.log
     letters = request.letters
     before = state.settled.get(request.session)
@@ -64,41 +61,52 @@ def replay_letters(
     offsets = [letter.offset for letter in fresh]
     if not request.number or not fresh:
         return Replay(offsets)
-    reopened = _reopened(state, log, fresh, logs)
+    _check_transactions(state, log, fresh)
+    is_replay = isinstance(request, ReplayLetters)
+    reopened = _reopened(live, fresh) if is_replay else ()
     if reopened and state.unsettled >= SUBSCRIPTION_UNSETTLED_MAX // 2:
         raise Throttled(
             f"Subscription {state.key} has {state.unsettled:,} unsettled messages. Let its workers"
             " handle them, and replay the remaining dead letters then."
         )
     spans = [(0, request.start)]
-    spans += [(letter.first, letter.offset + (letter.original is not None)) for letter in fresh]
+    gone = [letter for letter in fresh if is_replay and letter.original is None]
+    republished = {letter.offset for letter in gone}
+    spans += [(n.first, n.offset + (n.offset not in republished)) for n in fresh]
     covered = tuple(Run(log, *span) for span in Ranges(s for s in spans if s[0] < s[1]))
     stale = tuple(Run(log, n.offset, n.offset + 1) for n in letters if n.offset in taken_back)
     commands: list[Change] = [
-        TakeBack(state.key, log_ms, covered, reopened),
+        TakeBack(state.key, live.log_ms, covered, reopened),
         Settle(state.key, request.session, request.number, refused=stale),
     ]
-    if gone := tuple(Letter(log, n.offset, REPLAYED) for n in fresh if n.original is None):
-        commands.append(
-            SettleOnCommit(state.key, ProducerId(request.producer), request.epoch, gone)
-        )
+    if gone and isinstance(request, ReplayLetters):
+        on_commit = tuple(Letter(log, letter.offset, REPLAYED) for letter in gone)
+        producer = ProducerId(request.producer)
+        commands.append(SettleOnCommit(state.key, producer, request.epoch, on_commit))
     return Replay(offsets, tuple(commands), reopened)
 
 
-def _reopened(
-    state: Subscription, log: LogId, letters: list[WrittenLetter], logs: Container[LogId]
-) -> tuple[Reopened, ...]:
-    """The messages to open again. After a `reset`, some may be unsettled or parked anyway."""
-    reopened = {}
-    for _, at, original, deliveries, key in letters:
-        if state.transaction_of(log, at) or (original and state.transaction_of(*original)):
+def _check_transactions(state: Subscription, log: LogId, letters: list[WrittenLetter]) -> None:
+    for letter in letters:
+        original = letter.original
+        if state.transaction_of(log, letter.offset) or (
+            original and state.transaction_of(*original)
+        ):
             raise NotReady("The transaction of a dead letter has not ended here yet.")
-        if original is None:
+
+
+def _reopened(live: LiveSubscription, letters: list[WrittenLetter]) -> tuple[Reopened, ...]:
+    """The messages to open again. After a `reset`, some may be unsettled or parked anyway."""
+    state = live.state
+    reopened = {}
+    for letter in letters:
+        if letter.original is None:
             continue
-        if original.log not in logs:
-            raise NotReady(f"No partition of {state.key.topic} has log {original.log} (yet).")
-        progress = state.of(original.log)
-        if progress.is_settled(original.offset) and original.offset not in progress.parked:
-            hashed = key if state.rules.keyed else None
-            reopened[tuple(original)] = Reopened(original.log, original.offset, deliveries, hashed)
+        log, offset = letter.original
+        if log not in live.logs:
+            raise NotReady(f"No partition of {state.key.topic} has log {log} (yet).")
+        progress = state.of(log)
+        if progress.is_settled(offset) and offset not in progress.parked:
+            label = live.label_of(letter.key, letter.digest, letter.options)
+            reopened[log, offset] = Reopened(log, offset, letter.deliveries, label)
     return tuple(reopened.values())

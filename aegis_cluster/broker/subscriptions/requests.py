@@ -17,6 +17,7 @@ from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinat
 from aegis_cluster.broker.subscriptions.holds import holds_of
 from aegis_cluster.broker.subscriptions.losses import losses_below
 from aegis_cluster.broker.subscriptions.offers import answer_poll
+from aegis_cluster.broker.subscriptions.repairs import Repairs
 from aegis_cluster.broker.subscriptions.table import LogProgress
 from aegis_cluster.broker.subscriptions.tasks.store import RowStore
 from aegis_cluster.errors import NotReady, PeerViolation, SubscriptionNotFound
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
     from aegis_cluster.broker.subscriptions.table import Subscription
-    from aegis_cluster.broker.subscriptions.tasks.manager import Found
+    from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
     from aegis_cluster.wire.descriptions import TopicInfo
 
 KEY_BYTES: Final = 4
@@ -52,6 +53,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         self._logs: dict[str, tuple[TopicInfo, dict[LogId, int]]] = {}
         """The results of `_logs_of`, which each report and tick asks for."""
         self.store = RowStore(env)
+        self.repairs = Repairs(self.store)
         env.parts.register(
             jobs=[(LOGS_KEPT_MS, self._logs.clear)],
             on_metadata=self._topics_changed,
@@ -65,8 +67,11 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.DescribeSubscription: self.answers(self._describe),
                 messages.ListSubscriptions: self.answers(_list),
                 messages.ListParked: self.answers(self._parked),
-                messages.ReplayParked: self.passes(SubscriptionCoordinator.replay),
-                messages.ReplayLetters: self.passes(SubscriptionCoordinator.replay_letters),
+                messages.ReplayParked: self.passes(self.repairs.resolve_parked),
+                messages.DismissParked: self.passes(self.repairs.resolve_parked),
+                messages.ReplayLetters: self.passes(self.repairs.resolve_letters),
+                messages.DismissLetters: self.passes(self.repairs.resolve_letters),
+                messages.PurgeSubscription: self.passes(self.repairs.purge),
                 messages.ResetSubscription: self._reset,
                 messages.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
             },
@@ -154,7 +159,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         release = self._env.table.release
         if request.keeps_others is True and not versions.may_write(versions.SHARE_GROUPS, release):
             raise NotReady("This node does not know yet that the cluster is finalized.")
-        coordinator.reset(exchange, request)
+        self.repairs.reset(coordinator, exchange, request)
 
     def _report(self, exchange: Exchange, request: messages.ReportMessages) -> None:
         count = _messages_in(request)
@@ -166,11 +171,11 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         if not all(request.first <= offset < request.end for offset, _ in request.names):
             raise PeerViolation("A report names a task that lies outside of it.")
 
-        def report(found: Found) -> None:
-            self._live(request).report(exchange, request, keys, found)
+        def report(lookup: Lookup) -> None:
+            self._live(request).report(exchange, request, keys, lookup)
 
         names = list(dict.fromkeys(key_named(name) for _, name in request.names))
-        self.store.find(live.manager, names, 0, report, exchange.refuse)
+        self.store.find(live.coordinator, live.manager, names, 0, report, exchange.refuse)
 
     def _settle(self, exchange: Exchange, request: messages.SettleMessages) -> None:
         if any(mark.end < mark.first for mark in request.marks):

@@ -129,7 +129,7 @@ class LongDelays:
 
 
 def _needs_tracking(live: LiveSubscription) -> bool:
-    return live.desk is not None or live.state.rules.keep_unfinished
+    return live.manager is not None or live.state.rules.keep_unfinished
 
 
 def shelve(

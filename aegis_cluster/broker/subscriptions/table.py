@@ -23,10 +23,10 @@ import msgspec
 from aegis_cluster.broker.command_log import CommandFold
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
-    DELETED,
     REPLAYED,
     TRACKED,
     Change,
+    ClearShelves,
     Configure,
     Create,
     Drop,
@@ -43,6 +43,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Remember,
     Replay,
     Reset,
+    Residence,
     Return,
     Rules,
     Run,
@@ -477,6 +478,10 @@ class Subscription:
                 self.of(command.log).shelve(command.offsets, self.token)
             case Return() if command.log in self.progress:
                 self.of(command.log).take_return(command, time_ms)
+            case ClearShelves():
+                for progress in self.progress.values():
+                    if progress.shelf.messages:
+                        progress.shelf = Shelf(command.name)
             case Started():
                 recent = self.starts[command.is_by_key]
                 for starts in command.starts:
@@ -630,7 +635,7 @@ class SubscriptionTable:
             self.task_tables[command.key] = TaskTable(command.key, command.log)
         if (task_table := self.task_tables.get(command.key)) is not None:
             task_table.apply(command)
-            if task_table.ownership.state == DELETED:
+            if task_table.ownership.state == Residence.DELETED:
                 del self.task_tables[command.key]
 
     def _forget_claims(self, key: Key) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heapify
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -87,7 +87,7 @@ class TaskDispatcher(Dispatcher):
         """The tasks that wait for the one before them with their unique name, with their labels."""
         self._dropped: list[Run] = []
         self.released: list[Released] = []
-        """For `tasks.outcomes`, which empties it."""
+        """For `tasks.deliveries`, which empties it."""
         self.stopping: dict[Position, None] = {}
         """The cancelled tasks whose consumers do not know that yet."""
         self.stops = 0
@@ -192,7 +192,7 @@ class TaskDispatcher(Dispatcher):
             if task_table.is_cancelled(log, offset):
                 self._drop(log, offset)
                 return False
-            if task_table.is_behind_another(log, offset):
+            if task_table.claims.is_blocked((log, offset)):
                 self._behind[log, offset] = label
                 return False
         self._count(message)
@@ -218,6 +218,10 @@ class TaskDispatcher(Dispatcher):
 
     def max_deliveries_of(self, delivery: Delivery) -> int:
         return max_deliveries_in(delivery.key) or self.state.rules.max_deliveries
+
+    def blocked(self, count: int) -> list[Position]:
+        """Return some of the tasks that wait for another one with their unique name."""
+        return list(islice(self._behind, count))
 
     def let_follow(self, position: Position) -> None:
         """Note that the task before this one has finished."""

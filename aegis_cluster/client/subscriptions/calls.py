@@ -29,6 +29,7 @@ from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.subscriptions import (
     NO_KEY,
     DescribeSubscription,
+    DismissParked,
     ListParked,
     Opened,
     OpenSubscription,
@@ -194,19 +195,24 @@ class SubscriptionCalls:
                 return rows
             rows += reply.messages
 
-    async def replay(self, messages: Iterable[tuple[int, int]] | None, deadline: float) -> int:
-        """Have parked messages delivered again.
+    async def replay(
+        self,
+        messages: Iterable[tuple[int, int]] | None,
+        deadline: float,
+        *,
+        dismisses: bool = False,
+    ) -> int:
+        """Have parked messages delivered again, or dropped. Returns their number.
 
         messages: their logs and offsets; None: all.
-
-        Returns the number of replayed messages.
         """
+        kind = DismissParked if dismisses else ReplayParked
         if messages is None:
-            return (await self.ask(ReplayParked(*self.key, None), deadline)).count
+            return (await self.ask(kind(*self.key, None), deadline)).count
         rows = tuple(Start(LogId(log), offset) for log, offset in messages)
         count = 0
         for at in range(0, len(rows), REPLAYED_ROWS):
-            part = ReplayParked(*self.key, rows[at : at + REPLAYED_ROWS])
+            part = kind(*self.key, rows[at : at + REPLAYED_ROWS])
             count += (await self.ask(part, deadline)).count
         return count
 

@@ -123,6 +123,9 @@ def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) 
         return _Letter(original, row, lock.offset % count)
     if (task := TaskRun.of(session.calls.topic, lock.log, record)) is not None:
         where.append((letter_headers.TASK, task.id.encode()))
+        if session.has_tasks:
+            header = task.header.without_expiry().encode()
+            where.append((letter_headers.TASK_OPTIONS, header.hex().encode()))
     # A letter may die again, and the error of its first death is not that of this one. Nor is
     # the letter of a task a task itself.
     own = [

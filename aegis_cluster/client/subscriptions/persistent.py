@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 
 from aegis_cluster import versions
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import Failure, end_block
 from aegis_cluster.basics.options import check_names, given, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
@@ -51,6 +52,7 @@ from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, t
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
 from aegis_cluster.client.subscriptions.parked import each_parked
+from aegis_cluster.client.subscriptions.purge import bound_tasks, purge
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
@@ -105,6 +107,11 @@ Several: TypeAlias = "LeasedMessage | Iterable[LeasedMessage]"
 def _check_dead_letter(topic: str, config: PersistentConfig | None) -> None:
     if config is not None and config.dead_letter == topic:
         raise refusal("dead_letter", topic, "another topic than that of the subscription")
+
+
+def _check_where(where: object) -> None:
+    if where is not None and (not callable(where) or is_async(where)):
+        raise Misuse(f"where is {where!r:.60}; give a plain function that takes a DeadLetter.")
 
 
 class LeasedMessage(ReceivedMessage[PayloadT]):
@@ -716,6 +723,20 @@ class PersistentSubscription(Generic[ModelT]):
         rows = None if messages is None else [(message.log, message.offset) for message in messages]
         return await self.calls.replay(rows, self._session.deadline(timeout))
 
+    @fixes(messages=fixed_items)
+    async def dismiss_parked(
+        self, messages: Sequence[ParkedMessage] | None = None, *, timeout: Timeout = None
+    ) -> int:
+        """Drop parked messages without another attempt, and return their number. Tasks among them
+        become `cancelled`.
+
+        messages: None: all.
+
+        Raises `SubscriptionNotFound`.
+        """
+        rows = None if messages is None else [(message.log, message.offset) for message in messages]
+        return await self.calls.replay(rows, self._session.deadline(timeout), dismisses=True)
+
     async def dead_letters(
         self, count: int | None = None, *, timeout: Timeout = None
     ) -> list[DeadLetter]:
@@ -746,13 +767,39 @@ class PersistentSubscription(Generic[ModelT]):
 
         Raises `SubscriptionNotFound`, and `UnsupportedVersion` before `finalize`.
         """
-        if where is not None and (not callable(where) or is_async(where)):
-            raise Misuse(f"where is {where!r:.60}; give a plain function that takes a DeadLetter.")
+        _check_where(where)
         letters = DeadLetters(self.calls, lambda: self._session.deadline(timeout))
         replayed = await letters.replay(where)
         for remark in replayed.remarks(self.topic):
             log.warning("%s", remark)
         return replayed.count
+
+    async def dismiss_dead_letters(
+        self, where: Callable[[DeadLetter], object] | None = None, *, timeout: Timeout = None
+    ) -> int:
+        """Mark dead letters as dealt with, so that they are no longer listed, counted or replayed.
+        Returns their number. Tasks among them become `cancelled`. The letters stay in their topic.
+
+        where, timeout: as in `replay_dead_letters`, which also raises the same errors.
+        """
+        _check_where(where)
+        return await DeadLetters(self.calls, lambda: self._session.deadline(timeout)).dismiss(where)
+
+    async def purge(self, *, delayed: bool = True, timeout: Timeout = None) -> int:
+        """Drop the messages that wait for a worker or for a retry, and return their number. Tasks
+        among them become `cancelled`. Workers may run meanwhile, and finish what they have begun.
+        Parked messages and dead letters stay.
+
+        delayed: also cancel the delayed tasks of this queue, and other delayed messages if the
+            topic has no further queue.
+        timeout: for each step of 500 delayed messages.
+
+        Raises `SubscriptionNotFound`.
+        """
+        with_delayed = arguments.instance(delayed, bool, "delayed", "give True or False")
+        return await purge(
+            self.calls, lambda: self._session.deadline(timeout), with_delayed=with_delayed
+        )
 
     async def update(
         self,
@@ -819,6 +866,7 @@ class PersistentSubscription(Generic[ModelT]):
             if (partition := TopicPartition(self.topic, number)).partition < len(info.partitions)
         }
         starts = (Start(info.partitions[p.partition].log_id, at) for p, at in positions.items())
+        await bound_tasks(self.calls, deadline)
         request = ResetSubscription(self.topic, self.name, uuid.uuid4().hex, tuple(starts))
         await self.calls.ask(request, deadline)
         return positions

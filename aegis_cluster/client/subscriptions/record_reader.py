@@ -100,6 +100,19 @@ class RecordReader:
             kept = next((batch for batch in fetched if offset in batch.offsets), None)
         return None if kept is None else kept.appended_ms
 
+    async def next_appended(
+        self, log: LogId, offset: int, end: int, deadline: float
+    ) -> tuple[int, int] | None:
+        """The first offset in [offset, end) that a batch covers, and the time at which that was
+        stored; None if there is none. Raises the errors of `read`."""
+        while offset < end:
+            fetched, behind = await self._fetch(log, offset, deadline)
+            for kept in fetched:
+                if offset <= kept.last and kept.offsets[0] < end:
+                    return max(offset, kept.offsets[0]), kept.appended_ms or 0
+            offset = behind
+        return None
+
     def remember(self, log: LogId, batches: Iterable[RecordColumns]) -> None:
         """Add batches to the cache. The oldest ones are removed if it is full."""
         self._keep(log, map(Kept, batches))

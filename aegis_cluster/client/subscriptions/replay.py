@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -23,22 +23,23 @@ from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.settling_transaction import transact
 from aegis_cluster.client.user_functions import as_condition, call
 from aegis_cluster.errors import Forbidden, RequestTimeout
-from aegis_cluster.ids import TopicPartition
+from aegis_cluster.ids import LogId, TopicPartition
 from aegis_cluster.limits import MIB, SUBSCRIPTION_DEAD_LETTERS_MAX
 from aegis_cluster.wire.messages.subscriptions import (
     DescribeSubscription,
+    DismissLetters,
     ReplayLetters,
     Start,
     WrittenLetter,
 )
 from aegis_cluster.wire.partitioner import key_hash, partition_for
-from aegis_cluster.wire.payload import true_headers
+from aegis_cluster.wire.payload import TASK_HEADER, true_headers
+from aegis_cluster.wire.task_header import TaskHeader, header_in, key_digest
 
 if TYPE_CHECKING:
     from datetime import datetime
 
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
-    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.records import FoundOffsets
@@ -107,11 +108,29 @@ class _Stored(NamedTuple):
     record: Record
     first: int
 
-    def written(self, original: Start | None = None) -> WrittenLetter:
+    def written(self, original: Start | None = None, options: int = 0) -> WrittenLetter:
         key = self.record.key
         deliveries = min(max(1, self.letter.delivery_count), 2**31)
         hashed = None if key is None else key_hash(key)
-        return WrittenLetter(self.first, self.record.offset, original, deliveries, hashed)
+        digest = b"" if key is None or original is None else key_digest(key)
+        offsets = (self.first, self.record.offset)
+        return WrittenLetter(*offsets, original, deliveries, hashed, options, digest)
+
+    @property
+    def task_position(self) -> Start | None:
+        """Where the message was, if it was a task."""
+        headers = self.letter.message.headers
+        log = str(headers.get(letter_headers.ORIGIN, "")).partition(" ")[2]
+        is_task = letter_headers.TASK in headers and log.isdecimal() and self.letter.offset >= 0
+        return Start(LogId(int(log)), self.letter.offset) if is_task else None
+
+    @property
+    def task_header(self) -> TaskHeader | None:
+        """The header with which the message is a task again."""
+        with suppress(KeyError, ValueError):
+            content = bytes.fromhex(str(self.letter.message.headers[letter_headers.TASK_OPTIONS]))
+            return header_in([(TASK_HEADER, content)])
+        return None
 
 
 class _Page(NamedTuple):
@@ -182,12 +201,16 @@ class DeadLetters:
                     heads[letters] = newest
 
     async def _backwards(self, span: _Span) -> AsyncGenerator[DeadLetter]:
-        for end in range(span.end, span.first, -BACKWARDS_STEP):
-            step = span._replace(first=max(span.first, end - BACKWARDS_STEP), end=end)
-            pages = [page async for page in self._pages_in(step)]
-            for page in reversed(pages):
+        async with aclosing(self._pages_backwards(span)) as pages:
+            async for page in pages:
                 for stored in reversed(await self._fresh(page)):
                     yield stored.letter
+
+    async def _pages_backwards(self, span: _Span) -> AsyncGenerator[_Page]:
+        for end in range(span.end, span.first, -BACKWARDS_STEP):
+            step = span._replace(first=max(span.first, end - BACKWARDS_STEP), end=end)
+            for page in reversed([page async for page in self._pages_in(step)]):
+                yield page
 
     async def count(self, before: LetterCount | None) -> LetterCount:
         """Count the letters. Without a replay, reset or expiry since, only new ones are read."""
@@ -213,17 +236,42 @@ class DeadLetters:
     async def replay(self, where: Callable[[DeadLetter], object] | None) -> Replayed:
         """Send back those that were not replayed yet, and that `where` accepts."""
         replayed = Replayed()
+        async with aclosing(self._chosen(where)) as pages:
+            async for page in pages:
+                await self._replay(page, replayed)
+        return replayed
+
+    async def dismiss(self, where: Callable[[DeadLetter], object] | None) -> int:
+        """Note that the letters that `where` accepts need no replay, and return their number."""
+        async with aclosing(self._chosen(where)) as pages:
+            return sum([await self._dismiss(page) async for page in pages])
+
+    async def resolve_newest(self, where: Callable[[DeadLetter], bool], *, dismisses: bool) -> bool:
+        """Replay or dismiss the newest letter that `where` accepts. Returns whether there is one
+        that was not replayed yet, and can be."""
+        for span in await self._spans():
+            async with aclosing(self._pages_backwards(span)) as pages:
+                async for page in pages:
+                    matching = [stored for stored in page.letters if where(stored.letter)]
+                    if matching and (fresh := await self._fresh(page._replace(letters=matching))):
+                        replayed = Replayed()
+                        if dismisses:
+                            await self._dismiss(page._replace(letters=fresh))
+                        else:
+                            await self._replay(page._replace(letters=fresh[-1:]), replayed)
+                        return not replayed.skipped
+        return False
+
+    async def _chosen(self, where: Callable[[DeadLetter], object] | None) -> AsyncGenerator[_Page]:
         async with aclosing(self._pages()) as pages:
             async for page in pages:
-                fresh = await self._fresh(page)
                 chosen = [
                     stored
-                    for stored in fresh
+                    for stored in await self._fresh(page)
                     if where is None or await call(as_condition, where, stored.letter)
                 ]
                 if chosen:
-                    await self._replay(page._replace(letters=chosen), replayed)
-        return replayed
+                    yield page._replace(letters=chosen)
 
     # ---- reading
 
@@ -333,7 +381,7 @@ class DeadLetters:
             if later and (info := self._cluster.metadata.topics.get(self._calls.topic)):
                 ends = await list_offsets(self._cluster, info.name, self._deadline_of())
                 original = await self._original(info, ends, stored)
-                log = "" if original is None else str(original.log)
+                log = "" if original is None else str(original[0].log)
         runs = (run for period in later for run in period.runs)
         return any(first <= letter.offset < end and str(at) == log for at, first, end in runs)
 
@@ -347,16 +395,26 @@ class DeadLetters:
 
     # ---- sending back
 
-    async def _replay(self, page: _Page, replayed: Replayed) -> None:
+    async def _dismiss(self, page: _Page) -> int:
+        await self._require_states()
+        letters = tuple(stored.written(stored.task_position) for stored in page.letters)
+        numbered = (self._session, next(self._numbers))
+        request = DismissLetters(*self._calls.key, *numbered, page.log, page.start, letters)
+        return len((await self._calls.ask(request, self._deadline_of())).offsets)
+
+    async def _require_states(self) -> None:
         if not await self._cluster.may_write(versions.DEAD_LETTER_STATES, self._deadline_of()):
             raise versions.not_finalized("Replays of dead letters", self._cluster.metadata.release)
+
+    async def _replay(self, page: _Page, replayed: Replayed) -> None:
+        await self._require_states()
         info = await self._cluster.topic(self._calls.topic, self._deadline_of())
         ends = await list_offsets(self._cluster, info.name, self._deadline_of())
         present = []
         gone = []
         for stored in page.letters:
             if (original := await self._original(info, ends, stored)) is not None:
-                present.append(stored.written(original))
+                present.append(stored.written(*original))
             elif info.settings.compacts or letter_headers.LOST in stored.letter.message.headers:
                 replayed.skipped += 1  # publishing it would replace a later value of its key
             else:
@@ -370,16 +428,19 @@ class DeadLetters:
 
     async def _original(
         self, info: TopicInfo, ends: Mapping[int, FoundOffsets], stored: _Stored
-    ) -> Start | None:
-        """Where the message of a letter is. A new topic of the same name may have another there."""
+    ) -> tuple[Start, int] | None:
+        """Where the message of a letter is, and its options as a task. A new topic of the same
+        name may have another message there."""
         number = stored.letter.partition
         offset = stored.letter.offset
         if number not in ends or not ends[number].log_start <= offset < ends[number].high_watermark:
             return None
         log = info.partitions[number].log_id
         records = await self._reader.read(log, offset, offset + 1, self._deadline_of())
-        is_same = bool(records) and records[0][1:4] == stored.record[1:4]
-        return Start(log, offset) if is_same else None
+        if not records or records[0][1:4] != stored.record[1:4]:
+            return None
+        header = header_in(records[0].headers)
+        return Start(log, offset), 0 if header is None else header.options
 
     async def _publish(self, info: TopicInfo, page: _Page) -> int:
         """Publish letters again as the messages that they were. Returns their number."""
@@ -416,6 +477,8 @@ def _as_message(stored: _Stored, info: TopicInfo, calls: SubscriptionCalls) -> t
     _, time_ms, key, value, headers = stored.record
     own = [header for header in headers if not header[0].startswith(letter_headers.PREFIX)]
     own.insert(0, (letter_headers.REPLAYED_FOR, "/".join(calls.key).encode()))
+    if (task_header := stored.task_header) is not None:
+        own.append((TASK_HEADER, task_header.encode()))
     count = len(info.partitions)
     partition = stored.letter.partition % count if key is None else partition_for(key, count)
     return partition, (time_ms, key, value, own)

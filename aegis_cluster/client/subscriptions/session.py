@@ -185,7 +185,7 @@ class SubscriptionSession:
         """Interrupts the handlers of the tasks at these positions, and returns their locks."""
         self.cancelled: set[MessageLock] = set()
         """The cancelled tasks that the program has."""
-        self._has_tasks = False
+        self.has_tasks = False
         self._tasks = Tasks(self._broke_down)
         self._polling: asyncio.Task[None] | None = None
         self._looking: asyncio.Task[None] | None = None
@@ -538,7 +538,7 @@ class SubscriptionSession:
             # shorter.
             self._held.move_all()
             self.settle_soon(RELEASE, self._held.give_up())
-            self._has_tasks = reply.has_tasks
+            self.has_tasks = reply.has_tasks
             self._held.ahead_s = TASKS_AHEAD_S if reply.has_tasks else MOMENT_S
             if reply.rules.is_limited:  # a message that waits here would use up a limit
                 self._held.ahead_s = 0.0
@@ -559,7 +559,7 @@ class SubscriptionSession:
         is_idle = bool(reply.waited_ms and self._asked) and not reply.runs
         self._empty_polls = self._empty_polls + 1 if is_idle else 0
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
-        if self._has_tasks and not reply.rules.is_limited:
+        if self.has_tasks and not reply.rules.is_limited:
             # Short tasks also have to last until the next reply, or the workers would idle.
             is_busy = self._want >= BUSY_TASKS and not self._is_all
             refill_s = 2 * (now - self._polled_at) if is_busy else 0.0
@@ -589,7 +589,11 @@ class SubscriptionSession:
         return expires_ms is not None and expires_ms <= self._time_at(now_ms())
 
     def _with_tasks(
-        self, records: Sequence[Record], locks: Sequence[MessageLock], messages: Sequence[Any]
+        self,
+        run: Run,
+        records: Sequence[Record],
+        locks: Sequence[MessageLock],
+        messages: Sequence[Any],
     ) -> tuple[list[MessageLock], list[Any]]:
         """Let messages know their tasks. Returns those that have not expired, with their locks."""
         by_offset = {record.offset: record for record in records}
@@ -598,6 +602,8 @@ class SubscriptionSession:
         expired = []
         for lock, message in zip(locks, messages, strict=True):
             message.task = task = TaskRun.of(self.calls.topic, lock.log, by_offset[lock.offset])
+            if task is not None and run.replayed:
+                task.header = task.header.without_expiry()
             if task is not None and self.has_expired(task):
                 expired.append(lock)
             else:
@@ -634,8 +640,8 @@ class SubscriptionSession:
             messages = list(map(self._make, repeat(partition), locks, records))
         except CorruptRecord:
             locks, messages = self._decodable(partition, locks, records)
-        if self._has_tasks:
-            locks, messages = self._with_tasks(records, locks, messages)
+        if self.has_tasks:
+            locks, messages = self._with_tasks(run, records, locks, messages)
         announced = 0 if run.unseen else len(locks)
         since = max(since, self._delayed_at)
         self._held.add(Portion(since, locks, messages, run.alone, announced, suspect=run.suspect))

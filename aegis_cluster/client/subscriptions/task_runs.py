@@ -55,7 +55,7 @@ def headers_in(batches: Sequence[RecordColumns]) -> list[TaskHeader | None]:
 
 
 class Binding:
-    """Asks for the ledger of a topic's tasks, for a queue that does not have it."""
+    """Asks for the task table of a topic, for a queue that does not have it."""
 
     def __init__(self, calls: SubscriptionCalls) -> None:
         self._calls = calls
@@ -75,8 +75,8 @@ class Binding:
         if has_seen_tasks and not versions.may_write(versions.TASKS, cluster.metadata.release):
             await cluster.refresh([], deadline)
         if versions.may_write(versions.TASKS, cluster.metadata.release):
-            ledger = TaskCalls(cluster, await cluster.topic(topic, deadline))
-            holder = await ledger.bind(name, deadline, creates=has_seen_tasks)
+            tasks = TaskCalls(cluster, await cluster.topic(topic, deadline))
+            holder = await tasks.bind(name, deadline, creates=has_seen_tasks)
             if has_seen_tasks and holder not in (name, self._holder):
                 self._holder = holder
                 log.warning(

@@ -1,4 +1,4 @@
-"""Calls to the coordinator that has the ledger of a topic's tasks; see `wire.messages.tasks`."""
+"""Calls to the coordinator that has the task table of a topic; see `wire.messages.tasks`."""
 
 from __future__ import annotations
 
@@ -75,8 +75,11 @@ class TaskCalls:
         self.topic = info.name
         self.log = info.identity
         self.is_used = False
-        """Whether the ledger is known to exist."""
-        self._holder = ""
+        """Whether the task table is known to exist."""
+        self.holder = ""
+        """The queue that is known to have the task table."""
+        self.cursors: dict[str, Any] = {}
+        """By the IDs of the last tasks of recent pages, where the next pages begin."""
         self._tasks = Tasks()
         self._views = Batcher(self._describe, RequestTimeout, self._tasks)
         self._named = Batcher(self._enqueue, OutcomeUnknown, self._tasks)
@@ -90,15 +93,15 @@ class TaskCalls:
     async def ask(
         self, kind: type[TaskRequest[R]], *fields: Any, deadline: float, **options: Any
     ) -> R:
-        """Send a request with these further fields to wherever the ledger is."""
+        """Send a request with these further fields to wherever the task table is."""
         while True:
-            request = kind(self.topic, self._holder, self.log, *fields)
+            request = kind(self.topic, self.holder, self.log, *fields)
             try:
                 return await coordinators.ask_coordinator(
                     self.cluster, request, deadline, **options
                 )
             except SubscriptionNotFound as moved:
-                self._holder = moved.details["holder"]
+                self.holder = moved.details["holder"]
             except TopicNotFound:
                 await self.cluster.refresh([self.topic], deadline)  # for the next call
                 raise
@@ -112,12 +115,12 @@ class TaskCalls:
     # ---- calls
 
     async def use(self, deadline: float) -> None:
-        """Create the ledger, unless it exists. Raises `UnsupportedVersion`."""
+        """Create the task table, unless it exists. Raises `UnsupportedVersion`."""
         if not self.is_used:
             await self._uses.call(None, 0, deadline)
 
     async def bind(self, queue: str, deadline: float, *, creates: bool) -> str:
-        """Give the ledger to a queue, unless another has it. Returns the one that has it now."""
+        """Give the task table to a queue, unless another has it. Returns its holder."""
         if creates:
             await coordinators.internal_topic(self.cluster, deadline, LATER_TOPIC)
         return (await self.ask(BindTasks, queue, creates, deadline=deadline)).name

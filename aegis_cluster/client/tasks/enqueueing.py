@@ -27,7 +27,12 @@ from aegis_cluster.client.tasks.ids import id_at, id_named, is_position
 from aegis_cluster.client.tasks.options import TaskConfig
 from aegis_cluster.client.tasks.task import Task
 from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, Misuse, TopicNotFound
-from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT, TASK_VALUE_BYTES_MAX
+from aegis_cluster.limits import (
+    TASK_KEPT_MS_MAX,
+    TASK_NAME_KEPT_MS,
+    TASK_RESULT_MS_DEFAULT,
+    TASK_VALUE_BYTES_MAX,
+)
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.messages.delayed import SCHEDULE, Schedule
@@ -50,8 +55,6 @@ BATCH_SIZE: Final = "16KB"
 """Workers read single tasks from all over a backlog, and each with its whole batch."""
 NAME: Final = text(NAME_CHARS_MAX)
 USUAL: Final = TaskHeader()
-KNOWN_MS: Final = 366 * 86_400_000
-"""How long a name is known if its topic keeps messages for ever."""
 
 
 class RowSender(Protocol):
@@ -213,10 +216,10 @@ def named_task(
             f" and this one has {len(schedule):,}."
         )
     kept_ms = info.settings.retention_ms if info.settings.deletes else None
-    lost_ms = when.delay_ms + (kept_ms or KNOWN_MS)
+    lost_ms = when.delay_ms + (kept_ms or TASK_NAME_KEPT_MS)
     expires_ms = header.terms.expires_ms
     left_ms = math.inf if expires_ms is None else expires_ms - session.time_at(now_ms())
-    lapses_ms = int(max(0, min(lost_ms, left_ms, TASK_KEPT_MS_MAX)))
+    lapses_ms = int(max(0, min(left_ms, TASK_KEPT_MS_MAX)))
     keep_ms = min(lost_ms + TASK_RESULT_MS_DEFAULT, TASK_KEPT_MS_MAX)
     task = NamedTask(header.terms.name, naming.unique or "", naming.is_sole, lapses_ms, keep_ms)
     task.keeps_alias = naming.keeps_alias

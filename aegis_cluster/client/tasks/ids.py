@@ -28,6 +28,11 @@ class TaskId(NamedTuple):
     key: str
     stamp: int | None = None
 
+    def time_near(self, now_ms: int) -> int:
+        """Return the timestamp of the task's message, if that is from the last 49 days."""
+        ahead_ms = now_ms + 3_600_000
+        return ahead_ms - (ahead_ms - (self.stamp or 0)) % _STAMPS
+
     def matches(self, timestamp_ms: int) -> bool:
         return self.stamp in (None, timestamp_ms % _STAMPS)
 

@@ -1,19 +1,28 @@
-"""Lists the tasks of a topic, by reading its delayed messages, and then the topic backwards."""
+"""Lists the tasks of a topic, page by page.
+
+The list has three sections:
+
+1. the tasks that have not reached the topic, by their time, also if they were cancelled;
+2. those in the topic, the newest first;
+3. the cancelled ones that never reached the topic, and whose time has passed.
+
+The rule it protects: a task's place in this order does not depend on its state, or on other tasks.
+So a page goes on behind a task that has left the list meanwhile.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
-from typing import TYPE_CHECKING, Final, get_args
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
 from aegis_cluster.basics.options import one_of, refusal
 from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.client.subscriptions.record_reader import RecordReader
+from aegis_cluster.client.tasks import delayed
 from aegis_cluster.client.tasks.calls import calls_for_reading
-from aegis_cluster.client.tasks.ids import id_at, id_named, parse_id
+from aegis_cluster.client.tasks.ids import id_named, parse_id
 from aegis_cluster.client.tasks.status import (
     DELAYED,
     TaskState,
@@ -22,25 +31,45 @@ from aegis_cluster.client.tasks.status import (
     status_of,
     with_expiry,
 )
-from aegis_cluster.errors import RequestTimeout
+from aegis_cluster.client.tasks.topic_scan import TopicCursor, TopicScan, id_of
+from aegis_cluster.errors import RequestTimeout, TaskNotFound, UnsupportedVersion
 from aegis_cluster.ids import LATER_TOPIC
-from aegis_cluster.limits import KIB
-from aegis_cluster.wire.messages.delayed import SCHEDULE, ListLater
-from aegis_cluster.wire.messages.tasks import RETRYING, RUNNING, SUCCEEDED, WAITING, AskTasks
-from aegis_cluster.wire.task_header import header_in
+from aegis_cluster.wire.messages.tasks import ListRemoved, State, name_in, position_in
+from aegis_cluster.wire.task_records import TaskRecords
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.tasks.calls import TaskCalls
-    from aegis_cluster.ids import LogId
+    from aegis_cluster.client.tasks.delayed import Order
     from aegis_cluster.wire.records import Record
 
-    Page = Sequence[tuple[str, Record | None]]
-    """IDs, with the messages that have arrived."""
-
 STATES: Final[tuple[str, ...]] = get_args(TaskState)[:-1]
-PAGE: Final = 200
-FETCH_BYTES: Final = 64 * KIB
+PAGE = 200
+CURSORS_KEPT: Final = 1_000
+UPCOMING, IN_TOPIC, PAST = range(3)
+FIRST: Final = (0, -1)
+
+
+class Cursor(NamedTuple):
+    """A place in the list.
+
+    order: that of a delayed message; None at the start of its section.
+    """
+
+    section: int = UPCOMING
+    order: Order | None = None
+    in_topic: TopicCursor | None = None
+
+
+class Candidate(NamedTuple):
+    """A task that may have the wanted state.
+
+    record: its message in the topic.
+    """
+
+    id: str
+    cursor: Cursor
+    record: Record | None = None
 
 
 async def list_tasks(
@@ -54,111 +83,180 @@ async def list_tasks(
     calls = await calls_for_reading(session, topic, deadline)
     if calls is None or not await exists(session.cluster, deadline, LATER_TOPIC):
         return []
-    found: dict[str, TaskStatus] = {}
-    async with aclosing(_pages(calls, state, deadline)) as pages:
-        async for page in pages:
-            ids = [task_id for task_id, _ in page]
-            if before is not None:
-                page = page[ids.index(before) + 1 :] if before in ids else ()
-                before = None if before in ids else before
-            wanted = page if state else page[: limit - len(found)]
-            calls_of_page = (_status(session, calls, *task, deadline) for task in wanted)
-            for status in await asyncio.gather(*calls_of_page):
-                if state in (None, status.state) and status.state != "unknown":
-                    found[status.id] = status
-            if len(found) >= limit:
-                break
-            if session.cluster.now() >= deadline:
-                raise RequestTimeout(f"The tasks of {topic} were not all searched in time.")
-    return list(found.values())[:limit]
+    return await Listing(session, calls, state, deadline).page(before, limit)
 
 
-async def _status(
-    session: Session, calls: TaskCalls, task_id: str, record: Record | None, deadline: float
-) -> TaskStatus:
-    task = parse_id(task_id)
-    if task is None:
-        return TaskStatus(task_id, "unknown")
-    sighting = await with_expiry(
-        session, calls, await sight(calls, task, deadline, record), deadline
-    )
-    return status_of(task_id, sighting, session.time_at(now_ms()))
+class Listing:
+    """One call of `list_tasks`."""
 
+    def __init__(
+        self, session: Session, calls: TaskCalls, state: str | None, deadline: float
+    ) -> None:
+        self._session = session
+        self._calls = calls
+        self._state = state
+        self._deadline = deadline
 
-async def _pages(calls: TaskCalls, state: str | None, deadline: float) -> AsyncGenerator[Page]:
-    if state in (None, DELAYED, WAITING):
-        await calls.until_sent(deadline)
-        after = None
+    async def page(self, before: str | None, limit: int) -> list[TaskStatus]:
+        cursors = self._calls.cursors
+        cursor = Cursor() if before is None else cursors.get(before) or await self._locate(before)
+        found: dict[str, TaskStatus] = {}
+        async with aclosing(self._candidates(cursor)) as batches:
+            async for batch in batches:
+                left = [candidate for candidate in batch if candidate.id != before]
+                while left and len(found) < limit:
+                    count = PAGE if self._state else limit - len(found)
+                    statuses = await asyncio.gather(*map(self._status, left[:count]))
+                    for candidate, status in zip(left, statuses, strict=False):
+                        is_wanted = self._state in (None, status.state)
+                        if is_wanted and status.state != "unknown" and len(found) < limit:
+                            found[status.id] = status
+                            last = candidate
+                    del left[:count]
+                if len(found) >= limit:
+                    break
+                if self._calls.cluster.now() >= self._deadline:
+                    topic = self._calls.topic
+                    raise RequestTimeout(f"The tasks of {topic} were not all searched in time.")
+        if found:  # the last task may be in another section by the next call
+            cursors.pop(last.id, None)
+            cursors[last.id] = last.cursor
+            if len(cursors) > CURSORS_KEPT:
+                del cursors[next(iter(cursors))]
+        return list(found.values())
+
+    async def _status(self, candidate: Candidate) -> TaskStatus:
+        task = parse_id(candidate.id)
+        if task is None:
+            return TaskStatus(candidate.id, "unknown")
+        sighting = await sight(self._calls, task, self._deadline, candidate.record)
+        sighting = await with_expiry(self._session, self._calls, sighting, self._deadline)
+        return status_of(candidate.id, sighting, self._now_ms())
+
+    def _now_ms(self) -> int:
+        return self._session.time_at(now_ms())
+
+    # ---- where a page begins
+
+    async def _locate(self, task_id: str) -> Cursor:
+        """Return the place of a task. Raises `TaskNotFound`."""
+        calls = self._calls
+        task = parse_id(task_id)
+        if task is None or task.topic != calls.topic:
+            raise refusal("before", task_id, f"the ID of a task of {calls.topic}")
+        if (position := position_in(task.key)) is not None:
+            return Cursor(IN_TOPIC, in_topic=TopicCursor(position, task.time_near(now_ms())))
         while True:
-            request = ListLater(calls.topic, PAGE, after)
-            later = await ask_coordinator(calls.cluster, request, deadline)
-            rows = later.messages
-            headers = [header_in(SCHEDULE.decode(row.schedule).headers) for row in rows]
-            yield [(id_named(calls.topic, it.terms.name), None) for it in headers if it]
-            # Those that are due come first, and only they can count as waiting.
-            if not rows or (state == WAITING and rows[-1].due_ms > later.now_ms):
-                break
-            after = (rows[-1].due_ms, rows[-1].offset)
-    if state != DELAYED:
-        async with aclosing(
-            _newest_first(calls, await _spans(calls, state, deadline), deadline)
-        ) as pages:
-            async for page in pages:
-                yield page
+            records = TaskRecords.decode((await calls.view(task.key, self._deadline)).rows)
+            if (cursor := await self._place_of_name(records)) is not None:
+                return cursor
+            if records.submission is not None:
+                message = await delayed.find(calls, records.submission, self._deadline)
+                if message is not None:
+                    return Cursor(UPCOMING, message.order)
+            if records == TaskRecords.decode((await calls.view(task.key, self._deadline)).rows):
+                raise TaskNotFound(
+                    f"The list cannot go on behind {task_id!r:.300}, because that task is not"
+                    " known. Begin again without `before`.",
+                    id=task_id,
+                )
 
+    async def _place_of_name(self, records: TaskRecords) -> Cursor | None:
+        """Return None if the task's delayed message is not known to have left."""
+        departure = records.departure
+        placement = records.placement
+        if departure is not None and departure.arrival is None:
+            is_past = self._state not in (DELAYED, State.WAITING) and departure.order[0] <= (
+                await delayed.now_ms(self._calls, self._deadline)
+            )
+            return Cursor(PAST if is_past else UPCOMING, departure.order)
+        if self._state == DELAYED and departure is not None:
+            return Cursor(UPCOMING, departure.order)
+        if self._state == DELAYED and placement is not None:
+            return Cursor()  # all delayed tasks are due later
+        if placement is not None and (position := position_in(placement.target)) is not None:
+            return Cursor(
+                IN_TOPIC, in_topic=TopicCursor(position, (departure or placement).time_ms)
+            )
+        if departure is not None and departure.arrival is not None:
+            return Cursor(IN_TOPIC, in_topic=TopicCursor(departure.arrival, departure.time_ms))
+        return None
 
-async def _spans(
-    calls: TaskCalls, state: str | None, deadline: float
-) -> dict[LogId, Sequence[int]]:
-    """Return the offsets of each log at which tasks in this state can be."""
-    ends = await list_offsets(calls.cluster, calls.topic, deadline)
-    partitions = calls.cluster.metadata.topic(calls.topic).partitions
-    reach = {it.log: it for it in (await calls.ask(AskTasks, (), deadline=deadline)).reach}
-    spans: dict[LogId, Sequence[int]] = {}
-    for number, offsets in ends.items():
-        log = partitions[number].log_id
-        first = offsets.log_start
-        end = offsets.last_stable_offset
-        queue = reach.get(log)
-        if state in (RUNNING, RETRYING):
-            spans[log] = [at for at in (queue.open if queue else ()) if first <= at < end]
-        elif state == WAITING:
-            spans[log] = range(max(first, queue.first if queue else 0), end)
-        else:
-            has_run = state in (SUCCEEDED, "failed")
-            spans[log] = range(first, min(end, queue.end if queue else 0) if has_run else end)
-    return spans
+    # ---- the sections
 
+    async def _candidates(self, cursor: Cursor) -> AsyncGenerator[Sequence[Candidate]]:
+        has_removed = self._state in (None, State.CANCELLED, State.EXPIRED)
+        sections = []
+        if cursor.section == UPCOMING and (has_removed or self._state in (DELAYED, State.WAITING)):
+            await self._calls.until_sent(self._deadline)
+            sections.append(self._upcoming(cursor.order, has_removed=has_removed))
+        if cursor.section != PAST and self._state != DELAYED:
+            sections.append(self._in_topic(cursor.in_topic))
+        if has_removed:
+            sections.append(self._past(cursor.order if cursor.section == PAST else None))
+        for section in sections:
+            async with aclosing(section) as batches:
+                async for batch in batches:
+                    yield batch
 
-async def _newest_first(
-    calls: TaskCalls, spans: dict[LogId, Sequence[int]], deadline: float
-) -> AsyncGenerator[Page]:
-    """Merge the partitions by the timestamps of their tasks."""
-    reader = RecordReader(calls.cluster, calls.topic)
-    reader.fetch_bytes = FETCH_BYTES
-    read: dict[LogId, list[Record]] = {log: [] for log in spans}
-    while any(spans.values()) or any(read.values()):
-        for log, span in spans.items():
-            if span and len(read[log]) < PAGE:
-                last = span[-PAGE:]
-                spans[log] = span[:-PAGE]
-                runs = [last] if isinstance(last, range) else [(offset,) for offset in last]
-                records = [
-                    r for run in runs for r in await reader.read(log, run[0], run[-1] + 1, deadline)
+    async def _upcoming(
+        self, after: Order | None, *, has_removed: bool
+    ) -> AsyncGenerator[Sequence[Candidate]]:
+        topic = self._calls.topic
+        lived_ms = await delayed.now_ms(self._calls, self._deadline)
+        while True:
+            page = delayed.Page([], None, lived_ms)
+            if self._state != State.CANCELLED:
+                page = await delayed.page(self._calls, after, PAGE, self._deadline)
+            removed: list[tuple[Order, str]] = []
+            if has_removed:
+                removed, _ = await self._removed(max(after or FIRST, (lived_ms + 1, -1)))
+            named = {task.order: task.name for task in page.tasks if self._may_match(task)}
+            ends = [page.last] if page.last is not None else []
+            ends += [removed[-1][0]] if len(removed) == PAGE else []
+            end = min(ends, default=None)
+            yield [
+                Candidate(id_named(topic, name), Cursor(UPCOMING, order))
+                for order, name in sorted((named | dict(removed)).items())
+                if end is None or order <= end
+            ]
+            # Only the tasks that are due can count as waiting.
+            if end is None or (self._state == State.WAITING and end[0] > page.now_ms):
+                return
+            after = end
+
+    def _may_match(self, task: delayed.DelayedTask) -> bool:
+        expires_ms = task.header.terms.expires_ms
+        is_late = expires_ms is not None and expires_ms <= self._now_ms()
+        return is_late or self._state != State.EXPIRED
+
+    async def _past(self, after: Order | None) -> AsyncGenerator[Sequence[Candidate]]:
+        while True:
+            removed, lived_ms = await self._removed(after or FIRST)
+            past = [(order, name) for order, name in removed if order[0] <= lived_ms]
+            topic = self._calls.topic
+            yield [Candidate(id_named(topic, name), Cursor(PAST, order)) for order, name in past]
+            if len(past) < PAGE:
+                return
+            after = past[-1][0]
+
+    async def _removed(self, after: Order) -> tuple[list[tuple[Order, str]], int]:
+        """Return the next tasks whose delayed messages were cancelled, and their log's time."""
+        with suppress(UnsupportedVersion):  # nodes of release 0.5 do not know them
+            request = ListRemoved(self._calls.topic, after, PAGE)
+            reply = await ask_coordinator(self._calls.cluster, request, self._deadline)
+            return [((due, at), name_in(key)) for due, at, key in reply.tasks], reply.now_ms
+        return [], 0
+
+    async def _in_topic(self, behind: TopicCursor | None) -> AsyncGenerator[Sequence[Candidate]]:
+        scan = TopicScan(self._calls, self._state, self._now_ms(), self._deadline)
+        async with aclosing(scan.newest_first(behind, PAGE)) as batches:
+            async for batch in batches:
+                yield [
+                    Candidate(
+                        id_of(self._calls.topic, cursor.position[0], record),
+                        Cursor(IN_TOPIC, in_topic=cursor),
+                        record,
+                    )
+                    for cursor, record in batch
                 ]
-                read[log][:0] = [record for record in records if header_in(record.headers)]
-        page: list[tuple[str, Record]] = []
-        while len(page) < PAGE and all(read[log] or not spans[log] for log in spans):
-            heads = [(records[-1].timestamp_ms, log) for log, records in read.items() if records]
-            if not heads:
-                break
-            log = max(heads)[1]
-            page.append((id_of(calls.topic, log, record := read[log].pop()), record))
-        yield page
-
-
-def id_of(topic: str, log: LogId, record: Record) -> str:
-    header = header_in(record.headers)
-    if header is not None and header.terms.name:
-        return id_named(topic, header.terms.name)
-    return id_at(topic, log, record.offset, record.timestamp_ms)

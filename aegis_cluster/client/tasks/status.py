@@ -7,37 +7,23 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, cast
 
-import msgspec
-
 from aegis_cluster.client.message import from_ms, from_record, now_ms
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
+from aegis_cluster.client.tasks.delayed import due_ms_of
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.errors import CorruptRecord, Forbidden
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 from aegis_cluster.wire.messages.tasks import (
-    ATTEMPT,
-    ENQUEUED,
-    EXPIRED,
-    FAILED,
     FINAL_STATES,
-    OUTCOME,
-    PLACE,
-    PLACED,
-    PROGRESS,
-    RETRYING,
-    RUNNING,
-    SUCCEEDED,
-    UNKNOWN,
-    WAITING,
     EndTask,
-    Failure,
-    TaskRow,
+    State,
     TaskView,
     position_in,
 )
 from aegis_cluster.wire.records import Record
 from aegis_cluster.wire.task_header import PRIORITIES, TaskHeader, header_in
+from aegis_cluster.wire.task_records import REMOVED, Failure, TaskRecords
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -47,6 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.tasks.ids import TaskId
     from aegis_cluster.wire.messages.delayed import Schedule
     from aegis_cluster.wire.messages.tasks import Position
+    from aegis_cluster.wire.task_records import Outcome, Submission
 
 TaskState: TypeAlias = Literal[
     "delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled", "expired",
@@ -120,12 +107,16 @@ class Sighting(NamedTuple):
 
     view: that of its position, once it has one.
     record: its message; None if that is gone.
-    enqueued: the row of a task with a name.
+    submission: that of a task with a name.
     """
 
     view: TaskView
     record: Record | None = None
-    enqueued: TaskRow | None = None
+    submission: Submission | None = None
+
+    @property
+    def records(self) -> TaskRecords:
+        return TaskRecords.decode(self.view.rows)
 
     @property
     def header(self) -> TaskHeader:
@@ -134,19 +125,12 @@ class Sighting(NamedTuple):
     @property
     def due_ms(self) -> int | None:
         """None for a task without a delay."""
-        if self.enqueued is None:
-            return None
-        schedule: Schedule = SCHEDULE.decode(self.enqueued.data or b"")
-        return (
-            schedule.at_ms
-            or (schedule.delay_ms and self.enqueued.time_ms + schedule.delay_ms)
-            or None
-        )
+        return None if self.submission is None else due_ms_of(self.submission)
 
 
 def place_of(view: TaskView) -> str:
     """Return the key under which a task with the state `PLACED` goes on."""
-    return cast("bytes", cast("TaskRow", view.row(PLACE)).data).decode()
+    return TaskRecords.decode(view.rows).target
 
 
 async def sight(
@@ -157,26 +141,26 @@ async def sight(
     record: its message, if the caller has read that.
     """
     view = await calls.view(task.key, deadline)
-    if view.state == PLACED and position_in(place_of(view)) is None:  # an alias
+    if view.state == State.PLACED and position_in(place_of(view)) is None:  # an alias
         view = await calls.view(place_of(view), deadline)
-    enqueued = view.row(ENQUEUED)
-    if enqueued is not None and record is None:
-        stored: Schedule = SCHEDULE.decode(enqueued.data or b"")
-        named = Record(0, enqueued.time_ms, stored.key, stored.value, stored.headers)
+    submission = TaskRecords.decode(view.rows).submission
+    if submission is not None and record is None:
+        stored: Schedule = SCHEDULE.decode(submission.schedule or b"")
+        named = Record(0, submission.time_ms, stored.key, stored.value, stored.headers)
     else:
         named = None
-    if view.state == PLACED:
+    if view.state == State.PLACED:
         view = await calls.view(place_of(view), deadline)
     position = position_in(view.key)
-    if position is None or record is not None or (named and view.state != WAITING):
-        return Sighting(view, record or named, enqueued)
-    is_stored, record = await _read(calls, position, deadline, is_sure=view.state != WAITING)
+    if position is None or record is not None or (named and view.state != State.WAITING):
+        return Sighting(view, record or named, submission)
+    is_stored, record = await _read(calls, position, deadline, is_sure=view.state != State.WAITING)
     is_other = record and not (task.matches(record.timestamp_ms) and header_in(record.headers))
     if is_other or not is_stored:
-        return Sighting(TaskView(view.key, UNKNOWN))
-    if record is None and view.state == WAITING:
-        view.state = EXPIRED
-    return Sighting(view, record or named, enqueued)
+        return Sighting(TaskView(view.key, State.UNKNOWN))
+    if record is None and view.state == State.WAITING:
+        view.state = State.EXPIRED
+    return Sighting(view, record or named, submission)
 
 
 async def _read(
@@ -207,12 +191,14 @@ async def with_expiry(
     expires_ms = sighting.header.terms.expires_ms
     view = sighting.view
     is_late = expires_ms is not None and expires_ms <= session.time_at(now_ms())
-    if is_late and view.state in (WAITING, RETRYING):
+    if is_late and view.state in (State.WAITING, State.RETRYING):
         with suppress(Forbidden):  # a reader sees what the worker will find
-            ended = (await calls.ask(EndTask, view.key, EXPIRED, deadline=deadline)).view
-            key = place_of(ended) if ended.state == PLACED else view.key
+            ended = (
+                await calls.ask(EndTask, view.key, State.EXPIRED.value, deadline=deadline)
+            ).view
+            key = place_of(ended) if ended.state == State.PLACED else view.key
             if key != view.key:
-                await calls.ask(EndTask, key, EXPIRED, deadline=deadline)
+                await calls.ask(EndTask, key, State.EXPIRED.value, deadline=deadline)
             return sighting._replace(view=await calls.view(key, deadline))
     return sighting
 
@@ -224,24 +210,33 @@ def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
 
     Raises `CorruptRecord` for a malformed result.
     """
-    view, record, enqueued = sighting
-    if view.state == UNKNOWN:
+    view, record, submission = sighting
+    if view.state == State.UNKNOWN:
         return TaskStatus(task_id, "unknown")
     header = sighting.header
     due_ms = sighting.due_ms
-    outcome = view.row(OUTCOME) if view.state in FINAL_STATES else None
-    progress = view.row(PROGRESS) if outcome or view.state != EXPIRED else None
-    history = _history(view, outcome)
-    failed = next((it for it in reversed(history) if it.error and view.state != SUCCEEDED), None)
-    is_delayed = view.state == WAITING and position_in(view.key) is None and (due_ms or 0) > time_ms
-    enqueued_ms = enqueued.time_ms if enqueued else record and record.timestamp_ms
+    records = sighting.records
+    outcome = records.outcome if view.state in FINAL_STATES else None
+    progress = records.progress if outcome or view.state != State.EXPIRED else None
+    history = _history(view, records, outcome)
+    failed = next(
+        (it for it in reversed(history) if it.error and view.state != State.SUCCEEDED), None
+    )
+    is_delayed = (
+        view.state == State.WAITING and position_in(view.key) is None and (due_ms or 0) > time_ms
+    )
+    enqueued_ms = submission.time_ms if submission else record and record.timestamp_ms
     return TaskStatus(
         task_id,
-        cast("TaskState", DELAYED if is_delayed else view.state),
+        cast("TaskState", DELAYED if is_delayed else str(view.state)),
         attempts=view.attempts,
-        progress=progress and decode_value(progress.data),
-        result=decode_value(outcome.data) if outcome and view.state == SUCCEEDED else None,
-        error=why_expired(view) if view.state == EXPIRED else failed.error if failed else None,
+        progress=None if progress is None else decode_value(progress.value),
+        result=decode_value(outcome.data) if outcome and view.state == State.SUCCEEDED else None,
+        error=why_expired(view)
+        if view.state == State.EXPIRED
+        else failed.error
+        if failed
+        else None,
         traceback=failed.traceback if failed else None,
         **_content(record),
         priority=PRIORITIES[header.priority],
@@ -255,24 +250,24 @@ def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
 
 
 def why_expired(view: TaskView) -> str:
-    return FORGOTTEN if view.row(OUTCOME) is None else TOO_LATE
+    outcome = TaskRecords.decode(view.rows).outcome
+    return FORGOTTEN if outcome is None or outcome.data == REMOVED else TOO_LATE
 
 
-def failure_in(row: TaskRow | None) -> Failure:
-    if row is None or not row.data:
-        return Failure("It was given up, and its error is no longer kept.")
-    return msgspec.msgpack.decode(row.data, type=Failure)
-
-
-def _history(view: TaskView, outcome: TaskRow | None) -> tuple[TaskAttempt, ...]:
+def _history(
+    view: TaskView, records: TaskRecords, outcome: Outcome | None
+) -> tuple[TaskAttempt, ...]:
     attempts = {}
-    last = [outcome] if outcome and (outcome.state in (SUCCEEDED, FAILED) or outcome.worker) else []
-    for row in [*(row for row in view.rows if row.slot >= ATTEMPT), *last]:
-        failure = failure_in(row) if row.state in ("", FAILED) else ()
-        times = _time(row.started_ms), _time(row.time_ms)
-        if row.state != EXPIRED:
-            attempts[row.attempt] = TaskAttempt(row.attempt, row.worker, *times, *failure)
-    if view.state == RUNNING:
+    for attempt in records.attempts:
+        times = _time(attempt.started_ms), _time(attempt.time_ms)
+        failure = Failure.decode(attempt.failure)
+        attempts[attempt.number] = TaskAttempt(attempt.number, attempt.worker, *times, *failure)
+    if outcome is not None and outcome.state is not State.EXPIRED:
+        times = _time(outcome.started_ms), _time(outcome.time_ms)
+        why = Failure.decode(outcome.data) if outcome.state is State.FAILED else ()
+        if outcome.worker or outcome.state is not State.CANCELLED:
+            attempts[outcome.attempts] = TaskAttempt(outcome.attempts, outcome.worker, *times, *why)
+    if view.state == State.RUNNING:
         attempts[view.attempts] = TaskAttempt(view.attempts, view.worker, _time(view.started_ms))
     return tuple(attempts[number] for number in sorted(attempts))
 

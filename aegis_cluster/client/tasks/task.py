@@ -8,15 +8,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.tasks import cancelling, delayed, failed
 from aegis_cluster.client.tasks.calls import calls_for_reading
 from aegis_cluster.client.tasks.ids import parse_id
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.client.tasks.status import (
     Sighting,
     TaskStatus,
-    failure_in,
     place_of,
     sight,
     status_of,
@@ -34,32 +33,21 @@ from aegis_cluster.errors import (
     TaskNotFound,
     TopicNotFound,
 )
-from aegis_cluster.limits import LATER_LIST_MAX
-from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelLater, ListLater
 from aegis_cluster.wire.messages.tasks import (
-    CANCELLED,
-    EXPIRED,
-    FAILED,
     FINAL_STATES,
-    OUTCOME,
-    PLACED,
-    SUCCEEDED,
-    UNKNOWN,
-    EndTask,
+    State,
     TaskView,
     position_in,
 )
-from aegis_cluster.wire.task_header import header_in
+from aegis_cluster.wire.task_records import Failure, TaskRecords
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.tasks.calls import TaskCalls
 
-NEAR_MS: Final = 2_000
-"""A delayed message is looked for within this distance of its due time."""
-PAGES_SEARCHED: Final = (10, 100, LATER_LIST_MAX, LATER_LIST_MAX)
 SEARCH_S: Final = 2.0
+WITHDRAW_S: Final = 5.0
 
 
 class Task:
@@ -108,11 +96,11 @@ class Task:
         `TaskNotFound`, and `ResultTimeout`.
         """
         view = await self._final_view(timeout)
-        outcome = view.row(OUTCOME)
+        outcome = TaskRecords.decode(view.rows).outcome
         if outcome is not None and outcome.data is None:  # it was too large for that reply
             view = (await self._sight(self._session.deadline(None)))[1].view
-            outcome = view.row(OUTCOME)
-        if view.state == SUCCEEDED and outcome is not None:
+            outcome = TaskRecords.decode(view.rows).outcome
+        if view.state == State.SUCCEEDED and outcome is not None:
             return decode_value(outcome.data)
         raise self._error_of(view)
 
@@ -132,32 +120,44 @@ class Task:
         deadline = self._session.deadline(timeout)
         calls, sighting = await self._sight(deadline)
         view = sighting.view
-        if calls is None or view.state == UNKNOWN:
+        if calls is None or view.state == State.UNKNOWN:
             raise self._error_of(view)
-        if view.state in FINAL_STATES and view.state != CANCELLED:
+        if view.state in FINAL_STATES and view.state != State.CANCELLED:
             return False
-        key = view.key
-        while True:
-            ended = await calls.ask(EndTask, key, CANCELLED, deadline=deadline)
-            if ended.view.state == PLACED:
-                key = place_of(ended.view)
-            elif ended.view.state != CANCELLED:
-                return False
-            elif ended.is_heard and calls.cluster.now() + ended.doubt_ms / 1000 <= deadline:
-                break
-            elif ended.is_heard or deadline - calls.cluster.now() < SEARCH_S:
-                raise OutcomeUnknown(
-                    f"The task {self.id} is cancelled, but its worker does not answer, and may run"
-                    " it all the same. Call cancel() again to wait longer."
-                )
-        await asyncio.sleep(ended.doubt_ms / 1000)
-        if position_in(key) is None and sighting.due_ms is not None:
+        key = await cancelling.cancel(calls, view.key, f"The task {self.id}", deadline)
+        is_delayed = key is not None and position_in(key) is None and sighting.due_ms is not None
+        if is_delayed and sighting.submission is not None:
+            until = min(deadline, calls.cluster.now() + WITHDRAW_S)
             with suppress(AegisError):  # it is skipped when it arrives
-                await _withdraw(calls, key[1:], sighting.due_ms)
-        return True
+                if task := await delayed.find(calls, sighting.submission, until):
+                    await delayed.withdraw(calls, task.message, until)
+        return key is not None
+
+    async def retry(self, *, timeout: Timeout = None) -> bool:
+        """Run a failed task again, with all its attempts and its options, even after its expiry.
+        It leaves the parked messages or the dead letters. Returns False if it has not failed.
+
+        Raises `TaskNotFound`, `OutcomeUnknown`, and `TaskExpired` if its message is gone.
+        """
+        return await self._resolve(timeout, dismisses=False)
+
+    async def dismiss(self, *, timeout: Timeout = None) -> bool:
+        """Give up a failed task. It leaves the parked messages or the dead letters, and becomes
+        `cancelled`, with its error. Returns False if it has not failed.
+
+        Raises `TaskNotFound`, `OutcomeUnknown`.
+        """
+        return await self._resolve(timeout, dismisses=True)
+
+    async def _resolve(self, timeout: Timeout, *, dismisses: bool) -> bool:
+        deadline = self._session.deadline(timeout)
+        calls, sighting = await self._sight(deadline)
+        if calls is None or sighting.view.state == State.UNKNOWN:
+            raise self._error_of(sighting.view)
+        return await failed.resolve(calls, self.id, sighting, deadline, dismisses=dismisses)
 
     async def _sight(self, deadline: float) -> tuple[TaskCalls | None, Sighting]:
-        unknown = Sighting(TaskView("", UNKNOWN))
+        unknown = Sighting(TaskView("", State.UNKNOWN))
         task = parse_id(self.id)
         for _ in range(2):  # the topic may have been created again
             calls = task and await calls_for_reading(self._session, task.topic, deadline)
@@ -210,14 +210,15 @@ class Task:
             except (TimeoutError, TopicNotFound):
                 calls = None
                 continue
-            if view.state != PLACED:
+            if view.state != State.PLACED:
                 return view
             key = place_of(view)
 
     def _error_of(self, view: TaskView) -> AegisError:
-        if view.state == FAILED:
-            error, trace, error_class = failure_in(view.row(OUTCOME))
-            failed = TaskFailed(
+        if view.state == State.FAILED:
+            outcome = TaskRecords.decode(view.rows).outcome
+            error, trace, error_class = Failure.decode(None if outcome is None else outcome.data)
+            failure = TaskFailed(
                 f"The task {self.id} has failed at attempt {view.attempts}: {error}",
                 id=self.id,
                 error=error,
@@ -225,32 +226,10 @@ class Task:
                 error_class=error_class,
             )
             if trace:
-                failed.add_note(f"In its worker:\n{trace.rstrip()}")
-            return failed
-        if view.state == CANCELLED:
+                failure.add_note(f"In its worker:\n{trace.rstrip()}")
+            return failure
+        if view.state == State.CANCELLED:
             return TaskCancelled(f"The task {self.id} was cancelled.", id=self.id)
-        if view.state == EXPIRED:
+        if view.state == State.EXPIRED:
             return TaskExpired(f"The task {self.id} has expired. {why_expired(view)}", id=self.id)
         return TaskNotFound(f"There is no task {self.id!r:.300}.", id=self.id)
-
-
-async def _withdraw(calls: TaskCalls, name: str, due_ms: int) -> None:
-    """Remove the delayed message of a cancelled task, if a short search finds it."""
-    cluster = calls.cluster
-    topic = calls.topic
-    deadline = cluster.now() + SEARCH_S
-    await calls.until_sent(deadline)
-    page = await ask_coordinator(cluster, ListLater(topic, 1), deadline)
-    near_ms = due_ms - page.wall_ms + page.now_ms
-    after = (max(0, near_ms - NEAR_MS), 0)
-    for count in PAGES_SEARCHED:
-        page = await ask_coordinator(cluster, ListLater(topic, count, after), deadline)
-        for row in page.messages:
-            header = header_in(SCHEDULE.decode(row.schedule).headers)
-            if header is not None and header.terms.name == name:
-                request = CancelLater(topic, row.offset, row.stored_ms)
-                await ask_coordinator(cluster, request, deadline)
-                return
-        if not page.messages or page.messages[-1].due_ms > near_ms + NEAR_MS:
-            return
-        after = (page.messages[-1].due_ms, page.messages[-1].offset)

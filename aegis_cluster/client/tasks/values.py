@@ -1,6 +1,6 @@
 """Values that a program stores and awaits under its own IDs, such as the results of Celery's tasks.
 
-They are rows in the ledger of a topic, so they are batched, kept and watched as results are.
+They are rows in the task table of a topic, so they are batched, kept and watched as results are.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from aegis_cluster.basics.options import refusal, text
 from aegis_cluster.client.tasks.calls import TaskCalls, calls_for_reading, calls_for_writing
 from aegis_cluster.errors import MessageTooLarge, ResultTimeout, TopicNotFound
 from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_VALUE_BYTES_MAX
-from aegis_cluster.wire.messages.tasks import COUNT, OUTCOME, TaskRow, TaskView, ValueChange
+from aegis_cluster.wire.messages.tasks import TaskView, ValueChange, key_of_value
 from aegis_cluster.wire.task_header import NAME_CHARS_MAX
+from aegis_cluster.wire.task_records import Value, ValueKind, ValueRecords
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -51,8 +52,8 @@ class Values:
         )
 
     async def load(self, id: str) -> bytes | None:
-        row = _value_in(await self._view(id))
-        return None if row is None else row.data
+        value = _value_in(await self._view(id))
+        return None if value is None else value.data
 
     async def wait(
         self, id: str, timeout: Timeout = None, *, unlike: bytes | Literal[False] | None = False
@@ -71,10 +72,16 @@ class Values:
                     view = await calls.watcher.wait(key, seen)
                     if any(row.data is None for row in view.rows):
                         view = await self._view(id)
-                    seen = max([seen, *(row.version for row in view.rows if row.slot == OUTCOME)])
-                    row = _value_in(view)
-                    if row and (row.state != "open" if unlike is False else row.data != unlike):
-                        return row.data or b""
+                    if (newest := ValueRecords.decode(view.rows).value) is not None:
+                        seen = max(seen, newest.version)
+                    if (value := _value_in(view)) is None:
+                        continue
+                    if (
+                        value.kind is not ValueKind.OPEN
+                        if unlike is False
+                        else value.data != unlike
+                    ):
+                        return value.data or b""
         except TimeoutError:
             raise ResultTimeout(f"There is no value for {id} within {timeout}.") from None
 
@@ -92,8 +99,8 @@ class Values:
 
     async def counted(self, id: str) -> int:
         """Return the number of members of a count."""
-        row = (await self._view(id)).row(COUNT)
-        return 0 if row is None else row.attempt
+        counter = ValueRecords.decode((await self._view(id)).rows).counter
+        return 0 if counter is None else counter.count
 
     async def _calls(self) -> TaskCalls:
         deadline = self._session.deadline(None)
@@ -123,11 +130,11 @@ class Values:
 def _key(id: str) -> str:
     kind = text(NAME_CHARS_MAX)
     try:
-        return f"${kind.parse(id)}"
+        return key_of_value(kind.parse(id))
     except ValueError as error:
         raise refusal("id", id, kind.allowed) from error
 
 
-def _value_in(view: TaskView) -> TaskRow | None:
-    row = view.row(OUTCOME)
-    return None if row is None or row.state == "delete" else row
+def _value_in(view: TaskView) -> Value | None:
+    value = ValueRecords.decode(view.rows).value
+    return None if value is None or value.kind is ValueKind.DELETED else value

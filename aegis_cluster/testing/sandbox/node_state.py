@@ -54,9 +54,9 @@ def state_of(shard: Shard) -> NodeState:
     for coordinator in shard.subscriptions:
         if coordinator.fold.table.outbox:
             waits += [0]
-        # Results expire where they are filed.
+        # Results expire where they are flushed.
         for manager in coordinator.managers.values():
-            manager.file_ms = 0
+            manager.flush_ms = 0
             if manager.table.rows:
                 waits += [0]
         for key, live in coordinator.live.items():

@@ -14,7 +14,6 @@ from aegis_cluster.wire.messages.base import (
     Log,
     Message,
     Name,
-    Nothing,
     Number,
     R,
     Request,
@@ -153,7 +152,17 @@ class CountLater(ListRequest[Counts]):
     home = LATER_TOPIC
 
 
-class Ship(Request[Nothing]):
+class Shipped(Message):
+    """Where a shipment is. Nodes before release 0.6 do not say.
+
+    offset: that of its first message; for a repeat, only one that none of its messages exceeds.
+    """
+
+    offset: int = -1
+    is_exact: bool = False
+
+
+class Ship(Request[Shipped]):
     """Between shards: append the batch in the raw part to `log`, unless it is there already.
 
     source, term, index: the frame that has decided it. Those of one source rise.

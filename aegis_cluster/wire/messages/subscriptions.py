@@ -32,6 +32,7 @@ from aegis_cluster.wire.messages.base import (
     TopicName,
 )
 from aegis_cluster.wire.protocol import Api
+from aegis_cluster.wire.task_header import DELIVERIES_MAX, KEY_DIGEST_BYTES
 from aegis_cluster.wire.task_header import NO_KEY as NO_KEY
 
 R = TypeVar("R", bound=Message)
@@ -214,6 +215,7 @@ class Run(Range):
     alone: this is their last delivery, so the program gets them one by one.
     unseen: the consumer reports when its program receives them.
     suspect: they may have ended their last consumer, so nothing should run beside one of them.
+    replayed: they had failed, and an operator has asked for them, so they do not expire.
     """
 
     count: Number
@@ -221,6 +223,7 @@ class Run(Range):
     alone: bool = False
     unseen: bool = False
     suspect: bool = False
+    replayed: bool = False
 
     def __post_init__(self) -> None:
         if self.deliveries < 0:  # nodes of release 0.1 do not send it
@@ -606,19 +609,48 @@ class ReplayParked(SubscriptionRequest[Replayed]):
     messages: tuple[Start, ...] | None
 
 
+class DismissParked(SubscriptionRequest[Replayed]):
+    """Drop parked messages.
+
+    messages: None for all.
+    """
+
+    api = Api.SUBSCRIPTION_DISMISS
+    messages: tuple[Start, ...] | None
+
+
+class PurgeSubscription(SubscriptionRequest[Replayed]):
+    """Drop the messages below these offsets that wait for a consumer or for a retry.
+
+    starts: those of the logs, below which no message is counted.
+    """
+
+    api = Api.SUBSCRIPTION_PURGE
+    ends: tuple[Start, ...]
+    starts: tuple[Start, ...]
+
+
+KeyHash = Annotated[int, Meta(ge=0, le=2**31)]
+KeyDigest = Annotated[bytes, Meta(max_length=KEY_DIGEST_BYTES)]
+TaskOptions = Annotated[int, Meta(ge=0, le=DELIVERIES_MAX << 2 | 3)]
+
+
 class WrittenLetter(Message):
     """A dead letter in its topic.
 
     first: the offsets from here up to its own have no other letter of this subscription.
     original: its message; None if the topic no longer has that.
-    key: a hash of its key.
+    key, digest: the hash and the digest of its key; see `task_header`.
+    options: those of its label, if it is a task.
     """
 
     first: Number
     offset: Number
     original: Start | None
     deliveries: Annotated[int, Meta(ge=1, le=2**31)]
-    key: Annotated[int, Meta(ge=0, le=2**31)] | None
+    key: KeyHash | None
+    options: TaskOptions = 0
+    digest: KeyDigest = b""
 
 
 class FreshLetters(Message):
@@ -649,6 +681,20 @@ class ReplayLetters(SubscriptionRequest[FreshLetters]):
     def republishes(self) -> bool:
         """Whether it is part of a transaction."""
         return self.number > 0 and any(letter.original is None for letter in self.letters)
+
+
+class DismissLetters(SubscriptionRequest[FreshLetters]):
+    """Note that dead letters need no replay; see `ReplayLetters`.
+
+    letters: only those of tasks have an original, which need not exist any more.
+    """
+
+    api = Api.SUBSCRIPTION_DISMISS_LETTERS
+    session: Token
+    number: Number
+    log: Log
+    start: Number
+    letters: Annotated[tuple[WrittenLetter, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
 
 
 class ResetSubscription(SubscriptionRequest[Nothing]):

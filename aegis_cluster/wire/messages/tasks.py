@@ -1,21 +1,23 @@
-"""Requests about tasks, and the rows that the cluster keeps of them.
+"""Requests about tasks, and the rows that the cluster keeps of them; see `wire.task_records`.
 
-The rows of a topic's tasks are in its *ledger*, at the coordinator of the queue that runs them.
-Until there is one, it is with the name "", where every search begins. A ledger that has moved
-refuses a request with `SubscriptionNotFound`, whose detail `holder` is the next name to try.
+The recent rows of a topic's tasks are in its *task table*, at the coordinator of the queue that
+runs them. Until there is one, the table is with the name "", where every search begins. A table
+that has moved refuses a request with `SubscriptionNotFound`, whose detail `holder` is the next name
+to try.
 
 A *task key* is `LOG.OFFSET` for a task in its topic, or `#NAME` for one that was given a name
 because its position was not known yet. `$ID` is that of a value which a program has stored.
 """
 
-from typing import Annotated, Final, Literal, NamedTuple, TypeVar
+from enum import StrEnum
+from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
 
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import LogId
-from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASKS_AT_ONCE_MAX
+from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.base import (
     Log,
     Message,
@@ -27,7 +29,15 @@ from aegis_cluster.wire.messages.base import (
     Token,
     TopicName,
 )
-from aegis_cluster.wire.messages.subscriptions import ConsumerRequest, SubscriptionRequest
+from aegis_cluster.wire.messages.delayed import AboutLater
+from aegis_cluster.wire.messages.subscriptions import (
+    ConsumerRequest,
+    KeyDigest,
+    KeyHash,
+    Start,
+    SubscriptionRequest,
+    TaskOptions,
+)
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX, Api, Part
 
 R = TypeVar("R", bound=Message)
@@ -40,24 +50,25 @@ TaskKeys = Annotated[tuple[TaskKey, ...], Meta(max_length=TASKS_AT_ONCE_MAX)]
 KeptMs = Annotated[int, Meta(ge=0, le=TASK_KEPT_MS_MAX)]
 Position = tuple[LogId, int]
 
-WAITING: Final = "waiting"
-RUNNING: Final = "running"
-RETRYING: Final = "retrying"
-SUCCEEDED: Final = "succeeded"
-FAILED: Final = "failed"
-CANCELLED: Final = "cancelled"
-EXPIRED: Final = "expired"
-UNKNOWN: Final = "unknown"
-PLACED: Final = "placed"
-"""The state of a name whose task has arrived in its topic, and goes on under its position."""
-FINAL_STATES: Final = frozenset({SUCCEEDED, FAILED, CANCELLED, EXPIRED, UNKNOWN})
 
-OUTCOME, PROGRESS, ENQUEUED, PLACE, ATTEMPT = range(5)
-"""The slots of a task's rows. Failed attempts take `ATTEMPTS_KEPT` slots in turn."""
-ATTEMPTS_KEPT: Final = 100
-COUNT: Final = ENQUEUED
-MEMBER: Final = PLACE
-"""The further slots of values."""
+class State(StrEnum):
+    """The state of a task at its coordinator."""
+
+    WAITING = "waiting"
+    RUNNING = "running"
+    RETRYING = "retrying"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+    EXPIRED = "expired"
+    UNKNOWN = "unknown"
+    PLACED = "placed"
+    """The task goes on under another key, such as its position in the topic."""
+
+
+FINAL_STATES: Final = frozenset(
+    {State.SUCCEEDED, State.FAILED, State.CANCELLED, State.EXPIRED, State.UNKNOWN}
+)
 SMALL_BYTES: Final = 1_024
 """Data of this size is never cut from a reply."""
 
@@ -70,21 +81,37 @@ def key_named(name: str) -> str:
     return f"#{name}"
 
 
+def name_in(key: str) -> str:
+    """Return the name in the key of a named task."""
+    return key[1:]
+
+
+def key_of_value(value_id: str) -> str:
+    return f"${value_id}"
+
+
+def is_value(key: str) -> bool:
+    return key[0] == "$"
+
+
+def is_position_key(key: str) -> bool:
+    return key[0] not in "#$"
+
+
 def position_in(key: str) -> Position | None:
     """Return None for the key of a name or a value."""
-    if key[0] in "#$":
+    if not is_position_key(key):
         return None
     log, _, offset = key.partition(".")
     return LogId(int(log)), int(offset)
 
 
 class TaskRow(Message, gc=False):
-    """Something that is known of a task. It replaces an older one with the same key and slot.
+    """The stored form of a record. It replaces an older row with the same key and slot.
 
     version: rises with each row of a topic.
-    keep_ms: it is forgotten so long after `time_ms`.
-    data: by its slot, a result or a `Failure`, the progress, the task's `Schedule`, or the key of
-        its position. None if a reply had no room for it.
+    keep_ms: the row is forgotten so long after `time_ms`.
+    data: None if a reply was too small for it.
     """
 
     key: str
@@ -105,17 +132,6 @@ class TaskRow(Message, gc=False):
 
 
 TASK_ROWS: Final = msgspec.msgpack.Decoder(list[TaskRow])
-
-
-class Failure(NamedTuple):
-    """The data of a failed attempt.
-
-    error_class: the path of the exception's class.
-    """
-
-    error: str
-    trace: str = ""
-    error_class: str = ""
 
 
 RESULTS: Final = msgspec.msgpack.Decoder(list[tuple[Log, Number, bytes]])
@@ -161,7 +177,7 @@ class TaskView(Message, gc=False):
 class TaskRequest(SubscriptionRequest[R]):
     """A request to the queue that keeps the states of tasks.
 
-    name: the queue that has the ledger.
+    name: the queue that has the task table.
     log: the first one of the topic.
     """
 
@@ -169,19 +185,19 @@ class TaskRequest(SubscriptionRequest[R]):
 
 
 class UseTasks(TaskRequest[Nothing]):
-    """Create the ledger, by which a queue with a long backlog learns to look for tasks."""
+    """Create the task table, by which a queue with a long backlog learns to look for tasks."""
 
     api = Api.TASK_USE
 
 
 class Holder(Message):
-    """The queue that has the ledger; "" if none has."""
+    """The queue that has the task table; "" if none has."""
 
     name: Text
 
 
 class BindTasks(TaskRequest[Holder]):
-    """Move the ledger to this queue, unless another one has it.
+    """Move the task table to this queue, unless another one has it.
 
     creates: also if there is none.
     """
@@ -196,7 +212,8 @@ class NamedTask(Message):
 
     unique: while a task with this name waits, that one stands for it.
     is_sole: a running one, too.
-    lapses_ms: the time after which it cannot begin any more.
+    lapses_ms: the time until it expires.
+    keep_ms: for how long its name is known.
     keeps_alias: if another task stands for it, its name leads to that task from then on.
     """
 
@@ -206,6 +223,12 @@ class NamedTask(Message):
     lapses_ms: KeptMs
     keep_ms: KeptMs
     keeps_alias: bool = False
+
+    @property
+    def expires_in_ms(self) -> int:
+        """Return `lapses_ms`, unless a client of release 0.5 has put the retention there."""
+        is_retention = self.lapses_ms == self.keep_ms - TASK_RESULT_MS_DEFAULT
+        return TASK_KEPT_MS_MAX if is_retention else self.lapses_ms
 
 
 class Enqueued(Message):
@@ -270,6 +293,111 @@ class EndTask(TaskRequest[Ended]):
     api = Api.TASK_END
     task: TaskKey
     state: Literal["cancelled", "expired"]
+
+
+class CancelledTasks(Message):
+    """The reply to `CancelTasks`.
+
+    count: the tasks that were unfinished.
+    placed: the keys under which some of the named tasks go on.
+    unconfirmed: the cancelled tasks that a worker may still begin; see `Ended`.
+    """
+
+    count: Number
+    placed: TaskKeys
+    unconfirmed: TaskKeys
+
+
+class CancelTasks(TaskRequest[CancelledTasks]):
+    """Cancel those of these tasks that are unfinished."""
+
+    api = Api.TASK_CANCEL
+    keys: TaskKeys
+
+
+class Resolved(Message):
+    """The reply to `ResolveTask`.
+
+    has_letter: nothing was done, because the task has to be resolved with its dead letter.
+    """
+
+    has_letter: bool
+
+
+class ResolveTask(TaskRequest[Resolved]):
+    """Retry or dismiss a task, if it has failed after so many attempts.
+
+    lacks_letter: the client has found no dead letter of it.
+    key_hash, digest, options: see `WrittenLetter`.
+    """
+
+    api = Api.TASK_RESOLVE
+    position: Start
+    attempts: Annotated[int, Meta(ge=0, le=2**31)]
+    dismisses: bool
+    lacks_letter: bool
+    key_hash: KeyHash | None
+    digest: KeyDigest
+    options: TaskOptions
+
+
+class Candidates(Message):
+    """Offsets [first, end) at which tasks in a state can be. They may overlap.
+
+    floor: none is missing from this offset on.
+    """
+
+    spans: tuple[tuple[Number, Number], ...]
+    floor: Number
+
+
+ListedState = Literal[
+    "waiting", "running", "retrying", "succeeded", "failed", "cancelled", "expired"
+]
+UNFINISHED: Final = "unfinished"
+"""Stands for waiting, running and retrying."""
+ListedCount = Annotated[int, Meta(ge=1, le=TASKS_AT_ONCE_MAX)]
+
+
+class ListTasks(TaskRequest[Candidates]):
+    """Find the highest candidates below an offset of a log, except by flushed outcomes."""
+
+    api = Api.TASK_LIST
+    is_read = True
+    state: Literal[ListedState, "unfinished"]
+    of_log: Log
+    below: Number
+    count: ListedCount
+
+
+class ListOutcomes(AboutLater[Candidates]):
+    """Do as `ListTasks`, by flushed outcomes. A task without an outcome may have expired."""
+
+    api = Api.TASK_OUTCOMES
+    is_read = True
+    state: ListedState
+    of_log: Log
+    below: Number
+    count: ListedCount
+
+
+class RemovedTasks(Message):
+    """Named tasks whose delayed messages were cancelled, each with the due time and offset.
+
+    now_ms: the time on the clock of their log.
+    """
+
+    tasks: tuple[tuple[Number, Number, Text], ...]
+    now_ms: Number
+
+
+class ListRemoved(AboutLater[RemovedTasks]):
+    """List the next of these tasks behind a due time and offset."""
+
+    api = Api.TASK_REMOVED
+    is_read = True
+    after: tuple[Number, Annotated[int, Meta(ge=-1, le=2**62)]]
+    count: ListedCount
 
 
 class Watched(Message):
@@ -347,8 +475,19 @@ class NoteProgress(ConsumerRequest[Noted]):
 # ---- between shards
 
 
+class LogStart(Message):
+    offset: Number
+
+
+class AskLogStart(Request[LogStart]):
+    """Ask a log's leader below which offset retention has removed all messages."""
+
+    api = Api.TASK_LOG_START
+    log: Log
+
+
 class TransferTable(TaskRequest[Nothing]):
-    """Take the next part of a ledger, a command in the raw part.
+    """Take the next part of a task table, a command in the raw part.
 
     generation: counts its moves.
     """
@@ -380,7 +519,7 @@ class FoundRows(Message):
 
 
 class FindRows(Request[FoundRows]):
-    """Read the filed rows of tasks.
+    """Read the flushed rows of tasks.
 
     size: the bytes of data that the reply may have beside small ones. With 0, it also lacks the
         progress and the attempts.

@@ -174,7 +174,7 @@ class Model:
             else:
                 rows = [_row(SCHEDULE.decode(e.schedule), facts.now) for e in entries]
                 batch = encode_batch(rows, compression=route.compression)
-                plan.shipments.append((entries[0], batch))
+                plan.shipments.append(planning.Shipment(entries[0], batch))
                 room -= len(batch) + planning.ROUND_BYTES // planning.ROUND_MESSAGES * len(rows)
 
     def _send(self, facts, plan, cancelled):

@@ -27,6 +27,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     SettleOnCommit,
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
+from aegis_cluster.broker.subscriptions.repairs import Repairs
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.errors import (
     ConfigError,
@@ -279,7 +280,7 @@ def test_a_message_is_parked_after_its_last_try_and_a_replay_grants_new_tries() 
     model.fail_over()
     assert model.report(1, 1) == 1, "the position has moved past the parked message"
     exchange = Exchange()
-    model.coordinator.replay(exchange, ReplayParked(*KEY, None))
+    Repairs(store=None).resolve_parked(model.coordinator, exchange, ReplayParked(*KEY, None))
     model.partition.commit()
     assert exchange.answer == [1]
     for count in (4, 5, 6):

@@ -42,6 +42,7 @@ def cases(log):
 
     data, creating = [batch(b"x")], (need("create", "cluster"),)
     queue = ["t", "s"]
+    resolving = [False, False, None, b"", 2]
     tasks = [msgspec.msgpack.encode([SCHEDULE.encode(Schedule(log, 1, None, 0, None, b"", []))])]
     return [
         *each("INTERNAL_TOPIC STATUS CLUSTER_VIEW NODE_STATE"),
@@ -125,7 +126,11 @@ def cases(log):
         *each("TASK_ENQUEUE TASK_VALUES", WRITE, parts=tasks),
         *each("TASK_DESCRIBE TASK_WATCH", READ),
         *each("TASK_BIND TASK_PROGRESS", QUEUE, READ),
-        case(Api.TASK_END, WRITE, READ),
+        *each("TASK_END TASK_CANCEL", WRITE, READ),
+        case(Api.TASK_RESOLVE, WRITE, READ, fields=["t", "", log, [log, 0], 1, *resolving]),
+        *each("TASK_LIST TASK_OUTCOMES TASK_REMOVED", READ),
+        *each("SUBSCRIPTION_DISMISS SUBSCRIPTION_PURGE", QUEUE, READ),
+        case(Api.SUBSCRIPTION_DISMISS_LETTERS, QUEUE, READ, fields=[*queue, "k", 0, log, 0, []]),
         case(Api.SUBSCRIPTION_DESCRIBE, need("describe", "queue", "s"), SEE),
         case(Api.SUBSCRIPTION_DELETE, need("delete", "queue", "s"), SEE),
         *each("TRANSACTION_INIT TRANSACTION_END TRANSACTION_ABORT TRANSACTION_RELEASE", ID),

@@ -1,12 +1,20 @@
 """The states and results of tasks; see docs/internals/design/tasks.md.
 
 A task is a message of a queue, so its state is mostly that of the queue. What else is known of it
-are *rows*, which are committed in the same frames as the queue's commands.
+are its *records* (`wire.task_records`), which are stored as *rows*, in the same frames as the
+queue's commands.
 
-- `table`: the recent rows of a topic, its unique names and cancellations, on every replica.
-- `manager`: decides for one table. `outcomes`: turns the ends of deliveries into rows.
-- `views`: says what state a task has. `watchers`: the clients that wait for one.
-- `store`: moves rows to disk, and finds them there. `transfer`: moves a table to its queue.
-- `values`: what programs store under their own IDs. `hosts`: the queue, as a manager sees it.
-- `requests`: checks and routes requests.
+Without I/O:
+
+- `machine`: the state machine that decides everything about a task's life. `effects`: its results.
+- `table`: a topic's recent rows, its `claims` on unique names and its cancellations, on every
+  replica. `lookup`: the rows of some tasks, from the table and from disk.
+- `deliveries`: the queue as the machine sees it. `listing`: where tasks in a state can be.
+- `values`: what programs store under their own IDs.
+
+With I/O:
+
+- `manager`: a table in use, for whose machine `live` writes. `watchers`: the clients that wait.
+- `store`: flushes rows to disk, and looks them up. `transfer`: moves a table to its queue.
+- `sweep`: notices what has happened to messages elsewhere. `requests`: checks and routes requests.
 """

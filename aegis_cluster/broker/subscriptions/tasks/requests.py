@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,14 +12,16 @@ from msgspec.structs import replace
 from aegis_cluster import versions
 from aegis_cluster.broker.delayed import checks
 from aegis_cluster.broker.records.produce import check_takes_messages
-from aegis_cluster.broker.subscriptions.commands import DELETED, LEFT, key_of
-from aegis_cluster.broker.subscriptions.tasks import transfer, values
-from aegis_cluster.broker.subscriptions.tasks.manager import Found
+from aegis_cluster.broker.subscriptions.commands import Residence, key_of
+from aegis_cluster.broker.subscriptions.tasks import listing, transfer, values
+from aegis_cluster.broker.subscriptions.tasks.machine import keys_for_enqueue
+from aegis_cluster.broker.subscriptions.tasks.manager import confirmation_of, view_of
+from aegis_cluster.broker.subscriptions.tasks.sweep import notify_of_ended, sweep
 from aegis_cluster.errors import (
-    AegisError,
     CorruptRecord,
     DiskFull,
     MessageTooLarge,
+    Misuse,
     NotReady,
     PeerViolation,
     Refused,
@@ -30,8 +32,9 @@ from aegis_cluster.errors import (
 from aegis_cluster.limits import KIB, MIB, TASK_PROGRESS_BYTES_MAX, TASK_VALUE_BYTES_MAX
 from aegis_cluster.wire.messages import tasks as messages
 from aegis_cluster.wire.messages.delayed import SCHEDULE
-from aegis_cluster.wire.messages.tasks import FINAL_STATES, OUTCOME, PLACED, position_in, read_part
+from aegis_cluster.wire.messages.tasks import State, is_value, position_in, read_part
 from aegis_cluster.wire.protocol import take_part
+from aegis_cluster.wire.task_records import TaskRecords
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.shelves import Shelves
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
     from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
+    from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
     from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
 
 EVERY_MS: Final = 100
@@ -58,7 +62,7 @@ class TaskRequests:
     ) -> None:
         self._env = env
         self._subscriptions = subscriptions
-        self._filing = subscriptions.store
+        self._rows = subscriptions.store
         self._shelves = shelves
         env.parts.register(
             jobs=[(EVERY_MS, self.tick)],
@@ -68,6 +72,9 @@ class TaskRequests:
                 messages.EnqueueTasks: self._enqueue,
                 messages.AskTasks: self._describe,
                 messages.EndTask: self._end,
+                messages.CancelTasks: self._cancel,
+                messages.ResolveTask: self._resolve,
+                messages.ListTasks: self._list,
                 messages.WatchTasks: self._watch,
                 messages.ChangeValues: self._change_values,
                 messages.NoteProgress: self._note_progress,
@@ -75,12 +82,15 @@ class TaskRequests:
             peer_handlers={
                 messages.TransferTable: self._receive,
                 messages.EnqueueTasks: self._store,
+                messages.AskLogStart: self._log_start,
             },
         )
 
     # ---- task_tables
 
-    def _any_manager(self, request: messages.TaskRequest[Any]) -> TaskManager:
+    def _any_manager(
+        self, request: messages.TaskRequest[Any]
+    ) -> tuple[SubscriptionCoordinator, TaskManager]:
         coordinator = self._subscriptions.of(request)
         table = self._env.table
         topic = table.topics.get(request.topic)
@@ -90,43 +100,45 @@ class TaskRequests:
             raise NotReady("This node does not know the newest topics yet; ask again.")
         if topic is None or topic.identity != request.log:
             raise _no_topic(request.topic)
-        return coordinator.manager_for(key_of(request), request.log)
+        return coordinator, coordinator.manager_for(key_of(request), request.log)
 
-    def _manager(self, request: messages.TaskRequest[Any]) -> TaskManager:
+    def _manager(
+        self, request: messages.TaskRequest[Any]
+    ) -> tuple[SubscriptionCoordinator, TaskManager]:
         """Return the manager of a table that is here."""
-        manager = self._any_manager(request)
+        coordinator, manager = self._any_manager(request)
         ownership = manager.table.ownership
-        if ownership.state == LEFT:
+        if ownership.state == Residence.LEFT:
             raise SubscriptionNotFound(
                 "The states of the tasks have moved.", holder=ownership.holder
             )
         if not manager.is_here:
             raise NotReady(transfer.MOVING)
-        return manager
+        return coordinator, manager
 
     def _use(self, exchange: Exchange, request: messages.UseTasks) -> None:
-        manager = self._manager(request)
+        coordinator, manager = self._manager(request)
         if not manager.is_written:
-            manager.append([])
+            coordinator.append_for(manager, [])
         manager.answer(exchange, [])
 
     def _bind(self, exchange: Exchange, request: messages.BindTasks) -> None:
-        manager = self._manager(request)
+        coordinator, manager = self._manager(request)
         if not (manager.is_written or request.creates):
             manager.answer(exchange, [""])
-        elif request.name == request.queue or manager.queue() is not None:
+        elif request.name == request.queue or coordinator.queue_of(manager) is not None:
             if not manager.is_written:
-                manager.append([])
+                coordinator.append_for(manager, [])
             manager.answer(exchange, [request.name])
         else:
-            transfer.leave(manager, request.queue)
-            send = partial(transfer.send, self._env, self._filing, manager)
-            manager.coordinator.partition.on_commit(manager.index, send, lambda _: None)
+            transfer.leave(coordinator, manager, request.queue)
+            send = partial(transfer.send, self._env, self._rows, coordinator, manager)
+            coordinator.partition.on_commit(manager.index, send, lambda _: None)
             raise NotReady(transfer.MOVING)
 
     def _receive(self, exchange: Exchange, request: messages.TransferTable) -> None:
-        manager = self._any_manager(request)
-        transfer.receive(manager, request, bytes(take_part(exchange.parts, 0, "page")))
+        coordinator, manager = self._any_manager(request)
+        transfer.receive(coordinator, manager, request, bytes(take_part(exchange.parts, 0, "page")))
         manager.answer(exchange, [])
 
     # ---- tasks
@@ -134,12 +146,15 @@ class TaskRequests:
     def _with_rows(
         self,
         exchange: Exchange,
+        coordinator: SubscriptionCoordinator,
         manager: TaskManager,
         keys: Sequence[str],
-        then: Callable[[Found], None],
+        then: Callable[[Lookup], None],
         size: int = 0,
     ) -> None:
-        self._filing.find(manager, list(dict.fromkeys(keys)), size, then, exchange.refuse)
+        self._rows.find(
+            coordinator, manager, list(dict.fromkeys(keys)), size, then, exchange.refuse
+        )
 
     def _enqueue(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
         self._manager(request)
@@ -148,21 +163,25 @@ class TaskRequests:
 
     def _store(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
         """Store checked tasks. Those of transactions come from `broker.delayed.staged`."""
-        manager = self._manager(request)
-        coordinator = self._subscriptions.of(request)
+        coordinator, manager = self._manager(request)
         schedules = self._blobs(exchange, len(request.tasks))
         outbox = coordinator.fold.table.outbox
         size = sum(len(parcel.batch) for parcel in outbox)
         if len(outbox) >= OUTBOX_PARCELS_MAX or size >= OUTBOX_BYTES_MAX:
             raise Throttled("Tasks come faster than they reach their topics.")
 
-        def enqueue(found: Found) -> None:
-            manager.answer(exchange, [manager.enqueue(request.tasks, schedules, found)])
+        def enqueue(lookup: Lookup) -> None:
+            machine = manager.machine(coordinator.deliveries_of(manager), lookup)
+            answers = machine.enqueue(request.tasks, schedules)
+            coordinator.carry_out(manager, machine.effects)
+            manager.answer(exchange, [answers])
+            if machine.effects.claims.entries:
+                coordinator.serve_tasks(manager)
             send = partial(self._shelves.send, coordinator)
             coordinator.partition.on_commit(manager.index, send, lambda _: None)
 
-        keys = [messages.key_named(task.name) for task in request.tasks]
-        self._with_rows(exchange, manager, keys, enqueue)
+        keys = keys_for_enqueue(manager.table, request.tasks)
+        self._with_rows(exchange, coordinator, manager, keys, enqueue)
 
     def _blobs(self, exchange: Exchange, count: int) -> list[bytes]:
         """Return the data that a request wants to store. Raises `Refused`."""
@@ -186,15 +205,15 @@ class TaskRequests:
             raise PeerViolation(f"A task is malformed. {error}") from error
 
     def _describe(self, exchange: Exchange, request: messages.AskTasks) -> None:
-        manager = self._manager(request)
+        coordinator, manager = self._manager(request)
 
-        def describe(found: Found) -> None:
-            views = manager.views(request.keys, found)
+        def describe(lookup: Lookup) -> None:
+            views = manager.views(coordinator.deliveries_of(manager), request.keys, lookup)
             left = REPLY_BYTES
             for view in views:
                 view.rows = tuple([row.within(left) for row in view.rows])
                 left -= sum([len(row.data or b"") for row in view.rows])
-            queue = None if request.keys else manager.queue()
+            queue = None if request.keys else coordinator.queue_of(manager)
             progress = {} if queue is None else queue.state.progress
             reach = [
                 messages.Reach(
@@ -205,65 +224,105 @@ class TaskRequests:
                 )
                 for log, it in progress.items()
             ]
-            manager.answer(exchange, [views, reach, () if request.keys else manager.unsent()])
+            manager.answer(
+                exchange, [views, reach, () if request.keys else coordinator.unsent_of(manager)]
+            )
 
-        self._with_rows(exchange, manager, request.keys, describe, REPLY_BYTES)
+        self._with_rows(exchange, coordinator, manager, request.keys, describe, REPLY_BYTES)
+
+    def _list(self, exchange: Exchange, request: messages.ListTasks) -> None:
+        coordinator, manager = self._manager(request)
+
+        def find(_: Lookup) -> None:
+            manager.answer(
+                exchange,
+                listing.candidates(manager.table, coordinator.deliveries_of(manager), request),
+            )
+
+        self._with_rows(exchange, coordinator, manager, (), find)
+
+    def _check_keys(self, request: messages.TaskRequest[Any], keys: Sequence[str]) -> None:
+        logs = self._subscriptions.of(request).logs_of(request.topic)
+        for key in keys:
+            if is_value(key):
+                raise PeerViolation("A request names a value in the place of a task.")
+            if (position := position_in(key)) is not None and position[0] not in logs:
+                raise NotReady(f"No partition of {request.topic} has log {position[0]} (yet).")
 
     def _end(self, exchange: Exchange, request: messages.EndTask) -> None:
-        manager = self._manager(request)
-        position = position_in(request.task)
-        if position is not None and position[0] not in self._subscriptions.of(request).logs_of(
-            request.topic
-        ):
-            raise NotReady(f"No partition of {request.topic} has log {position[0]} (yet).")
-        end = partial(manager.end, exchange, request.task, request.state)
-        self._with_rows(exchange, manager, [request.task], end)
+        coordinator, manager = self._manager(request)
+        self._check_keys(request, [request.task])
+
+        def end(lookup: Lookup) -> None:
+            machine = manager.machine(coordinator.deliveries_of(manager), lookup)
+            status = machine.end(request.task, State(request.state))
+            view = view_of(request.task, status, lookup)
+            coordinator.carry_out(manager, machine.effects)
+            coordinator.serve_tasks(manager)
+            manager.await_worker(exchange, view, coordinator.now_ms)
+            manager.answer_ends(coordinator.dispatcher_of(manager), coordinator.now_ms)
+            coordinator.wake(manager.key)
+
+        self._with_rows(exchange, coordinator, manager, [request.task], end)
+
+    def _cancel(self, exchange: Exchange, request: messages.CancelTasks) -> None:
+        coordinator, manager = self._manager(request)
+        self._check_keys(request, request.keys)
+
+        def cancel(lookup: Lookup) -> None:
+            machine = manager.machine(coordinator.deliveries_of(manager), lookup)
+            views = [
+                view_of(key, machine.end(key, State.CANCELLED), lookup) for key in request.keys
+            ]
+            coordinator.carry_out(manager, machine.effects)
+            coordinator.serve_tasks(manager)
+            dispatcher = coordinator.dispatcher_of(manager)
+            placed = []
+            unconfirmed = []
+            for view in views:
+                reply = confirmation_of(view, dispatcher, coordinator.now_ms)
+                if view.state == State.CANCELLED and (reply.doubt_ms or not reply.is_heard):
+                    unconfirmed.append(view.key)
+                elif view.state == State.PLACED:
+                    placed.append(TaskRecords.decode(view.rows).target)
+            manager.answer(exchange, [len(machine.effects.records), placed, unconfirmed])
+
+        self._with_rows(exchange, coordinator, manager, request.keys, cancel)
+
+    def _resolve(self, exchange: Exchange, request: messages.ResolveTask) -> None:
+        coordinator, manager = self._manager(request)
+        self._check_keys(request, [messages.key_at(*request.position)])
+        if (queue := coordinator.queue_of(manager)) is None:
+            raise Misuse(
+                f"The queue in which this task of {request.topic} has failed was deleted. Enqueue"
+                " the task again."
+            )
+        self._subscriptions.repairs.resolve_task(exchange, queue, request)
+
+    def _log_start(self, exchange: Exchange, request: messages.AskLogStart) -> None:
+        exchange.reply([self._env.leader(request.log).log_start_offset])
 
     def _watch(self, exchange: Exchange, request: messages.WatchTasks) -> None:
-        manager = self._manager(request)
-        manager.queue()  # it may refuse, and then nothing has changed
-        watcher = manager.watchers.take(exchange, request, manager.coordinator.now_ms)
+        coordinator, manager = self._manager(request)
+        coordinator.queue_of(manager)  # it may refuse, and then nothing has changed
+        watcher = manager.watchers.take(exchange, request, coordinator.now_ms)
         if watcher is not None:
-            self._look_at(manager, dict(request.added), partial(manager.watchers.remove, watcher))
-
-    def _look_at(
-        self, manager: TaskManager, seen: Mapping[str, int], otherwise: Callable[[AegisError], None]
-    ) -> None:
-        """Tell the watchers of those tasks that have ended already.
-
-        seen: see `WatchTasks`.
-        """
-
-        def tell(keys: Sequence[str], found: Found) -> None:
-            for view in manager.views(keys, found):
-                if _has_news(view, seen[view.key]):
-                    manager.watchers.tell(view)
-            manager.watchers.flush(manager.coordinator.now_ms)
-
-        try:
-            queue = manager.queue()
-            in_memory = []
-            on_disk = []
-            for key in seen:
-                position = position_in(key)
-                if any(row.slot == OUTCOME for row in manager.table.rows.get(key, ())):
-                    in_memory.append(key)
-                elif queue is None or position is None or not queue.is_unfinished(*position):
-                    on_disk.append(key)
-            tell(in_memory, Found(manager, ()))
-            if on_disk:
-                self._filing.find(manager, on_disk, 0, partial(tell, on_disk), otherwise)
-        except Refused as error:
-            otherwise(error)
+            otherwise = partial(manager.watchers.remove, watcher)
+            notify_of_ended(self._rows, coordinator, manager, dict(request.added), otherwise)
 
     def _change_values(self, exchange: Exchange, request: messages.ChangeValues) -> None:
-        manager = self._manager(request)
+        coordinator, manager = self._manager(request)
         data = self._blobs(exchange, len(request.changes))
 
-        def change(found: Found) -> None:
-            manager.answer(exchange, [values.change(manager, request.changes, data, found)])
+        def change(lookup: Lookup) -> None:
+            machine = manager.machine(None)
+            machine.check_capacity()
+            changed = values.change(manager.table, lookup, request.changes, data, manager.log_ms)
+            machine.effects.records, numbers = changed
+            coordinator.carry_out(manager, machine.effects)
+            manager.answer(exchange, [numbers])
 
-        self._with_rows(exchange, manager, values.keys_of(request.changes), change)
+        self._with_rows(exchange, coordinator, manager, values.keys_of(request.changes), change)
 
     def _note_progress(self, exchange: Exchange, request: messages.NoteProgress) -> None:
         live = self._subscriptions.of(request).known(key_of(request), request.token)
@@ -272,8 +331,10 @@ class TaskRequests:
         if len(progress) > TASK_PROGRESS_BYTES_MAX:
             raise MessageTooLarge(f"A progress of {len(progress)} bytes is too large.")
         is_held = live.dispatcher.holds(*position, request.count)
-        if is_held and live.manager is not None and not live.manager.table.is_cancelled(*position):
-            live.manager.note_progress(position, progress, live.state.rules.result_ttl_ms)
+        if is_held and live.manager is not None:
+            machine = live.manager.machine(live.deliveries)
+            machine.note_progress(position, progress)
+            live.coordinator.carry_out(live.manager, machine.effects)
         live.answer(exchange, [is_held])
 
     # ---- regular work
@@ -289,11 +350,11 @@ class TaskRequests:
     def _visit(self, coordinator: SubscriptionCoordinator, manager: TaskManager) -> None:
         """Do the regular work for the tasks of one queue, and schedule the next visit."""
         manager.watchers.tick(coordinator.now_ms)
-        manager.answer_ends()
+        manager.answer_ends(coordinator.dispatcher_of(manager), coordinator.now_ms)
         if manager.is_here:
-            self._filing.file(manager)
+            self._rows.flush(coordinator, manager)
         else:
-            transfer.send(self._env, self._filing, manager)
+            transfer.send(self._env, self._rows, coordinator, manager)
         if manager.sweep_ms <= coordinator.now_ms or coordinator.is_deleted(
             manager.table.ownership.log
         ):
@@ -311,21 +372,12 @@ class TaskRequests:
         ownership = manager.table.ownership
         is_deleted = coordinator.is_deleted(ownership.log)
         if is_deleted and manager.is_written:
-            manager.append([replace(ownership, state=DELETED)])
+            coordinator.append_for(manager, [replace(ownership, state=Residence.DELETED)])
         if is_deleted or not (manager.is_written or manager.watchers or manager.was_asked):
             manager.close(_no_topic(manager.key.topic))
             del coordinator.managers[manager.key]
-        elif manager.is_here:
-            manager.sweep()
-            if manager.watchers and manager.key in coordinator.live:
-                placed = {key: 0 for key in manager.watchers.next_keys() if position_in(key)}
-                self._look_at(manager, placed, lambda _: None)
-
-
-def _has_news(view: messages.TaskView, seen: int) -> bool:
-    if view.key[0] == "$":
-        return (value := view.row(OUTCOME)) is not None and value.version > seen
-    return view.state in FINAL_STATES or view.state == PLACED
+        elif manager.is_here and (manager.table.claims or manager.watchers):
+            sweep(self._rows, coordinator, manager)
 
 
 def _no_topic(name: str) -> TopicNotFound:

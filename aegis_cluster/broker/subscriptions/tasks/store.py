@@ -1,6 +1,6 @@
 """Moves the rows of task_tables to `__later+`, which keeps them on disk, and finds them again.
 
-The rule it protects: a row is in its table, on disk or in both until it is forgotten. RowStore one
+The rule it protects: a row is in its table, on disk or in both until it is forgotten. Flushing one
 twice does no harm, because the highest version counts.
 """
 
@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster.broker.subscriptions.commands import Flushed
-from aegis_cluster.broker.subscriptions.tasks.manager import Found
 from aegis_cluster.broker.subscriptions.tasks.table import in_pages
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, NotReady, Refused, StorageFailed
@@ -24,11 +23,21 @@ from aegis_cluster.limits import KIB, MIB, TASK_KEPT_MS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.delayed import SCHEDULE, Schedule
-from aegis_cluster.wire.messages.tasks import TASK_ROWS, FindRows, FlushRows, FoundRows, read_part
+from aegis_cluster.wire.messages.tasks import (
+    FINAL_STATES,
+    TASK_ROWS,
+    FindRows,
+    FlushRows,
+    FoundRows,
+    is_position_key,
+    read_part,
+)
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.subscriptions.live import LiveSubscriptions
+    from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
     from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.batch import Row
@@ -45,7 +54,7 @@ CALL_MS: Final = 2_000
 
 
 class RowStore:
-    """Files and finds the rows of all task_tables of one shard."""
+    """Flushes and finds the rows of all task tables of one shard."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
@@ -77,33 +86,33 @@ class RowStore:
             return None
         return later.partitions[partition_for(topic.encode(), len(later.partitions))].log_id
 
-    def file(self, manager: TaskManager) -> None:
-        """File the oldest committed rows of a table, if it is time."""
+    def flush(self, coordinator: LiveSubscriptions, manager: TaskManager) -> None:
+        """Flush the oldest committed rows of a table, if it is time."""
         now_ms = self._env.now_ms
-        committed = manager.coordinator.fold.table.task_tables.get(manager.key)
+        committed = coordinator.fold.table.task_tables.get(manager.key)
         if manager.is_sending or committed is None or not manager.table.rows:
-            manager.file_ms = manager.file_ms if manager.table.rows else now_ms + EVERY_MS
+            manager.flush_ms = manager.flush_ms if manager.table.rows else now_ms + EVERY_MS
             return
         log = self.log_for(manager.key.topic)
-        if log is None or (now_ms < manager.file_ms and manager.table.size < AT_ONCE_BYTES):
+        if log is None or (now_ms < manager.flush_ms and manager.table.size < AT_ONCE_BYTES):
             return
-        unfiled = [row for row in committed.all_rows() if row.version > manager.filed]
-        unfiled.sort(key=lambda row: row.version)
-        rows = next(in_pages(unfiled, AT_ONCE_BYTES), None)
+        unflushed = [row for row in committed.all_rows() if row.version > manager.table.flushed]
+        unflushed.sort(key=lambda row: row.version)
+        rows = next(in_pages(unflushed, AT_ONCE_BYTES), None)
         if rows is None or committed.ownership != manager.table.ownership:
             return
 
         def done(reply: Reply | AegisError | None) -> None:
             manager.is_sending = False
-            if not isinstance(reply, AegisError) and _is_usable(manager):
-                manager.file_ms = self._env.now_ms + EVERY_MS
-                with suppress(Refused):  # they are filed again
-                    manager.append([Flushed(manager.key, rows[-1].version)])
-                    self.file(manager)
+            if not isinstance(reply, AegisError) and _is_usable(coordinator, manager):
+                manager.flush_ms = self._env.now_ms + EVERY_MS
+                with suppress(Refused):  # they are flushed again
+                    coordinator.append_for(manager, [Flushed(manager.key, rows[-1].version)])
+                    self.flush(coordinator, manager)
 
         target = manager.table.ownership.log
         manager.is_sending = True
-        if messages := _messages_with(rows, target):
+        if messages := messages_with(rows, target):
             self.call(
                 log, FlushRows(log, target, manager.key.topic), done, [encode_batch(messages)]
             )
@@ -112,10 +121,11 @@ class RowStore:
 
     def find(
         self,
+        coordinator: LiveSubscriptions,
         manager: TaskManager,
         keys: Sequence[str],
         size: int,
-        then: Callable[[Found], None],
+        then: Callable[[Lookup], None],
         otherwise: Callable[[AegisError], None],
     ) -> None:
         """Call `then` with all rows of these tasks, once the coordinator has confirmed that it
@@ -123,21 +133,21 @@ class RowStore:
 
         size: see `FindRows`.
         """
-        found = Found(manager, keys)
+        lookup = manager.lookup(keys)
         log = self.log_for(manager.key.topic)
 
         def answered(reply: Reply | AegisError | None) -> None:
             try:
-                if isinstance(reply, AegisError) or not _is_usable(manager):
+                if isinstance(reply, AegisError) or not _is_usable(coordinator, manager):
                     why = reply if isinstance(reply, AegisError) else "They have moved."
                     raise NotReady(f"The states of tasks cannot be read now. {why}")
-                if not found.is_complete(manager):
-                    self.find(manager, keys, size, then, otherwise)
+                if not lookup.is_complete(manager.table):
+                    self.find(coordinator, manager, keys, size, then, otherwise)
                     return
                 if reply is not None:
-                    found.add(read_part(TASK_ROWS, read(FoundRows, reply.fields).rows))
-                manager.coordinator.at(self._env.now_ms)
-                then(found)
+                    lookup.add(read_part(TASK_ROWS, read(FoundRows, reply.fields).rows))
+                coordinator.at(self._env.now_ms)
+                then(lookup)
             except StorageFailed:
                 raise
             except AegisError as error:
@@ -149,11 +159,10 @@ class RowStore:
         if log is not None and keys:
             request = FindRows(log, manager.table.ownership.log, tuple(keys), size)
             confirmed = partial(self.call, log, request, answered)
-        manager.coordinator.partition.on_read(confirmed, otherwise)
+        coordinator.partition.on_read(confirmed, otherwise)
 
 
-def _is_usable(manager: TaskManager) -> bool:
-    coordinator = manager.coordinator
+def _is_usable(coordinator: LiveSubscriptions, manager: TaskManager) -> bool:
     return (
         coordinator.is_current
         and coordinator.managers.get(manager.key) is manager
@@ -161,12 +170,14 @@ def _is_usable(manager: TaskManager) -> bool:
     )
 
 
-def _messages_with(rows: Sequence[TaskRow], target: LogId) -> list[Row]:
+def messages_with(rows: Sequence[TaskRow], target: LogId) -> list[Row]:
     """Return delayed messages with the rows, each of which is due when its rows are forgotten."""
-    alike: defaultdict[int, list[TaskRow]] = defaultdict(list)
+    alike: defaultdict[tuple[int, int], list[TaskRow]] = defaultdict(list)
     for row in rows:
+        # The index of outcomes knows only when their message is due.
+        is_indexed = row.state in FINAL_STATES and is_position_key(row.key)
         if row.keep_ms:
-            alike[row.keep_ms.bit_length()].append(row)
+            alike[row.keep_ms.bit_length(), row.keep_ms if is_indexed else 0].append(row)
     messages: list[Row] = []
     for page in (page for group in alike.values() for page in in_pages(group, RECORD_BYTES)):
         keep_ms = min(TASK_KEPT_MS_MAX, max(row.keep_ms for row in page))

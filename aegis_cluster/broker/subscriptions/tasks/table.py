@@ -1,7 +1,7 @@
 """What one partition of `__subscriptions` knows of the tasks of a topic.
 
 The rule it protects: its size does not depend on the number of waiting or finished tasks. Rows
-stay only until they are filed, and claims and cancellations have limits.
+stay only until they are flushed, and claims and cancellations have limits.
 """
 
 from __future__ import annotations
@@ -11,23 +11,27 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.subscriptions.commands import (
-    ARRIVING,
-    HERE,
-    LEFT,
-    Claim,
     Flushed,
     Ownership,
+    Residence,
     Run,
     TaskChanges,
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
-from aegis_cluster.limits import KIB, TASK_CANCELLED_RUNS_MAX
+from aegis_cluster.broker.subscriptions.tasks.claims import Claims
+from aegis_cluster.limits import KIB, MIB, TASK_CANCELLED_RUNS_MAX, TASK_PURGES_KEPT
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.commands import Key, TaskCommand
+    from aegis_cluster.broker.subscriptions.commands import Key, Purge, TaskCommand
+    from aegis_cluster.broker.subscriptions.tasks.effects import Effects
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.tasks import Position, TaskRow
+    from aegis_cluster.wire.messages.tasks import TaskRow
 
+VERSIONS_PER_MS: Final = 1_000
+"""Versions follow the log's clock, so that they rise even if a table was lost."""
+FRAME_ROW_BYTES: Final = 6 * MIB
+"""More than the results of one request, so that these share a frame with their acknowledgement."""
+FRAME_CLAIMS: Final = 10_000
 ROW_BYTES: Final = 100
 """About the size of a stored row beside its key and data."""
 PAGE_BYTES = 256 * KIB
@@ -54,35 +58,39 @@ def in_pages(rows: list[TaskRow], size: int) -> Iterator[list[TaskRow]]:
 
 
 class TaskTable:
-    """The table of a topic with one queue.
-
-    ownership: whether it is here; see `Ownership`.
-    """
+    """The tasks of a topic with one queue."""
 
     def __init__(self, key: Key, log: LogId) -> None:
-        self.ownership = Ownership(key, log, 0, HERE)
+        self.ownership = Ownership(key, log, 0, Residence.HERE)
+        self.version = 0
+        """The highest version that a row has had."""
         self._clear()
 
     def _clear(self) -> None:
         self.rows: dict[str, tuple[TaskRow, ...]] = {}
-        """Those that are not filed yet, by their keys."""
+        """The rows that are not flushed yet, by their keys."""
         self.size = 0
-        self.claims: dict[str, tuple[Claim, ...]] = {}
-        """By their unique name, the one or two unfinished tasks, the older one first."""
-        self.unique_of: dict[str | Position, str] = {}
-        """The unique names by the keys of their tasks, and by their positions."""
+        self.flushed = 0
+        """The rows up to this version have left the table since it was loaded."""
+        self.claims = Claims()
         self.cancelled: dict[LogId, Ranges] = {}
         """The tasks that may never begin, even after a reset."""
+        self.purges: tuple[Purge, ...] = ()
 
     def copy(self) -> TaskTable:
-        made = TaskTable(self.ownership.key, self.ownership.log)
-        made.ownership = self.ownership
-        made.rows = dict(self.rows)
-        made.size = self.size
-        made.claims = dict(self.claims)
-        made.unique_of = dict(self.unique_of)
-        made.cancelled = {log: offsets.copy() for log, offsets in self.cancelled.items()}
-        return made
+        copied = TaskTable(self.ownership.key, self.ownership.log)
+        copied.ownership = self.ownership
+        copied.version = self.version
+        copied.rows = dict(self.rows)
+        copied.size = self.size
+        copied.claims = self.claims.copy()
+        copied.cancelled = {log: offsets.copy() for log, offsets in self.cancelled.items()}
+        copied.purges = self.purges
+        return copied
+
+    @property
+    def topic(self) -> str:
+        return self.ownership.key.topic
 
     def all_rows(self) -> list[TaskRow]:
         return list(chain.from_iterable(self.rows.values()))
@@ -90,39 +98,74 @@ class TaskTable:
     def is_cancelled(self, log: LogId, offset: int) -> bool:
         return log in self.cancelled and offset in self.cancelled[log]
 
-    def is_behind_another(self, log: LogId, offset: int) -> bool:
-        """Whether an earlier task with its unique name is unfinished."""
-        unique = self.unique_of.get((log, offset))
-        return unique is not None and self.claims[unique][0].position != (log, offset)
+    def purge_of(self, log: LogId, offset: int) -> Purge | None:
+        """Return the last purge whose spans include a cancelled task."""
+        for purge in reversed(self.purges):
+            if any(span.log == log and span.first <= offset < span.end for span in purge.spans):
+                return purge
+        return None
 
     # ---- commands
+
+    def next_version(self, now_ms: int) -> int:
+        self.version = max(self.version + 1, now_ms * VERSIONS_PER_MS)
+        return self.version
+
+    def numbered(self, rows: list[TaskRow], now_ms: int) -> list[TaskRow]:
+        """Give new rows their versions."""
+        for version, row in enumerate(rows, self.next_version(now_ms)):
+            row.version = version
+        self.version += len(rows)
+        return rows
+
+    def changes_for(self, effects: Effects, now_ms: int) -> list[TaskChanges]:
+        """Return the commands for a decision, each of which fits a frame. Only decisions about
+        many thousands of tasks need more than one."""
+        key = self.ownership.key
+        rows = self.numbered([record.row() for record in effects.records], now_ms)
+        entries = list(effects.claims.entries.items())
+        if not (rows or entries or effects.cancelled):
+            return []
+        first_rows, *more_rows = list(in_pages(rows, FRAME_ROW_BYTES)) or [[]]
+        first_entries = tuple(entries[:FRAME_CLAIMS])
+        cancelled = tuple(effects.cancelled)
+        changes = [TaskChanges(key, tuple(first_rows), first_entries, cancelled, effects.purge)]
+        changes += [TaskChanges(key, rows=tuple(page)) for page in more_rows]
+        for start in range(FRAME_CLAIMS, len(entries), FRAME_CLAIMS):
+            changes.append(TaskChanges(key, claims=tuple(entries[start : start + FRAME_CLAIMS])))
+        return changes
 
     def apply(self, command: TaskCommand) -> None:
         match command:
             case TaskChanges():
                 for row in command.rows:
                     self._put(row)
-                for unique, claims in command.claims:
-                    self._claim(unique, claims)
+                if command.rows:
+                    self.version = max(self.version, command.rows[-1].version)
+                for entry, claims in command.claims:
+                    self.claims.put(entry, claims)
                 for log, first, end in command.cancelled:
                     offsets = self.cancelled.setdefault(log, Ranges())
                     offsets.add(first, end)
                     offsets.keep_last(TASK_CANCELLED_RUNS_MAX)
+                if command.purge is not None:
+                    self.purges = (*self.purges, command.purge)[-TASK_PURGES_KEPT:]
             case Flushed():
+                self.flushed = command.through
                 left = [row for row in self.all_rows() if row.version > command.through]
                 self.rows = {}
                 self.size = 0
                 for row in left:
                     self._put(row)
             case Ownership():
-                if command.log != self.ownership.log or command.state in (ARRIVING, LEFT):
+                is_moved = command.state in (Residence.ARRIVING, Residence.LEFT)
+                if is_moved or command.log != self.ownership.log:
                     self._clear()
                 self.ownership = command
 
     def forget_claims(self) -> None:
-        """Free all unique names, since the queue may never meet their tasks."""
-        self.claims = {}
-        self.unique_of = {}
+        """Remove all claims, as a reset or a deletion does; see `TaskMachine.restart`."""
+        self.claims = Claims()
 
     def _put(self, row: TaskRow) -> None:
         self.size += size_of(row)
@@ -133,23 +176,16 @@ class TaskTable:
         self.size -= sum(size_of(old) for old in known if old.slot == row.slot)
         self.rows[row.key] = (*(old for old in known if old.slot != row.slot), row)
 
-    def _claim(self, unique: str, claims: tuple[Claim, ...]) -> None:
-        for claim in self.claims.pop(unique, ()):
-            self.unique_of.pop(claim.key, None)
-            self.unique_of.pop(claim.position or "", None)
-        if claims:
-            self.claims[unique] = claims
-        for claim in claims:
-            self.unique_of[claim.key] = self.unique_of[claim.position or claim.key] = unique
-
     def pages(self) -> Iterator[TaskChanges]:
         """Yield commands that fill an empty table like this one, which must not change."""
         key = self.ownership.key
         for rows in in_pages(sorted(self.all_rows(), key=lambda row: row.version), PAGE_BYTES):
             yield TaskChanges(key, rows=tuple(rows))
-        claims = list(self.claims.items())
+        claims = list(self.claims.entries.items())
         for start in range(0, len(claims), PAGE_ROWS):
             yield TaskChanges(key, claims=tuple(claims[start : start + PAGE_ROWS]))
         runs = [Run(log, *span) for log, spans in sorted(self.cancelled.items()) for span in spans]
         for start in range(0, len(runs), PAGE_ROWS):
             yield TaskChanges(key, cancelled=tuple(runs[start : start + PAGE_ROWS]))
+        for purge in self.purges:
+            yield TaskChanges(key, purge=purge)

@@ -18,12 +18,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.commands import (
-    ARRIVING,
     CODEC,
-    HERE,
-    LEAVING,
-    LEFT,
     Ownership,
+    Residence,
     TaskChanges,
 )
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, Refused
@@ -32,6 +29,7 @@ from aegis_cluster.wire.messages.tasks import TransferTable
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.subscriptions.live import LiveSubscriptions
     from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
     from aegis_cluster.broker.subscriptions.tasks.store import RowStore
     from aegis_cluster.wire.protocol import Reply
@@ -39,23 +37,28 @@ if TYPE_CHECKING:
 MOVING = "The states of the topic's tasks are on their way to its queue."
 
 
-def leave(manager: TaskManager, queue: str) -> None:
+def leave(coordinator: LiveSubscriptions, manager: TaskManager, queue: str) -> None:
     """Begin to move a table. Raises `Refused`."""
-    manager.append([replace(manager.table.ownership, state=LEAVING, holder=queue)])
+    coordinator.append_for(
+        manager, [replace(manager.table.ownership, state=Residence.LEAVING, holder=queue)]
+    )
     manager.close(NotReady(MOVING))
 
 
-def send(env: Environment, store: RowStore, manager: TaskManager) -> None:
+def send(
+    env: Environment, store: RowStore, coordinator: LiveSubscriptions, manager: TaskManager
+) -> None:
     """Try to send a leaving table, part by part, once it is committed that it leaves."""
     ownership = manager.table.ownership
-    coordinator = manager.coordinator
     if (
-        ownership.state != LEAVING
+        ownership.state != Residence.LEAVING
         or manager.is_sending
         or manager.index > coordinator.partition.applied
     ):
         return
-    if manager.unsent():  # the outbox stays here, where no listing would look for these tasks
+    if coordinator.unsent_of(
+        manager
+    ):  # the outbox stays here, where no listing would look for these tasks
         return
     request = TransferTable(
         manager.key.topic, ownership.holder, ownership.log, ownership.generation + 1, False
@@ -81,24 +84,28 @@ def send(env: Environment, store: RowStore, manager: TaskManager) -> None:
                     manager.table.ownership == ownership
                     and coordinator.managers.get(manager.key) is manager
                 ):
-                    manager.append([replace(ownership, state=LEFT)])
+                    coordinator.append_for(manager, [replace(ownership, state=Residence.LEFT)])
 
     manager.is_sending = True
     send_next()
 
 
-def receive(manager: TaskManager, request: TransferTable, part: bytes) -> None:
+def receive(
+    coordinator: LiveSubscriptions, manager: TaskManager, request: TransferTable, part: bytes
+) -> None:
     """Take a part, unless its move is over. Raises `Refused`."""
     page = CODEC.decode(part)
     ownership = manager.table.ownership
     if not isinstance(page, TaskChanges):
         raise PeerViolation("A table is passed in records.")
     is_same = request.generation == ownership.generation
-    if request.generation < ownership.generation or (is_same and ownership.state != ARRIVING):
+    if request.generation < ownership.generation or (
+        is_same and ownership.state != Residence.ARRIVING
+    ):
         return
-    arriving = Ownership(manager.key, request.log, request.generation, ARRIVING)
-    arrived = [replace(arriving, state=HERE)] if request.is_last else []
+    arriving = Ownership(manager.key, request.log, request.generation, Residence.ARRIVING)
+    arrived = [replace(arriving, state=Residence.HERE)] if request.is_last else []
     manager.close(NotReady(MOVING))
-    manager.version = max([manager.version, *(row.version for row in page.rows)])
-    manager.filed = 0
-    manager.append([*([] if is_same else [arriving]), replace(page, key=manager.key), *arrived])
+    coordinator.append_for(
+        manager, [*([] if is_same else [arriving]), replace(page, key=manager.key), *arrived]
+    )

@@ -5,59 +5,58 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.subscriptions.commands import TaskChanges
-from aegis_cluster.wire.messages.tasks import COUNT, MEMBER, OUTCOME, TaskRow
+from aegis_cluster.wire.messages.tasks import key_of_value
+from aegis_cluster.wire.task_records import Counter, Member, Value, ValueKind, ValueRecords
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.tasks.manager import Found, TaskManager
+    from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
+    from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.wire.messages.tasks import ValueChange
+    from aegis_cluster.wire.task_records import TaskRecord
 
 MEMBERS_LONGER_MS: Final = 7 * 86_400_000
 """A count is renewed by each member, and its members cannot all be."""
 
 
 def keys_of(changes: Sequence[ValueChange]) -> list[str]:
-    """Return the keys whose rows `change` needs."""
-    return [key for it in changes for key in (it.key, it.member and f"${it.member}") if key]
+    """Return the keys whose records `change` needs."""
+    members = [key_of_value(change.member) for change in changes if change.member]
+    return [change.key for change in changes] + members
 
 
 def change(
-    manager: TaskManager, changes: Sequence[ValueChange], values: Sequence[bytes], found: Found
-) -> list[int]:
-    """Store the changes, and return the number of each member. Raises `Refused`."""
-    manager.check_room()
-    known = {(row.key, row.slot): row for key in keys_of(changes) for row in found.of(key)}
-    new: dict[tuple[str, int], TaskRow] = {}
-    now_ms = manager.log_ms
+    table: TaskTable,
+    lookup: Lookup,
+    changes: Sequence[ValueChange],
+    values: Sequence[bytes],
+    now_ms: int,
+) -> tuple[list[TaskRecord], list[int]]:
+    """Return the records to store, and the number of each member."""
+    known = {key: ValueRecords.decode(lookup.rows_of(key)) for key in keys_of(changes)}
+    new: dict[tuple[str, type], TaskRecord] = {}
     numbers = []
-
-    def put(row: TaskRow) -> None:
-        known[row.key, row.slot] = new[row.key, row.slot] = row
-
-    for (kind, key, keep_ms, member), value in zip(changes, values, strict=True):
+    for (kind, key, keep_ms, member), data in zip(changes, values, strict=True):
+        records = known[key]
         number = 0
         if kind == "count":
-            count = known.get((key, COUNT))
-            # A member belongs to the count that began at the same version.
-            begun = count.started_ms if count and count.attempt else manager.next_version()
-            own = known.get((f"${member}", MEMBER))
-            if own is not None and own.started_ms == begun:
-                number = own.attempt
-            else:
-                number = 1 + (count.attempt if count else 0)
-                put(TaskRow(key, COUNT, 0, now_ms, keep_ms, attempt=number, started_ms=begun))
-                longer_ms = keep_ms + MEMBERS_LONGER_MS
-                put(
-                    TaskRow(
-                        f"${member}", MEMBER, 0, now_ms, longer_ms, attempt=number, started_ms=begun
-                    )
-                )
-        elif kind == "delete":
-            for old in filter(None, (known.get((key, OUTCOME)), known.get((key, COUNT)))):
-                put(TaskRow(key, old.slot, 0, now_ms, old.keep_ms, state=kind))
-        elif (key, OUTCOME) not in known or known[key, OUTCOME].state != "sealed":
-            put(TaskRow(key, OUTCOME, 0, now_ms, keep_ms, value, kind))
+            counter = records.counter
+            if counter is None or not counter.count:
+                counter = Counter(key, now_ms, keep_ms, 0, table.next_version(now_ms))
+            member_key = key_of_value(member)
+            of_member = known.setdefault(member_key, ValueRecords())
+            if of_member.member is None or of_member.member.generation != counter.generation:
+                counted = (counter.count + 1, counter.generation)
+                records.counter = new[key, Counter] = Counter(key, now_ms, keep_ms, *counted)
+                of_member.member = Member(member_key, now_ms, keep_ms + MEMBERS_LONGER_MS, *counted)
+                new[member_key, Member] = of_member.member
+            number = of_member.member.number
+        elif kind == ValueKind.DELETED:
+            if records.value is not None:
+                deleted = Value(key, now_ms, records.value.keep_ms, ValueKind.DELETED)
+                records.value = new[key, Value] = deleted
+            if records.counter is not None:
+                records.counter = new[key, Counter] = Counter(key, now_ms, records.counter.keep_ms)
+        elif records.value is None or records.value.kind is not ValueKind.SEALED:
+            records.value = new[key, Value] = Value(key, now_ms, keep_ms, ValueKind(kind), data)
         numbers.append(number)
-    if new:
-        manager.append([TaskChanges(manager.key, manager.numbered(new.values()))])
-    return numbers
+    return list(new.values()), numbers

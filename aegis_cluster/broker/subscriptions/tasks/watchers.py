@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from aegis_cluster.errors import AegisError, Throttled
 from aegis_cluster.limits import MIB, TASKS_AT_ONCE_MAX, TASKS_WATCHED_MAX
-from aegis_cluster.wire.messages.tasks import OUTCOME, PLACE, Watched
+from aegis_cluster.wire.messages.tasks import Watched
+from aegis_cluster.wire.task_records import Slot
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -55,7 +56,7 @@ class Watchers:
         self._answer = answer
         self._watchers: dict[str, Watcher] = {}
         self.by_key: dict[str, list[Watcher]] = {}
-        self._told: dict[Watcher, None] = {}
+        self._notified: dict[Watcher, None] = {}
 
     def __bool__(self) -> bool:
         return bool(self._watchers)
@@ -81,23 +82,23 @@ class Watchers:
             if key not in watcher.keys:
                 watcher.keys[key] = None
                 self.by_key.setdefault(key, []).append(watcher)
-        self._told[watcher] = None
+        self._notified[watcher] = None
         return watcher
 
-    def tell(self, view: TaskView) -> None:
+    def notify(self, view: TaskView) -> None:
         """Note that a task has ended, or has a place. `flush` has to follow."""
-        rows = [row for row in view.rows if row.slot in (OUTCOME, PLACE)]
+        rows = [row for row in view.rows if row.slot in (Slot.OUTCOME, Slot.PLACEMENT)]
         for watcher in self.by_key.pop(view.key, ()):
             fitting = tuple([row.within(READY_BYTES - watcher.size) for row in rows])
             watcher.size += sum([len(row.data or b"") for row in fitting])
             watcher.ready.append(replace(view, rows=fitting))
             del watcher.keys[view.key]
-            self._told[watcher] = None
+            self._notified[watcher] = None
 
     def flush(self, now_ms: int) -> None:
-        told = self._told
-        self._told = {}
-        for watcher in told:
+        notified = self._notified
+        self._notified = {}
+        for watcher in notified:
             if watcher.ready:
                 self._reply(watcher, now_ms)
 

@@ -1,0 +1,74 @@
+"""Records what becomes of the delayed messages of named tasks.
+
+A coordinator knows only the name of such a task, until a worker reads its message. If none does,
+the `Departure` is the only link from the name to the message.
+
+The rule it protects: the record is in the log before the message is forgotten here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from aegis_cluster.broker.subscriptions.tasks.store import messages_with
+from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_NAME_KEPT_MS, TASK_RESULT_MS_DEFAULT
+from aegis_cluster.wire.batch import encode_batch
+from aegis_cluster.wire.messages.tasks import key_named
+from aegis_cluster.wire.task_header import header_in
+from aegis_cluster.wire.task_records import Departure
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.delayed.commands import Entry, Moment
+    from aegis_cluster.broker.delayed.timetable import Timetable
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.delayed import Shipped
+
+    Headers = Sequence[tuple[str, bytes | None]]
+
+
+class Leaving(NamedTuple):
+    """The message of a named task that is being shipped or cancelled.
+
+    place: its index in the shipment.
+    known_until_ms: when the task's name is forgotten; 0 if that is not on disk yet.
+    """
+
+    key: str
+    order: tuple[int, int]
+    place: int
+    known_until_ms: int
+
+
+def leaving(timetable: Timetable, messages: Iterable[tuple[Entry, Headers]]) -> list[Leaving]:
+    """Return those of the messages that are named tasks."""
+    named = []
+    for place, (entry, headers) in enumerate(messages):
+        if headers and (header := header_in(headers)) is not None and header.terms.name:
+            key = key_named(header.terms.name)
+            until_ms = timetable.name_known_until(entry.target, key)
+            named.append(Leaving(key, (entry.due_ms, entry.id), place, until_ms))
+    return named
+
+
+def batch_for(
+    tasks: Iterable[Leaving], topic: TopicInfo, now: Moment, arrival: tuple[LogId, Shipped] | None
+) -> bytes:
+    """Return a batch with the departures of these tasks, which are kept as long as their names.
+
+    arrival: where their shipment is; None if they are cancelled.
+    """
+    retention_ms = topic.settings.retention_ms if topic.settings.deletes else None
+    usual_ms = (retention_ms or TASK_NAME_KEPT_MS) + TASK_RESULT_MS_DEFAULT
+    rows = []
+    for task in tasks:
+        until_ms = max(task.known_until_ms, max(task.order[0], now.lived_ms) + usual_ms)
+        keep_ms = min(until_ms - now.lived_ms, TASK_KEPT_MS_MAX)
+        departure = Departure(task.key, max(0, now.wall_ms), keep_ms, task.order)
+        if arrival is not None:
+            log, (offset, is_exact) = arrival
+            departure.arrival = (log, offset + task.place if is_exact else offset)
+            departure.is_exact = is_exact
+        rows.append(departure.row())
+    return encode_batch(messages_with(rows, topic.identity))

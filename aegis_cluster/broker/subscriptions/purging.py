@@ -1,0 +1,49 @@
+"""Decides which messages a purge removes from a subscription."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from aegis_cluster.broker.subscriptions.commands import Run
+from aegis_cluster.broker.subscriptions.ranges import Ranges
+from aegis_cluster.wire.task_header import is_task
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.ids import LogId
+
+
+def waiting_runs(
+    state: Subscription, dispatcher: Dispatcher, ends: Mapping[LogId, int]
+) -> list[Run]:
+    """Return the offsets below these ends that are unsettled, except for the messages that a
+    consumer has and those that wait for their dead letters."""
+    runs = []
+    for log, end in sorted(ends.items()):
+        progress = state.of(log)
+        kept = progress.ahead.copy()
+        waiting = Ranges()
+        for offset in sorted(progress.open):
+            if dispatcher.lock_of(log, offset) or dispatcher.needs_letter(log, offset):
+                kept.add(offset, offset + 1)
+            elif offset < end:
+                waiting.add(offset, offset + 1)
+        for first, stop in (*progress.shelved, *kept.gaps(progress.position, end)):
+            waiting.add(first, stop)
+        runs += [Run(log, first, stop) for first, stop in waiting]
+    return runs
+
+
+def prefetched_tasks(
+    state: Subscription, dispatcher: Dispatcher, ends: Mapping[LogId, int]
+) -> list[tuple[LogId, int]]:
+    """Return the tasks below these ends that workers have fetched, and have not begun."""
+    return [
+        (log, offset)
+        for log, end in sorted(ends.items())
+        for offset, delivery in state.of(log).open.items()
+        if offset < end and is_task(delivery.key)
+        if (lock := dispatcher.lock_of(log, offset)) is not None and lock.unseen
+    ]

@@ -1,0 +1,303 @@
+"""The operations by which an operator removes or revives the messages of a queue.
+
+Each writes the queue's commands, and what the state machine of its tasks decides, in one frame.
+
+The rule it protects: no message is removed or revived without that machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster import versions
+from aegis_cluster.broker.subscriptions import purging
+from aegis_cluster.broker.subscriptions.commands import (
+    ClearShelves,
+    Reopened,
+    Replay,
+    Run,
+    Settle,
+    TakeBack,
+    key_of,
+)
+from aegis_cluster.broker.subscriptions.replaying import replay_letters
+from aegis_cluster.broker.subscriptions.tasks.sweep import sweep
+from aegis_cluster.errors import NotReady, Refused
+from aegis_cluster.ids import LogId, ProducerId
+from aegis_cluster.wire.messages import subscriptions as messages
+from aegis_cluster.wire.messages.tasks import State, key_at
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.subscriptions.commands import SubscriptionCommand
+    from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
+    from aegis_cluster.broker.subscriptions.live import LiveSubscription
+    from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
+    from aegis_cluster.broker.subscriptions.tasks.store import RowStore
+    from aegis_cluster.wire.messages.tasks import Position, ResolveTask
+
+    Step = Callable[[LiveSubscription, Lookup | None], None]
+
+PARKED_AT_ONCE = 2_000
+"""The parked tasks whose records are looked up together."""
+ERRORS_BYTES: Final = 5 * 2**20
+"""The errors of tasks that one lookup reads, so that they stay in their histories."""
+
+
+class Repairs:
+    """Handles these requests for the coordinators of one shard."""
+
+    def __init__(self, store: RowStore) -> None:
+        self._store = store
+
+    def purge(
+        self,
+        coordinator: SubscriptionCoordinator,
+        exchange: Exchange,
+        request: messages.PurgeSubscription,
+    ) -> None:
+        """Settle the waiting messages below the request's offsets. Replies `Replayed`."""
+        live = coordinator.known(key_of(request))
+        ends = {end.log: end.offset for end in request.ends}
+        if not ends.keys() <= live.logs.keys():
+            raise NotReady(f"This node does not know all partitions of {request.topic} (yet).")
+        runs = purging.waiting_runs(live.state, live.dispatcher, ends)
+        starts = {start.log: start.offset for start in request.starts}
+        count = sum(max(0, end - max(first, starts.get(log, 0))) for log, first, end in runs)
+        commands: list[SubscriptionCommand] = [Settle(live.state.key, done=tuple(runs))]
+        if shelved := sum(progress.shelf.messages for progress in live.state.progress.values()):
+            if not versions.may_write(versions.PURGES, coordinator.release()):
+                what = "Purges of queues with many postponed messages"
+                raise versions.not_finalized(what, coordinator.release())
+            count += shelved
+            commands.append(ClearShelves(live.state.key, f"{live.state.token}/{live.log_ms}"))
+        if live.manager is None:
+            live.append(commands)
+        else:
+            machine = live.manager.machine(live.deliveries)
+            count += machine.purge(
+                runs, purging.prefetched_tasks(live.state, live.dispatcher, ends)
+            )
+            live.coordinator.carry_out(live.manager, machine.effects, commands)
+        coordinator.restart_dispatch(live)
+        for log, end in ends.items():
+            live.dispatcher.skip_reports(log, end)
+        live.answer(exchange, [count])
+        live.serve()
+        self._notify_watchers(live)
+
+    def reset(
+        self,
+        coordinator: SubscriptionCoordinator,
+        exchange: Exchange,
+        request: messages.ResetSubscription,
+    ) -> None:
+        coordinator.reset(exchange, request)
+        self._notify_watchers(coordinator.known(key_of(request)))
+
+    def _notify_watchers(self, live: LiveSubscription) -> None:
+        if live.manager is not None:
+            with suppress(Refused):  # the next sweeps find the same
+                sweep(self._store, live.coordinator, live.manager, is_thorough=True)
+
+    # ---- failed messages
+
+    def resolve_parked(
+        self,
+        coordinator: SubscriptionCoordinator,
+        exchange: Exchange,
+        request: messages.ReplayParked | messages.DismissParked,
+    ) -> None:
+        """Deliver parked messages again, or drop them. Replies `Replayed`."""
+        live = coordinator.known(key_of(request))
+        dismisses = isinstance(request, messages.DismissParked)
+        if request.messages is None:
+            left = [(log, offset) for log, offset, _ in live.state.parked_after(LogId(0), -1)]
+        else:
+            left = sorted({(message.log, message.offset) for message in request.messages})
+        count = 0
+
+        def begin(live: LiveSubscription) -> None:
+            chosen = left[: len(left) if live.manager is None else PARKED_AT_ONCE]
+            del left[: len(chosen)]
+            size = ERRORS_BYTES if dismisses else 0
+            self._with_records(exchange, live, chosen, size, lambda *found: finish(chosen, *found))
+
+        def finish(chosen: list[Position], live: LiveSubscription, lookup: Lookup | None) -> None:
+            nonlocal count
+            parked = [position for position in chosen if _is_parked(live, position)]
+            count += len(parked)
+            _resolve_parked(live, lookup, parked, dismisses=dismisses)
+            if left:
+                begin(live)
+            else:
+                live.answer(exchange, [count])
+            live.serve()
+
+        begin(live)
+
+    def resolve_letters(
+        self,
+        coordinator: SubscriptionCoordinator,
+        exchange: Exchange,
+        request: messages.ReplayLetters | messages.DismissLetters,
+    ) -> None:
+        """Deliver the messages of dead letters again, or drop them. Replies `FreshLetters`."""
+        key = key_of(request)
+        dismisses = isinstance(request, messages.DismissLetters)
+        originals = [
+            (letter.original.log, letter.original.offset)
+            for letter in request.letters
+            if letter.original is not None and request.number
+        ]
+        if request.number and not versions.may_write(
+            versions.DEAD_LETTER_STATES, coordinator.release()
+        ):
+            raise NotReady("This node has not heard yet that the cluster is finalized.")
+
+        def decide(live: LiveSubscription, lookup: Lookup | None) -> None:
+            if isinstance(request, messages.ReplayLetters) and request.republishes:
+                producer = ProducerId(request.producer)
+                if not coordinator.accepts(
+                    exchange, producer, request.epoch, f"subscription {key}"
+                ):
+                    return
+            offsets, commands, reopened = replay_letters(live, request)
+            if commands and dismisses:
+                fresh = (letter.original for letter in request.letters if letter.offset in offsets)
+                failed = [(start.log, start.offset) for start in fresh if start is not None]
+                _dismiss(live, lookup, [at for at in failed if _is_settled(live, at)], commands)
+            elif commands:
+                _revive(live, lookup, [message[:2] for message in reopened], commands)
+            live.answer(exchange, [offsets], own=bool(commands))
+            live.serve()
+
+        size = ERRORS_BYTES if dismisses else 0
+        self._with_records(exchange, coordinator.known(key), originals, size, decide)
+
+    def resolve_task(
+        self, exchange: Exchange, live: LiveSubscription, request: ResolveTask
+    ) -> None:
+        """Retry or dismiss one failed task. Replies `Resolved`."""
+        position = (request.position.log, request.position.offset)
+
+        def decide(live: LiveSubscription, lookup: Lookup | None) -> None:
+            if live.manager is None or lookup is None:
+                raise NotReady("The states of the tasks have moved.")
+            status = live.manager.machine(live.deliveries, lookup).status(key_at(*position))
+            if status.state is not State.FAILED or status.attempts != request.attempts:
+                live.answer(exchange, [False])  # an earlier copy of the request has done it
+                return
+            has_letter = _is_settled(live, position) and not request.lacks_letter
+            if _is_parked(live, position):
+                _resolve_parked(live, lookup, [position], dismisses=request.dismisses)
+            elif not has_letter:
+                _resolve_without_letter(live, lookup, position, request)
+            live.answer(exchange, [has_letter])
+            live.serve()
+
+        self._with_records(exchange, live, [position], ERRORS_BYTES, decide)
+
+    def _with_records(
+        self,
+        exchange: Exchange,
+        live: LiveSubscription,
+        positions: Iterable[Position],
+        size: int,
+        then: Step,
+    ) -> None:
+        """Call `then` with the records of the tasks at these positions, if the queue has tasks."""
+        manager = live.manager
+        keys = list(dict.fromkeys(key_at(*position) for position in positions))
+        if manager is None or not keys:
+            then(live, None)
+            return
+
+        def found(lookup: Lookup) -> None:
+            current = live.coordinator.queue_of(manager)
+            if current is None or current.state.token != live.state.token:
+                raise NotReady(f"Subscription {manager.key} was reset or deleted meanwhile.")
+            then(current, lookup)
+
+        self._store.find(live.coordinator, manager, keys, size, found, exchange.refuse)
+
+
+def _is_parked(live: LiveSubscription, position: Position) -> bool:
+    progress = live.state.progress.get(position[0])
+    return progress is not None and position[1] in progress.parked
+
+
+def _is_settled(live: LiveSubscription, position: Position) -> bool:
+    progress = live.state.progress.get(position[0])
+    return bool(progress and progress.is_settled(position[1])) and not _is_parked(live, position)
+
+
+def _resolve_parked(
+    live: LiveSubscription, lookup: Lookup | None, parked: Sequence[Position], *, dismisses: bool
+) -> None:
+    if not parked:
+        return
+    key = live.state.key
+    replay = Replay(key, live.log_ms, tuple(parked))
+    if dismisses:
+        done = tuple(Run(log, offset, offset + 1) for log, offset in parked)
+        _dismiss(live, lookup, parked, [replay, Settle(key, done=done)])
+    else:
+        _revive(live, lookup, parked, [replay])
+
+
+def _resolve_without_letter(
+    live: LiveSubscription, lookup: Lookup, position: Position, request: ResolveTask
+) -> None:
+    """Resolve a task whose dead letter is not written yet, or is gone."""
+    key = live.state.key
+    log, offset = position
+    if live.dispatcher.lock_of(log, offset) or live.state.transaction_of(log, offset):
+        raise NotReady("The dead letter of the task is being written.")
+    commands: list[SubscriptionCommand] = [Settle(key, done=(Run(log, offset, offset + 1),))]
+    label = live.label_of(request.key_hash, request.digest, request.options)
+    if live.dispatcher.needs_letter(log, offset):
+        label = live.state.of(log).open[offset].key
+        if request.dismisses and live.manager is not None:  # before the dispatcher has changed
+            live.manager.machine(live.deliveries).check_capacity()
+        live.dispatcher.letter_written(log, offset)
+    if request.dismisses:
+        _dismiss(live, lookup, [position], commands)
+    else:
+        reopened = Reopened(log, offset, max(1, request.attempts), label)
+        _revive(live, lookup, [position], [*commands, TakeBack(key, live.log_ms, (), (reopened,))])
+
+
+def _revive(
+    live: LiveSubscription,
+    lookup: Lookup | None,
+    positions: Sequence[Position],
+    commands: Sequence[SubscriptionCommand],
+) -> None:
+    """Append commands that open these messages again."""
+    if live.manager is None:
+        live.append(commands)
+    else:
+        machine = live.manager.machine(live.deliveries, lookup)
+        for position in positions:
+            machine.revive(position)
+        live.coordinator.carry_out(live.manager, machine.effects, commands)
+    for position in positions:
+        live.dispatcher.replayed(*position)
+
+
+def _dismiss(
+    live: LiveSubscription,
+    lookup: Lookup | None,
+    positions: Sequence[Position],
+    commands: Sequence[SubscriptionCommand],
+) -> None:
+    """Append commands that drop these failed messages."""
+    if live.manager is None:
+        live.append(commands)
+    else:
+        machine = live.manager.machine(live.deliveries, lookup)
+        machine.dismiss(positions)
+        live.coordinator.carry_out(live.manager, machine.effects, commands)

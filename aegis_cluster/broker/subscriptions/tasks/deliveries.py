@@ -1,0 +1,169 @@
+"""Translates a queue's deliveries for the state machine of its tasks.
+
+The rule it protects: a task is acknowledged or given up in the same frame that has its outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from aegis_cluster.broker.subscriptions.commands import Fail
+from aegis_cluster.broker.subscriptions.commands import Failure as LetterFailure
+from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, Status
+from aegis_cluster.wire.messages.subscriptions import NO_RESULT, TOO_LATE
+from aegis_cluster.wire.messages.tasks import State, key_at
+from aegis_cluster.wire.task_header import is_task
+from aegis_cluster.wire.task_records import Attempt, Failure, Outcome
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.subscriptions.commands import Settle
+    from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
+    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.task_dispatcher import Released
+    from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
+    from aegis_cluster.wire.messages.subscriptions import Mark
+    from aegis_cluster.wire.messages.tasks import Position
+
+SETTLED: Final = Status(State.EXPIRED)
+OLD_WORKER: Final = (
+    "It was replayed after its expiry, and a worker of release 0.5 has refused to run it. Upgrade"
+    " the workers, and replay it again."
+)
+
+
+@dataclass(slots=True)
+class Deliveries:
+    """The `QueueView` of a subscription.
+
+    attempt_under: returns the worker that has a lock, and since when.
+    """
+
+    state: Subscription
+    dispatcher: Dispatcher
+    attempt_under: Callable[[Lock], tuple[str, int]]
+
+    @property
+    def result_ttl_ms(self) -> int:
+        return self.state.rules.result_ttl_ms
+
+    def status_of(self, position: Position) -> Status:
+        log, offset = position
+        progress = self.state.progress.get(log)
+        if progress is None:
+            return NOT_DELIVERED
+        if offset not in progress.open:
+            if offset in progress.parked:
+                return Status(State.FAILED, progress.parked[offset].count)
+            if offset in progress.shelved:
+                return Status(State.RETRYING, is_replay=progress.is_replayed(offset))
+            return SETTLED if progress.is_settled(offset) else NOT_DELIVERED
+        dispatcher = self.dispatcher
+        lock = dispatcher.lock_of(log, offset)
+        is_prefetched = lock is not None and lock.unseen
+        status = Status(
+            State.RETRYING if progress.open[offset].tries > is_prefetched else State.WAITING,
+            progress.deliveries(offset) - is_prefetched,
+            is_held=lock is not None,
+            is_replay=progress.is_replayed(offset),
+        )
+        if dispatcher.needs_letter(log, offset) or (lock is not None and lock.dead_letter):
+            return status._replace(state=State.FAILED)
+        if lock is None or is_prefetched:
+            return status
+        worker, started_ms = self.attempt_under(lock)
+        return status._replace(state=State.RUNNING, worker=worker, started_ms=started_ms)
+
+    def is_past(self, position: Position) -> bool:
+        log, offset = position
+        progress = self.state.progress.get(log)
+        return progress is not None and offset < progress.position
+
+
+class Answers(NamedTuple):
+    """What a consumer has said about its messages, and what their handlers have returned."""
+
+    marks: Sequence[Mark] = ()
+    results: Mapping[Position, bytes] = {}
+
+
+def conclude(
+    machine: TaskMachine,
+    queue: Deliveries,
+    ends: Sequence[Released],
+    command: Settle,
+    answers: Answers,
+) -> list[Fail]:
+    """Pass the ends of deliveries to the machine, before their command is applied.
+
+    Returns commands by which the next coordinator knows which tasks are given up.
+    """
+    state = queue.state
+    dispatcher = queue.dispatcher
+    keep_ms = state.rules.result_ttl_ms
+    now_ms = machine.now_ms
+    parked = {(park.log, park.offset): park.reason for park in command.parked}
+    marks = {
+        (mark.log, offset, mark.count): mark
+        for mark in answers.marks
+        if mark.kind != "extend"
+        for offset in range(mark.first, mark.end)
+    }
+    workers = {lock: queue.attempt_under(lock) for lock in {end.lock for end in ends} if lock}
+    failures = []
+    for log, offset, lock in ends:
+        progress = state.of(log)
+        position = (log, offset)
+        delivery = progress.open.get(offset)
+        # Clients of release 0.5 replay a dead letter without its label.
+        if delivery is None or not (is_task(delivery.key) or progress.is_replayed(offset)):
+            continue
+        mark = marks.get((log, offset, delivery.count))
+        key = key_at(log, offset)
+        attempts = progress.deliveries(offset)
+        worker, started_ms = ("", 0) if lock is None else workers[lock]
+        result: Outcome | Attempt | None = None
+        if mark is not None and mark.kind == "ack":
+            ended = State.EXPIRED if mark.reason else State.SUCCEEDED
+            attempts -= bool(mark.reason)
+            value = answers.results.get(position, b"")
+            result = Outcome(key, now_ms, keep_ms, ended, attempts, worker, started_ms, value)
+        elif position in parked or dispatcher.needs_letter(log, offset):
+            error = dispatcher.failure_of(log, offset).error
+            why = _failure(mark, error or parked.get(position)).encode()
+            result = Outcome(key, now_ms, keep_ms, State.FAILED, attempts, worker, started_ms, why)
+            if position not in parked and not (mark and mark.reason):
+                failure = LetterFailure(error if mark is None else "")
+                failures.append(Fail(state.key, log, (offset,), failure))
+        elif mark.kind == "nack" if mark else lock and not lock.unseen and not delivery.at_ms:
+            until_ms = keep_ms + (mark.delay_ms if mark else 0)
+            why = _failure(mark, NO_RESULT).encode()
+            result = Attempt(key, now_ms, until_ms, attempts, worker, started_ms, why)
+        machine.conclude(position, result)
+    return failures
+
+
+def _failure(mark: Mark | None, otherwise: str | None) -> Failure:
+    if mark is None:
+        return Failure(otherwise or NO_RESULT)
+    return Failure(mark.reason or "Its consumer has rejected it.", mark.trace, mark.error_class)
+
+
+def sparing_replays(state: Subscription, marks: Sequence[Mark]) -> Sequence[Mark]:
+    """Return the marks, but park the replayed tasks that a worker wants to drop as expired."""
+    if not any(mark.reason == TOO_LATE for mark in marks):
+        return marks
+    spared = []
+    for mark in marks:
+        progress = state.progress.get(mark.log)
+        if mark.kind != "ack" or mark.reason != TOO_LATE or progress is None:
+            spared.append(mark)
+            continue
+        for offset in range(mark.first, mark.end):
+            single = replace(mark, first=offset, end=offset + 1)
+            is_replay = offset in progress.open and progress.is_replayed(offset)
+            spared.append(replace(single, kind="park", reason=OLD_WORKER) if is_replay else single)
+    return spared

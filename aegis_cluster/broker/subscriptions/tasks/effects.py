@@ -1,0 +1,29 @@
+"""What the state machine of tasks has decided, before it is written to the log."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.subscriptions.commands import Purge, Run
+    from aegis_cluster.broker.subscriptions.tasks.claims import ClaimChanges
+    from aegis_cluster.wire.messages.tasks import Position
+    from aegis_cluster.wire.task_records import TaskRecord
+
+
+@dataclass(slots=True)
+class Effects:
+    """The results of one decision.
+
+    cancelled: the tasks that may never begin from now on.
+    dropped: the tasks that the queue has to settle, or to take from their workers.
+    schedules: the delayed messages of new tasks.
+    """
+
+    claims: ClaimChanges
+    records: list[TaskRecord] = field(default_factory=list)
+    cancelled: list[Run] = field(default_factory=list)
+    purge: Purge | None = None
+    dropped: list[Position] = field(default_factory=list)
+    schedules: list[bytes] = field(default_factory=list)

@@ -1,0 +1,497 @@
+"""The state machine of a task's life. It has no clock, and does no I/O.
+
+    enqueue ──▶ waiting ◀──▶ running ──▶ succeeded
+                   ▲  ╲         │ ▲
+            revive │   ╲     retrying ──▶ failed ──dismiss──▶ cancelled
+                   │    ╲                   │
+                   ╰─────╲──────────────────╯
+                          ╰──▶ cancelled (end, purge), expired (end, reset, retention)
+
+Every operation that adds, removes or revives a task is a method of `TaskMachine`. A machine serves
+one decision: it reads the task table, the records that were looked up and the queue, and collects
+`Effects`, which its caller writes to the log.
+
+The rules it protects: a task gets one outcome. Only a replay or a reset lets it run again, and
+neither does that to a cancelled task. Two tasks with the same unique name never run at the same
+time, and a name is not kept by a task that will never run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from aegis_cluster.broker.subscriptions.commands import Claim, Purge, Run
+from aegis_cluster.broker.subscriptions.ranges import Ranges
+from aegis_cluster.broker.subscriptions.tasks.claims import ClaimChanges
+from aegis_cluster.broker.subscriptions.tasks.effects import Effects
+from aegis_cluster.errors import Throttled
+from aegis_cluster.limits import (
+    TASK_CANCELLED_RUNS_MAX,
+    TASK_KEPT_MS_MAX,
+    TASK_NAME_KEPT_MS,
+    TASK_RESULT_MS_DEFAULT,
+    TASK_UNFILED_BYTES_MAX,
+    TASK_UNIQUE_NAMES_MAX,
+)
+from aegis_cluster.wire.messages.tasks import (
+    FINAL_STATES,
+    State,
+    key_at,
+    key_named,
+    name_in,
+    position_in,
+)
+from aegis_cluster.wire.task_records import (
+    NO_RECORDS,
+    REMOVED,
+    Attempt,
+    Outcome,
+    Placement,
+    Progress,
+    Submission,
+    UniqueName,
+)
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.subscriptions.tasks.claims import Claims
+    from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.messages.tasks import NamedTask, Position
+    from aegis_cluster.wire.task_records import TaskRecords
+
+UNFINISHED: Final = frozenset({State.WAITING, State.RUNNING, State.RETRYING})
+
+
+class Status(NamedTuple):
+    """A task at one moment.
+
+    worker, started_ms: of the attempt that runs.
+    is_held: a worker has the task, although it may not have begun it.
+    is_replay: the task had failed, and an operator has asked for another run.
+    implied: the outcome or placement that follows from other records.
+    """
+
+    state: State
+    attempts: int = 0
+    worker: str = ""
+    started_ms: int = 0
+    is_held: bool = False
+    is_replay: bool = False
+    implied: Outcome | Placement | None = None
+
+
+NOT_DELIVERED: Final = Status(State.WAITING)
+
+
+class QueueView(Protocol):
+    """What the machine reads of the queue that runs the tasks."""
+
+    @property
+    def result_ttl_ms(self) -> int: ...
+
+    def status_of(self, position: Position) -> Status:
+        """Return the status of a message. A settled one is expired, and a parked one has failed."""
+
+    def is_past(self, position: Position) -> bool:
+        """Whether the queue has delivered or skipped all messages up to this one."""
+
+
+class TaskMachine:
+    """Makes one decision about the tasks of a topic.
+
+    queue: None while no queue runs them.
+    records_of: returns the records of a key; None if they were not looked up.
+    log_starts: the offsets below which retention is known to have removed all messages.
+    now_ms: the time on the log's clock.
+    age_of: returns the age of a time on that clock.
+    """
+
+    def __init__(
+        self,
+        table: TaskTable,
+        queue: QueueView | None,
+        records_of: Callable[[str], TaskRecords | None],
+        *,
+        log_starts: Mapping[LogId, int],
+        now_ms: int,
+        age_of: Callable[[int], int],
+    ) -> None:
+        self._table = table
+        self._queue = queue
+        self._records_of = records_of
+        self._log_starts = log_starts
+        self.now_ms = now_ms
+        self._age_of = age_of
+        self._result_ttl_ms = TASK_RESULT_MS_DEFAULT if queue is None else queue.result_ttl_ms
+        self._claims = ClaimChanges(table.claims)
+        self._ended: dict[str, Status] = {}
+        self.effects = Effects(self._claims)
+
+    # ---- states
+
+    def status(self, key: str) -> Status:
+        """Return the status of a task. Whether a position has a task at all is not known here."""
+        if key in self._ended:
+            return self._ended[key]
+        records = self._records(key)
+        if (position := position_in(key)) is None:
+            return self._status_of_name(key, records)
+        status = self._status_at(position, records.outcome)
+        if status.state is State.RETRYING and not status.attempts:  # its delivery waits on disk
+            return status._replace(attempts=max((a.number for a in records.attempts), default=0))
+        return status
+
+    def is_unfinished(self, key: str) -> bool:
+        """Whether the queue alone shows that a task waits or runs."""
+        position = position_in(key)
+        if position is None or self._queue is None:
+            return False
+        return self._status_at(position, None).state in UNFINISHED
+
+    def _records(self, key: str) -> TaskRecords:
+        return self._records_of(key) or NO_RECORDS
+
+    def _status_of_name(self, key: str, records: TaskRecords) -> Status:
+        departure = records.departure
+        if records.outcome is not None:
+            return Status(records.outcome.state, records.outcome.attempts)
+        if records.placement is not None:
+            return Status(State.PLACED)
+        if departure is None:
+            return Status(State.UNKNOWN if records.is_empty else State.WAITING)
+        times = (departure.time_ms, departure.keep_ms)
+        if departure.arrival is None:
+            return Status(State.CANCELLED, implied=Outcome(key, *times, State.CANCELLED))
+        if departure.is_exact:
+            return Status(State.PLACED, implied=Placement(key, *times, key_at(*departure.arrival)))
+        is_skipped = self._queue is not None and self._queue.is_past(departure.arrival)
+        is_lost = is_skipped or self._is_removed(departure.arrival)
+        return Status(State.EXPIRED if is_lost else State.WAITING)
+
+    def _status_at(self, position: Position, outcome: Outcome | None) -> Status:
+        queued = self._in_queue(position)
+        if self._table.is_cancelled(*position):
+            return self._status_of_cancelled(position, outcome)._replace(is_held=queued.is_held)
+        if queued.state in UNFINISHED and self._queue is not None:
+            is_lost = self._is_removed(position) and not queued.is_held
+            if not is_lost:  # an outcome is from before a replay or a reset
+                return queued
+        if outcome is not None:
+            return Status(outcome.state, outcome.attempts)
+        if queued.state in UNFINISHED and self._is_removed(position):
+            return Status(State.EXPIRED, queued.attempts)
+        return queued
+
+    def _status_of_cancelled(self, position: Position, outcome: Outcome | None) -> Status:
+        if outcome is not None and outcome.state in (State.CANCELLED, State.EXPIRED):
+            return Status(outcome.state, outcome.attempts)
+        purge = self._table.purge_of(*position)
+        if purge is None or self._age_of(purge.time_ms) >= purge.keep_ms:
+            return Status(State.EXPIRED)
+        implied = Outcome(key_at(*position), purge.time_ms, purge.keep_ms, State.CANCELLED)
+        return Status(State.CANCELLED, implied=implied)
+
+    def _in_queue(self, position: Position) -> Status:
+        return NOT_DELIVERED if self._queue is None else self._queue.status_of(position)
+
+    def _is_removed(self, position: Position) -> bool:
+        log, offset = position
+        return offset < self._log_starts.get(log, 0)
+
+    def _will_run(self, position: Position) -> bool:
+        """Whether a task runs or may still run, unless retention has removed its message."""
+        queued = self._in_queue(position)
+        if queued.state not in UNFINISHED:
+            return False
+        is_cancelled = self._table.is_cancelled(*position) or key_at(*position) in self._ended
+        return queued.is_held or not is_cancelled
+
+    # ---- new tasks
+
+    def enqueue(
+        self, tasks: Sequence[NamedTask], schedules: Sequence[bytes]
+    ) -> list[tuple[str, bool]]:
+        """Store tasks, except for duplicates by ID or unique name; see `Enqueued`.
+
+        The records of `keys_for_enqueue` have to be looked up. Raises `Throttled`.
+        """
+        self.check_capacity()
+        is_full = len(self._table.claims) >= TASK_UNIQUE_NAMES_MAX
+        if is_full and any(task.unique for task in tasks):
+            topic = self._table.topic
+            raise Throttled(f"{topic} has {TASK_UNIQUE_NAMES_MAX:,} unique names in use.")
+        answers = []
+        added: set[str] = set()
+        for task, schedule in zip(tasks, schedules, strict=True):
+            key = key_named(task.name)
+            if key in added or not self._records(key).is_empty:
+                answers.append((task.name, False))
+            elif (other := self._duplicate_of(task, added)) is not None:
+                answers.append((name_in(other), False))
+                if task.keeps_alias:
+                    added.add(key)
+                    keep_ms = self._name_kept_ms(task.keep_ms)
+                    self.effects.records.append(Placement(key, self.now_ms, keep_ms, other))
+            else:
+                answers.append((task.name, True))
+                added.add(key)
+                submission = Submission(key, self.now_ms, task.keep_ms, schedule, task.unique)
+                self.effects.records.append(submission)
+                self.effects.schedules.append(schedule)
+                if task.unique:
+                    self._claims.add(task.unique, Claim(key, self.now_ms + task.expires_in_ms))
+        return answers
+
+    def _duplicate_of(self, task: NamedTask, added: set[str]) -> str | None:
+        """Return the key of the task with the same unique name that absorbs this one."""
+        if not task.unique:
+            return None
+        checked = set(added)
+        while unchecked := [c for c in self._claims.newest(task.unique) if c.key not in checked]:
+            checked.update(claim.key for claim in unchecked)
+            self.reconcile(claim.key for claim in unchecked)
+        for claim in self._claims.newest(task.unique):
+            queued = NOT_DELIVERED if claim.position is None else self._in_queue(claim.position)
+            if task.is_sole or (queued.state is State.WAITING and not queued.is_held):
+                return claim.key
+        return None
+
+    def _name_kept_ms(self, usual_ms: int) -> int:
+        """Return for how long a name is kept, which is longer than its task's result.
+
+        usual_ms: that time with the default `result_ttl`.
+        """
+        longer_ms = max(0, self._result_ttl_ms - TASK_RESULT_MS_DEFAULT)
+        return min(usual_ms + longer_ms, TASK_KEPT_MS_MAX)
+
+    def place(self, position: Position, name: str) -> None:
+        """Note that the queue has met a named task, for the first time or again."""
+        key = key_named(name)
+        records = self._records(key)
+        submission = records.submission
+        if records.outcome is not None or (records.departure and not records.departure.arrival):
+            if not self._table.is_cancelled(*position):
+                self._forbid(position)
+            self._claims.remove(key)
+            return
+        target = key_at(*position)
+        if records.placement is None or self._is_republished(records.placement, position):
+            usual_ms = TASK_RESULT_MS_DEFAULT if submission is None else submission.keep_ms
+            keep_ms = self._name_kept_ms(usual_ms)  # the task may be older than its queue
+            self.effects.records.append(Placement(key, self.now_ms, keep_ms, target))
+        elif records.placement.target != target:
+            return
+        if (claimed := self._claims.find(key)) is not None:
+            self._move_claim(*claimed, position)
+        elif submission is not None and submission.unique and self._will_run(position):
+            self._claims.add(submission.unique, self._lasting_claim(key, position))
+
+    def _is_republished(self, placement: Placement, position: Position) -> bool:
+        """Whether a task has a second message, made from the dead letter of its first."""
+        earlier = position_in(placement.target)
+        if earlier is None or earlier == position:
+            return False
+        return self._will_run(position) and not self._will_run(earlier)
+
+    def _move_claim(self, unique: str, claim: Claim, position: Position) -> None:
+        """Give a claim its position. It goes last, because another task may be running."""
+        if not self._will_run(position):
+            self._claims.remove(claim.key)
+        elif claim.position != position:
+            self._claims.remove(claim.key)
+            self._claims.add(unique, claim._replace(position=position))
+
+    def _lasting_claim(self, key: str, position: Position) -> Claim:
+        return Claim(key, self.now_ms + TASK_KEPT_MS_MAX, position)
+
+    # ---- running
+
+    def check_capacity(self) -> None:
+        """Raise `Throttled` while too many records wait in memory."""
+        if self._table.size >= TASK_UNFILED_BYTES_MAX:
+            raise Throttled(f"The states of the tasks of {self._table.topic} wait for their disk.")
+
+    def note_progress(self, position: Position, value: bytes) -> None:
+        """Store the progress of a running task. Raises `Throttled`."""
+        if not self._table.is_cancelled(*position):
+            self.check_capacity()
+            keep_ms = max(self._result_ttl_ms, TASK_RESULT_MS_DEFAULT)
+            self.effects.records.append(Progress(key_at(*position), self.now_ms, keep_ms, value))
+
+    def conclude(self, position: Position, result: Outcome | Attempt | None) -> None:
+        """Note that a worker no longer has a task.
+
+        result: None if the worker has not begun the task.
+        """
+        if self._table.is_cancelled(*position):  # it has its outcome
+            self._claims.remove(position)
+            return
+        if result is not None:
+            self.effects.records.append(result)
+        if isinstance(result, Outcome) and position in self._table.claims.entry_of:
+            if result.state is State.FAILED and (claimed := self._claims.find(position)):
+                unique, claim = claimed
+                keep_ms = max(TASK_NAME_KEPT_MS, result.keep_ms)
+                name = UniqueName(result.key, self.now_ms, keep_ms, unique, claim.key)
+                self.effects.records.append(name)
+            self._claims.remove(position)
+
+    # ---- ending early
+
+    def end(self, key: str, state: State) -> Status:
+        """Cancel a task, or let it expire, and return its status. Raises `Throttled`.
+
+        A finished task stays as it is. A task that a worker has, or that was replayed, does not
+        expire.
+        """
+        status = self.status(key)
+        is_spared = state is State.EXPIRED and (status.is_held or status.is_replay)
+        if status.state not in UNFINISHED or is_spared:
+            return status
+        self.check_capacity()
+        self._check_cancelled_runs(key)
+        return self._finish(key, status, state)
+
+    def _check_cancelled_runs(self, key: str) -> None:
+        """Without a queue, nothing else remembers a cancellation."""
+        position = position_in(key)
+        if position is not None and self._queue is None:
+            runs = len(self._table.cancelled.get(position[0], ())) + len(self.effects.cancelled)
+            if runs >= TASK_CANCELLED_RUNS_MAX:
+                raise Throttled(f"{self._table.topic} has too many cancelled tasks, and no queue.")
+
+    def _finish(self, key: str, status: Status, state: State, why: bytes = b"") -> Status:
+        ran = (status.attempts, status.worker, status.started_ms, why)
+        outcome = Outcome(key, self.now_ms, self._result_ttl_ms, state, *ran)
+        self.effects.records.append(outcome)
+        if (position := position_in(key)) is None:
+            # The outcome has to be known when the message arrives.
+            submission = self._records(key).submission
+            name_ms = 0 if submission is None else self._name_kept_ms(submission.keep_ms)
+            outcome.keep_ms = max(outcome.keep_ms, TASK_RESULT_MS_DEFAULT, name_ms)
+            self._claims.remove(key)
+        else:
+            self._forbid(position)
+            self.effects.dropped.append(position)
+            if not status.is_held:
+                self._claims.remove(position)
+        self._ended[key] = Status(state, status.attempts, is_held=status.is_held, implied=outcome)
+        return self._ended[key]
+
+    def _forbid(self, position: Position) -> None:
+        log, offset = position
+        self.effects.cancelled.append(Run(log, offset, offset + 1))
+
+    def purge(self, runs: Sequence[Run], prefetched: Iterable[Position]) -> int:
+        """Cancel all tasks in these runs, which the queue settles. No worker has any of them.
+
+        prefetched: further tasks to cancel, which workers have but have not begun.
+
+        Returns the number of prefetched tasks that were not cancelled before.
+        """
+        for position in prefetched:
+            self.end(key_at(*position), State.CANCELLED)
+        self.effects.cancelled += runs
+        purged: dict[LogId, Ranges] = {}
+        for log, first, end in runs:
+            purged.setdefault(log, Ranges()).add(first, end)
+        if purged:
+            spans = tuple(
+                Run(log, offsets.first or 0, offsets.end) for log, offsets in purged.items()
+            )
+            self.effects.purge = Purge(self.now_ms, self._result_ttl_ms, spans)
+        for task in self._table.claims.entry_of:
+            if not isinstance(task, str) and task[1] in purged.get(task[0], ()):
+                self._claims.remove(task)
+        return len(self._ended)
+
+    # ---- failed tasks
+
+    def revive(self, position: Position) -> None:
+        """Note that the queue delivers a failed task again. It waits behind the other tasks with
+        its unique name, and its expiry no longer applies."""
+        name = self._records(key_at(*position)).unique_name
+        if name is None or self._table.is_cancelled(*position):
+            return
+        if self._claims.find(name.name_key) is None:
+            self._claims.add(name.unique, self._lasting_claim(name.name_key, position))
+
+    def dismiss(self, positions: Iterable[Position]) -> None:
+        """Cancel those of these tasks that have failed. Their errors stay in their histories.
+
+        Raises `Throttled`.
+        """
+        self.check_capacity()
+        for position in positions:
+            key = key_at(*position)
+            status = self.status(key)
+            failed = self._records(key).outcome
+            if failed is not None and status.state is State.FAILED:
+                keep_ms = self._age_of(failed.time_ms) + self._result_ttl_ms
+                ran = (failed.attempts, failed.worker, failed.started_ms, failed.data or b"")
+                self.effects.records.append(Attempt(key, failed.time_ms, keep_ms, *ran))
+            if status.state is State.FAILED:
+                ended = (State.CANCELLED, status.attempts)
+                outcome = Outcome(key, self.now_ms, self._result_ttl_ms, *ended)
+                self.effects.records.append(outcome)
+                self._forbid(position)
+                self._ended[key] = Status(*ended, implied=outcome)
+
+    # ---- changes that are not about single tasks
+
+    def restart(self, earlier: Claims) -> None:
+        """Note that the queue was reset or deleted, which has removed all claims from the table.
+        Tasks that may still run keep their unique names."""
+        for unique in earlier.names():
+            for claim in earlier.of(unique):
+                if claim.position is None or self._will_run(claim.position):
+                    self._claims.add(unique, claim)
+
+    def reconcile(self, keys: Iterable[str]) -> None:
+        """Free the unique names of those of these tasks that have expired, or whose messages were
+        cancelled, skipped or removed."""
+        for key in list(keys):
+            if (claimed := self._claims.find(key)) is not None and claimed[1].position is None:
+                self._follow(*claimed)
+            if (claimed := self._claims.find(key)) is not None:
+                self._check_claim(claimed[1])
+
+    def _follow(self, unique: str, claim: Claim) -> None:
+        """Find out where the delayed message of a task has gone."""
+        status = self.status(claim.key)
+        placement = self._records(claim.key).placement or status.implied
+        if isinstance(placement, Placement) and (position := position_in(placement.target)):
+            self._move_claim(unique, claim, position)
+        elif status.state in FINAL_STATES and status.state is not State.UNKNOWN:
+            self._claims.remove(claim.key)
+
+    def _check_claim(self, claim: Claim) -> None:
+        position = claim.position
+        queued = NOT_DELIVERED if position is None else self._in_queue(position)
+        key = claim.key if position is None else key_at(*position)
+        # Without a queue, a task that was to run again is back at its earlier outcome.
+        has_ended = self._queue is None and self._records(key).outcome is not None
+        if has_ended or (position is not None and not self._will_run(position)):
+            self._claims.remove(claim.key)
+        elif queued.is_held:
+            return
+        elif position is not None and self._is_removed(position):
+            self._finish(key, queued, State.EXPIRED, REMOVED)  # a worker may have a copy of it
+        elif self._age_of(claim.until_ms) >= 0 and (records := self._records_of(claim.key)):
+            if records.submission is None or not records.submission.unique:
+                # Release 0.5 has set this time by the retention, which may have been raised since.
+                self._claims.remove(claim.key)
+            else:
+                self._finish(key, queued, State.EXPIRED)
+
+
+def keys_for_enqueue(table: TaskTable, tasks: Iterable[NamedTask]) -> list[str]:
+    """Return the keys whose records `TaskMachine.enqueue` reads."""
+    claims = ClaimChanges(table.claims)
+    keys = []
+    for task in tasks:
+        keys.append(key_named(task.name))
+        for claim in claims.newest(task.unique) if task.unique else ():
+            keys += [claim.key, key_at(*claim.position)] if claim.position else [claim.key]
+    return keys

@@ -1,0 +1,74 @@
+"""Drops the messages that wait in a subscription, and the delayed messages of its topic."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
+from aegis_cluster.client.subscriptions.descriptions import listed
+from aegis_cluster.client.tasks import delayed
+from aegis_cluster.client.tasks.calls import TaskCalls, has_tasks
+from aegis_cluster.client.tasks.cancelling import BulkCancellation
+from aegis_cluster.client.tasks.topic_scan import TopicScan
+from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.wire.messages.delayed import ListLater
+from aegis_cluster.wire.messages.subscriptions import PurgeSubscription, Start
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+
+AT_ONCE: Final = 500
+
+
+async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskCalls | None:
+    """Return the calls about the topic's tasks, if this queue runs them. A queue that has not met
+    a task yet takes them over now, so that their states follow what is done to the queue."""
+    cluster = calls.cluster
+    if not await has_tasks(cluster, deadline) or not await exists(cluster, deadline, LATER_TOPIC):
+        return None
+    await calls.open("look", deadline)
+    tasks = TaskCalls(cluster, await cluster.topic(calls.topic, deadline))
+    return tasks if await tasks.bind(calls.name, deadline, creates=False) == calls.name else None
+
+
+async def purge(
+    calls: SubscriptionCalls, deadline_of: Callable[[], float], *, with_delayed: bool
+) -> int:
+    """See `PersistentSubscription.purge`."""
+    cluster = calls.cluster
+    await cluster.look_again(calls.topic, deadline_of())
+    await calls.open("look", deadline_of())
+    topic_calls = TaskCalls(cluster, await cluster.topic(calls.topic, deadline_of()))
+    count = 0
+    if (tasks := await bound_tasks(calls, deadline_of())) is not None:
+        # A named task without a delay also travels as a delayed message.
+        cancellation = BulkCancellation(tasks, deadline_of)
+        await cancellation.delayed(lambda task: with_delayed or task.is_due)
+        count += cancellation.count
+    if with_delayed and await exists(cluster, deadline_of(), LATER_TOPIC):
+        queues = await listed(cluster, calls.topic, deadline_of())
+        if len(queues) == 1:
+            count += await _cancel_plain_messages(topic_calls, deadline_of)
+    bounds = await TopicScan(topic_calls, None, 0, deadline_of()).bounds()
+    ends = tuple(Start(log, offsets.stop) for log, offsets in bounds.items())
+    starts = tuple(Start(log, offsets.start) for log, offsets in bounds.items())
+    request = PurgeSubscription(*calls.key, ends, starts)
+    return count + (await calls.ask(request, deadline_of())).count
+
+
+async def _cancel_plain_messages(calls: TaskCalls, deadline_of: Callable[[], float]) -> int:
+    count = 0
+    after = None
+    while True:
+        request = ListLater(calls.topic, AT_ONCE, after)
+        messages = (await ask_coordinator(calls.cluster, request, deadline_of())).messages
+        if not messages:
+            return count
+        plain = [message for message in messages if delayed.task_in(message) is None]
+        count += sum(
+            await together(partial(delayed.withdraw, calls, deadline=deadline_of()), plain)
+        )
+        after = (messages[-1].due_ms, messages[-1].offset)

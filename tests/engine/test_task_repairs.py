@@ -1,0 +1,392 @@
+"""What an operator does to tasks on a bad day: replay, purge, reset, cancel, retry and dismiss."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from aegis_cluster import Misuse, TaskCancelled, TaskExpired, TaskNotFound
+from aegis_cluster.client.tasks import listing, topic_scan
+from aegis_cluster.errors import SubscriptionNotFound
+from tests.engine.test_tasks import Gate, run, until_state, working  # noqa: F401
+from tests.places import in_simulated_time
+
+# ruff: noqa: F811 - the fixture `run` is imported
+
+KEPT_AS = pytest.mark.parametrize("kept", [{}, {"dead_letter": "dead"}], ids=["parked", "letter"])
+
+
+class Service:
+    """A handler that fails while the service is down, and counts its concurrent calls."""
+
+    def __init__(self):
+        self.is_down = True
+        self.calls = []
+        self.running = 0
+        self.most = 0
+
+    async def __call__(self, job):
+        self.calls.append((job.payload, job.is_last_attempt))
+        if self.is_down:
+            raise ConnectionError("it is down")
+        self.running += 1
+        self.most = max(self.most, self.running)
+        await asyncio.sleep(0.3)
+        self.running -= 1
+        return job.payload
+
+
+async def replay_all(queue):
+    return await queue.replay_parked() + await queue.replay_dead_letters()
+
+
+async def states(tasks):
+    return [(await task.status()).state for task in tasks]
+
+
+async def ids(engine, topic, state=None):
+    return [status.id for status in await engine.list_tasks(topic, state)]
+
+
+@in_simulated_time
+@KEPT_AS
+def test_replayed_tasks_keep_their_names_and_options_but_not_their_expiry(run, topic, kept):
+    async def main(engine):
+        service = Service()
+        queue = engine.persistent_subscription(topic, "workers")
+        async with working(engine, topic, service, concurrency=8, **kept):
+            tasks = []
+            for number in range(4):
+                options = {"unique": "u", "max_deliveries": 1, "expires": 2}
+                tasks.append(await engine.enqueue(topic, number, **options))
+                assert (await tasks[-1].wait()).state == "failed"
+            delayed = await engine.enqueue(topic, "later", unique="u", delay="1h")
+            await asyncio.sleep(3)
+            assert await replay_all(queue) == 4
+            assert [(await task.wait()).attempts for task in tasks] == [2] * 4
+            await asyncio.sleep(2)
+            service.is_down = False
+            assert await replay_all(queue) == 4
+            assert [await task.result() for task in tasks] == [0, 1, 2, 3]
+            assert await engine.enqueue(topic, "again", unique="u") == delayed
+        assert service.most == 1
+        assert [is_last for _, is_last in service.calls] == [True] * 12
+
+    run(main, partitions=3)
+
+
+@in_simulated_time
+def test_letters_whose_messages_are_gone_return_as_the_same_tasks(run, topic):
+    async def main(engine):
+        service = Service()
+        async with working(engine, topic, service, concurrency=8, dead_letter="dead"):
+            tasks = []
+            for number in range(2):
+                tasks.append(await engine.enqueue(topic, number, unique="u", max_deliveries=1))
+                await tasks[-1].wait()
+            while await engine.history(topic, 9):  # noqa: ASYNC110
+                await asyncio.sleep(2)
+            service.is_down = False
+            await engine.alter_topic(topic, retention="1h")
+            assert await engine.persistent_subscription(topic, "workers").replay_dead_letters() == 2
+            assert [(await until_state(task, "succeeded")).result for task in tasks] == [0, 1]
+        assert service.most == 1
+
+    run(main, retention="5s", partitions=1)
+
+
+@in_simulated_time
+def test_cancelling_a_delayed_message_cancels_its_task(run, topic):
+    async def main(engine):
+        task = await engine.enqueue(topic, "old", unique="u", delay="1h")
+        waiting = asyncio.ensure_future(task.wait())
+        assert await ids(engine, topic, "delayed") == [task.id]
+        assert await engine.cancel((await engine.list_waiting(topic))[0].id)
+        assert (await engine.enqueue(topic, "new", unique="u")).is_new
+        assert (await waiting).state == "cancelled"
+        assert await ids(engine, topic, "cancelled") == [task.id]
+        assert len(await ids(engine, topic)) == 2
+
+    run(main)
+
+
+@in_simulated_time
+def test_a_raised_retention_saves_unique_tasks(run, topic):
+    async def main(engine):
+        task = await engine.enqueue(topic, 1, unique="u")
+        await engine.alter_topic(topic, retention="30d")
+        await asyncio.sleep(10)
+        assert await engine.enqueue(topic, 2, unique="u") == task
+        async with working(engine, topic):
+            assert await task.result() == 1
+
+    run(main, retention="5s")
+
+
+@in_simulated_time
+def test_those_who_wait_hear_that_retention_has_removed_their_tasks(run, topic):
+    async def main(engine):
+        tasks = [await engine.enqueue(topic, 1, **naming) for naming in ({}, {"id": "a"})]
+        for task in tasks:
+            with pytest.raises(TaskExpired, match="removed"):
+                await task.result(timeout=60)
+
+    run(main, retention="2s")
+
+
+@in_simulated_time
+@pytest.mark.parametrize("has_met_a_task", [False, True])
+def test_a_reset_ends_the_tasks_that_it_skips_and_no_others(run, topic, has_met_a_task):
+    async def main(engine):
+        async with working(engine, topic):
+            await (await engine.enqueue(topic, 0)).result() if has_met_a_task else None
+            await asyncio.sleep(0.5)
+        tasks = [await engine.enqueue(topic, 1, **n) for n in ({}, {"id": "a"}, {"unique": "u"})]
+        delayed = await engine.enqueue(topic, 2, unique="v", delay="1h")
+        waiting = asyncio.gather(*(task.wait() for task in tasks))
+        await asyncio.sleep(1)
+        await engine.persistent_subscription(topic, "workers").reset("latest")
+        assert (await engine.enqueue(topic, 3, unique="u")).is_new
+        assert await engine.enqueue(topic, 4, unique="v") == delayed
+        assert [status.state for status in await waiting] == ["expired"] * 3
+        assert set(await ids(engine, topic, "expired")) == {task.id for task in tasks}
+
+    run(main)
+
+
+@in_simulated_time
+def test_unique_tasks_that_a_reset_runs_again_take_turns(run, topic):
+    async def main(engine):
+        service = Service()
+        service.is_down = False
+        async with working(engine, topic, service):
+            tasks = []
+            for number in range(3):
+                tasks.append(await engine.enqueue(topic, number, unique="u"))
+                await tasks[-1].result()
+        await engine.persistent_subscription(topic, "workers").reset("earliest")
+        async with working(engine, topic, service, concurrency=8):
+            await asyncio.gather(*(task.result() for task in tasks))
+        assert (len(service.calls), service.most) == (6, 1)
+
+    run(main, partitions=3)
+
+
+@in_simulated_time
+def test_a_purge_cancels_all_that_waits_while_a_worker_runs(run, topic):
+    gate = Gate()
+
+    async def handler(job):
+        assert job.payload not in ("retrying", "failed")
+        return await gate(job)
+
+    async def main(engine):
+        queue = engine.persistent_subscription(topic, "workers")
+        with pytest.raises(SubscriptionNotFound):
+            await queue.purge()
+        async with working(engine, topic, handler, retry_delay="10m"):
+            failed = await engine.enqueue(topic, "failed", max_deliveries=1)
+            await failed.wait()
+            tasks = [await engine.enqueue(topic, "retrying")]
+            await until_state(tasks[0], "retrying")
+            running = await engine.enqueue(topic, "running", unique="u")
+            await until_state(running, "running")
+            namings = ({}, {"id": "a"}, {"unique": "u"})
+            tasks += [await engine.enqueue(topic, "waiting", **naming) for naming in namings]
+            delayed = await engine.enqueue(topic, "delayed", delay="1h")
+            await engine.publish(topic, "plain")
+            await engine.publish(topic, "plain and delayed", delay="1h")
+            waiting = asyncio.gather(*(task.wait() for task in tasks))
+            assert await queue.purge(delayed=False) == 5
+            assert await states([delayed]) == ["delayed"]
+            assert await queue.purge() == 2
+            assert [status.state for status in await waiting] == ["cancelled"] * 4
+            assert set(await ids(engine, topic, "cancelled")) == {t.id for t in (*tasks, delayed)}
+            assert await states([failed, running]) == ["failed", "running"]
+            following = await engine.enqueue(topic, "following", unique="u")
+            gate.opened.set()
+            assert [await running.result(), await following.result()] == ["running", "following"]
+            assert await queue.purge() == 0
+        assert gate.begun == ["running", "following"]
+        assert sum((await queue.lag()).values()) == 0
+        assert await engine.list_waiting(topic) == []
+
+    run(main, partitions=2)
+
+
+@in_simulated_time
+def test_a_purge_without_workers_ends_tasks_that_nobody_has_read(run, topic):
+    async def main(engine):
+        queue = engine.persistent_subscription(topic, "workers")
+        await queue.create()
+        tasks = [await engine.enqueue(topic, 1, **n) for n in ({}, {"id": "a"}, {"unique": "u"})]
+        await asyncio.sleep(1)
+        assert await queue.purge() == 3
+        for task in tasks:
+            with pytest.raises(TaskCancelled):
+                await task.result()
+        await queue.reset("earliest")
+        gate = Gate()
+        gate.opened.set()
+        async with working(engine, topic, gate):
+            await (await engine.enqueue(topic, 2, unique="u", priority="low")).result()
+        assert gate.begun == [2]
+
+    run(main)
+
+
+@in_simulated_time
+def test_cancelling_by_key_spares_other_keys(run, topic):
+    gate = Gate()
+
+    async def handler(job):
+        assert job.payload != "retrying"
+        return await gate(job)
+
+    async def main(engine):
+        assert await engine.cancel_tasks(topic, key="a") == 0
+        with pytest.raises(Misuse, match="key is None"):
+            await engine.cancel_tasks(topic, key=None)
+        async with working(engine, topic, handler, retry_delay="10m"):
+            tasks = []
+            for state in ("retrying", "running"):
+                tasks.append(await engine.enqueue(topic, state, key="a"))
+                await until_state(tasks[-1], state)
+            others = []
+            for naming in ({}, {"unique": "u"}, {"delay": 5}):
+                tasks.append(await engine.enqueue(topic, "waiting", key="a", **naming))
+                others.append(
+                    await engine.enqueue(topic, "other", key="b", delay=naming.get("delay"))
+                )
+            assert await engine.cancel_tasks(topic, key="a") == 5
+            assert await states(tasks) == ["cancelled"] * 5
+            gate.opened.set()
+            assert [await task.result() for task in others] == ["other"] * 3
+            assert await engine.cancel_tasks(topic, key="a") == 0
+        assert gate.begun == ["running", "other", "other", "other"]
+
+    run(main, partitions=2)
+
+
+@in_simulated_time
+@KEPT_AS
+@pytest.mark.parametrize("pause_s", [0, 3])
+def test_one_failed_task_is_retried_and_another_dismissed(run, topic, kept, pause_s):
+    async def main(engine):
+        service = Service()
+        queue = engine.persistent_subscription(topic, "workers")
+        async with working(engine, topic, service, max_deliveries=1, **kept):
+            tasks = [await engine.enqueue(topic, 1, **n) for n in ({"id": "a"}, {}, {})]
+            retried, dismissed, left = tasks
+            await asyncio.gather(*(task.wait() for task in tasks))
+            await asyncio.sleep(pause_s)
+            service.is_down = False
+            assert await dismissed.dismiss()
+            assert await retried.retry()
+            assert await retried.result() == 1
+            assert [await call() for call in (retried.retry, dismissed.retry)] == [False] * 2
+            assert not await retried.dismiss()
+            status = await dismissed.status()
+            assert (status.state, status.error) == ("cancelled", "ConnectionError: it is down")
+            assert await ids(engine, topic, "failed") == [left.id]
+            await asyncio.sleep(2)
+            assert len(await queue.parked()) + len(await queue.dead_letters()) == 1
+            assert await queue.dismiss_parked() + await queue.dismiss_dead_letters() == 1
+            assert await states([left]) == ["cancelled"]
+            assert await replay_all(queue) == 0
+            with pytest.raises(TaskNotFound):
+                await engine.task(f"{topic}:none").retry()
+        assert len(service.calls) == 4
+
+    run(main)
+
+
+@in_simulated_time
+@KEPT_AS
+def test_a_plain_message_is_dismissed(run, topic, kept):
+    async def main(engine):
+        queue = engine.persistent_subscription(topic, "workers")
+        service = Service()
+        async with working(engine, topic, service, max_deliveries=1, **kept):
+            await engine.publish_many(topic, ["dismissed", "replayed"])
+            await asyncio.sleep(3)
+            parked = [it for it in await queue.parked() if it.message.payload == "dismissed"]
+            letters = await queue.dismiss_dead_letters(lambda it: it.message.payload == "dismissed")
+            assert letters + await queue.dismiss_parked(parked) == 1
+            service.is_down = False
+            assert await replay_all(queue) == 1
+            await asyncio.sleep(2)
+        assert [payload for payload, _ in service.calls[2:]] == ["replayed"]
+
+    run(main)
+
+
+# ---- lists
+
+
+async def paged(engine, topic, state, *, forgets, cancels=False):
+    """Return the IDs of all pages. forgets: as if another process asked for each page."""
+    listed = []
+    while page := await engine.list_tasks(topic, state, 3, before=listed[-1] if listed else None):
+        listed += [status.id for status in page]
+        if forgets:
+            engine.session.task_calls[topic].cursors.clear()
+        if cancels:
+            assert await engine.task(listed[-1]).cancel()
+    return listed
+
+
+@in_simulated_time
+@pytest.mark.parametrize("forgets", [False, True])
+@pytest.mark.parametrize("state", [None, "delayed", "waiting"])
+def test_paging_goes_on_behind_a_task_that_has_left_the_list(run, topic, state, forgets):
+    async def main(engine):
+        waiting = [await engine.enqueue(topic, n, id=f"t{n}" if n % 2 else None) for n in range(7)]
+        delayed = [await engine.enqueue(topic, n, delay="1h") for n in range(7)]
+        await asyncio.sleep(1)
+        whole = await ids(engine, topic, state)
+        wanted = {None: waiting + delayed, "delayed": delayed, "waiting": waiting}[state]
+        assert sorted(whole) == sorted(task.id for task in wanted)
+        assert await paged(engine, topic, state, forgets=forgets, cancels=True) == whole
+
+    run(main, partitions=3)
+
+
+@in_simulated_time
+def test_lists_by_state_are_complete_and_read_only_their_tasks(run, topic, monkeypatch):
+    monkeypatch.setattr(listing, "PAGE", 2)
+    monkeypatch.setattr(topic_scan, "SPANS_AT_ONCE", 2)
+    monkeypatch.setattr("aegis_cluster.broker.delayed.task_rows.OUTCOMES_PASSED_AT_ONCE", 5)
+    asked = []
+    sight = listing.sight
+    monkeypatch.setattr(listing, "sight", lambda *call: asked.append(call[1]) or sight(*call))
+
+    async def handler(job):
+        assert job.payload != "failed"
+
+    async def main(engine):
+        kinds = ["failed", "succeeded", "cancelled", "succeeded", "expired"] * 5
+        tasks = [
+            await engine.enqueue(topic, kind, expires=0.1 if kind == "expired" else None)
+            for kind in kinds
+        ]
+        for task in tasks[2::5]:
+            await task.cancel()
+        await asyncio.sleep(1)
+        async with working(engine, topic, handler, max_deliveries=1, dead_letter="dead"):
+            await asyncio.gather(*(task.wait() for task in tasks))
+            for is_flushed in (False, True):
+                await asyncio.sleep(3 * is_flushed)
+                for state in sorted(set(kinds)):
+                    wanted = [t.id for t, kind in zip(tasks, kinds, strict=True) if kind == state]
+                    asked.clear()
+                    assert sorted(await ids(engine, topic, state)) == sorted(wanted)
+                    assert len(asked) == len(wanted) or not is_flushed
+            assert await paged(engine, topic, "failed", forgets=True) == await ids(
+                engine, topic, "failed"
+            )
+            with pytest.raises(TaskNotFound, match="cannot go on"):
+                await engine.list_tasks(topic, before=f"{topic}:none")
+
+    run(main, partitions=2)
