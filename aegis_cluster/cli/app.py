@@ -113,7 +113,7 @@ COMMANDS: Final = {
         "worker_command:worker",
         "Run workers and other background work until Ctrl-C or SIGTERM.",
     ),
-    "task": ("consumers.task_commands:task", "Enqueue, list, inspect and cancel tasks."),
+    "task": ("consumers.task_commands:task", "Enqueue, list, inspect, cancel and retry tasks."),
     "schedule": (
         "consumers.schedule_commands:schedule",
         "List and delete the schedules of periodic jobs.",

@@ -151,6 +151,21 @@ def test_the_commands_enqueue_show_list_and_cancel_tasks(aegis, engine, capsys):
     assert {row["id"] for row in json.loads(says("task list jobs --json"))} == {good, bad, late}
     assert "is unknown" in says("task show jobs:other", code=1)
     assert "not JSON" in says("task enqueue jobs text", code=2)
+    assert "only a failed task can be retried" in says(f"task retry {good}", code=1)
+    assert says(f"task retry {bad}") == f"retried {bad}\n"
+    says("task enqueue jobs null --id worse")
+    aegis.run_until_idle(Worker("jobs", "workers", double, max_deliveries=1), allow_failures=True)
+    for key in "aab":
+        says(f"task enqueue jobs 1 --key {key}")
+    for command, name, count in (
+        (f"task dismiss {bad}", "dismissed", True),
+        ("queue dismiss jobs workers --error TypeError", "dismissed", 1),
+        ("task cancel jobs --key a", "cancelled", 2),
+        ("queue purge jobs workers", "purged", 1),
+    ):
+        assert "Add --yes" in says(command, code=1)
+        assert json.loads(says(f"{command} --yes --json"))[name] == count
+    assert "give the topic" in says(f"task cancel {good} --key a", code=2)
     limited = says("subscription update jobs workers --rate-limit 100/60s --limit-per-key 2")
     assert "limit_per_key 2, rate_limit 100/m" in limited
     assert json.loads(says("queue pause jobs workers --json"))["paused"]

@@ -104,6 +104,31 @@ def test_a_task_is_found_by_its_id_and_cancelled(page, engine):
     see(page, "in build")  # the traceback
 
 
+def test_a_queue_is_paused_repaired_and_purged(page, engine):
+    engine.create_topic("exports")
+    with engine.persistent_subscription("exports", "exporters") as queue:
+        failed = engine.enqueue("exports", "fails")
+        next(queue).nack(retry=False)
+    engine.enqueue_many("exports", range(3), ["a", "a", "b"])
+    page.goto("queues/exports/exporters?tab=tasks&state=failed")
+    for button, action, said in (
+        ("Pause", "Pause the queue", "The queue is paused."),
+        ("Resume", "Resume the queue", "The queue is resumed."),
+        ("Details", None, None),
+        ("Retry this task", "Retry the task", "The task runs again."),
+        ("Cancel by key", "Cancel the tasks", "2 tasks cancelled."),
+        ("Purge", "Purge the queue", "2 messages dropped."),
+    ):
+        press(page, button)
+        if button == "Cancel by key":
+            page.get_by_role("textbox", name="Key").fill("a")
+        if action:
+            press(page, action)
+            see(page, said, ".toasts")
+    assert failed.status().state == "cancelled"
+    engine.delete_topic("exports")
+
+
 def test_a_dead_letter_is_found_changed_and_sent_again(page, engine):
     page.goto("queues/mails/mailers")
     see(page, "2 letters")

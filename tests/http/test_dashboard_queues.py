@@ -119,6 +119,37 @@ def test_a_queue_is_paused_and_resumed_by_who_may_alter_it():
     look(test)
 
 
+@pytest.mark.parametrize("dead_letter", [None, "jobs.dead"])
+def test_failed_and_waiting_tasks_are_retried_dismissed_cancelled_and_purged(dead_letter):
+    async def fail(job):
+        raise KeyError(job.payload)
+
+    async def test(site, admin):
+        engine = site.engine
+        await engine.create_topic("jobs")
+        reader = await site.user("reader", "read topic jobs")
+        worker = Worker("jobs", "q", fail, max_deliveries=1, dead_letter=dead_letter)
+        async with Background(engine, worker):
+            failed = await engine.enqueue_many("jobs", range(4))
+            await until(admin, f"{QUEUE}/dead", lambda it: len(it["letters"]) == 4)
+        waiting = await engine.enqueue_many("jobs", range(3), ["a", "b", "a"])
+        for path, body, count in (
+            ("/tasks/jobs/dismiss", {"id": failed[0].id}, 1),
+            ("/tasks/jobs/retry", {"id": failed[0].id}, 0),
+            ("/tasks/jobs/retry", {"id": failed[1].id}, 1),
+            (f"{QUEUE}/dismiss", {"messages": [{"partition": 0, "offset": 2}]}, 1),
+            (f"{QUEUE}/dismiss", {"all": True}, 1),
+            ("/tasks/jobs/cancel-key", {"key": "a"}, 2),
+            (f"{QUEUE}/purge", {}, 2),
+        ):
+            assert (await reader(f"POST /ui/api{path}", body)).status == 403
+            assert await ask(admin, f"POST {path}", body) == {"count": count}, path
+        assert {(await task.status()).state for task in (*failed, *waiting)} == {"cancelled"}
+        assert (await admin("POST /ui/api/tasks/jobs/retry", {"id": "secret:1"})).status == 400
+
+    look(test)
+
+
 def test_tasks_are_shown_to_readers_and_cancelled_by_writers():
     async def echo(job):
         return job.payload

@@ -12,9 +12,10 @@ import click
 
 from aegis_cluster.basics.options import UNLIMITED
 from aegis_cluster.basics.quantities import duration_text
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, as_seconds, json_option, none_seen, on_cluster
 from aegis_cluster.cli.consumers.lags import LAG_S, note_unknown
-from aegis_cluster.cli.consumers.replay_commands import dead, replay
+from aegis_cluster.cli.consumers.replay_commands import dead, dismiss, replay
 from aegis_cluster.cli.output.message_lines import as_json as message_as_json
 from aegis_cluster.cli.output.tables import amount, show
 from aegis_cluster.cli.output.terminal import note, say, write, write_exactly
@@ -182,6 +183,33 @@ async def resume(engine: StreamingEngine, topic: str, name: str) -> Output:
 @queue.command()
 @click.argument("topic")
 @click.argument("name")
+@click.option("--keep-delayed", is_flag=True, help="Leave the messages that are not due yet.")
+@yes_option
+@on_cluster()
+async def purge(
+    engine: StreamingEngine, topic: str, name: str, keep_delayed: bool, yes: bool
+) -> Output:
+    """Drop the waiting, retrying and delayed messages of the queue NAME of TOPIC.
+
+    Tasks among them become cancelled. Running and failed ones stay, and workers need not stop.
+
+    \b
+    Example:
+      aegis queue purge orders billing --yes
+    """
+    handle = engine.persistent_subscription(topic, name)
+    if not yes:
+        state = await handle.describe()
+        waiting = counted(max(0, sum(state.lag.values()) - state.held), "waiting message")
+        delayed = "" if keep_delayed else ", and its delayed ones"
+        confirm(f"Drop about {waiting} of the queue {name} of {topic}{delayed}?")
+    count = await handle.purge(delayed=not keep_delayed)
+    return {"purged": count}, f"purged {count}"
+
+
+@queue.command()
+@click.argument("topic")
+@click.argument("name")
 @click.option("--count", type=click.IntRange(min=1), help="How many to show, from the first on.")
 @keeping_digits()
 @on_cluster(with_json=False)
@@ -222,6 +250,7 @@ async def print_parked(messages: AsyncIterator[ParkedMessage], *, as_json: bool)
 
 queue.add_command(dead)
 queue.add_command(replay)
+queue.add_command(dismiss)
 
 
 @queue.command()

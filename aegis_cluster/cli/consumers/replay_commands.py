@@ -1,4 +1,4 @@
-"""`aegis queue dead | replay`: list dead letters, and send them and parked messages back."""
+"""`aegis queue dead | replay | dismiss`: the commands for dead letters and parked messages."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.basics.quantities import parse_duration
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Command, Output, json_option, on_cluster
 from aegis_cluster.cli.output.terminal import note, say, write, write_exactly
 from aegis_cluster.client.message_json import message_to_json
@@ -186,13 +187,7 @@ async def replay(
     handle = engine.persistent_subscription(topic, name)
     letters = _letters_of(handle, engine)
     parked = [] if only == "dead" else await _chosen_parked(engine, handle, chosen)
-    if missing := chosen.offsets - {(each.partition, each.offset) for each in parked or ()}:
-        if only != "parked":
-            missing -= {(each.partition, each.offset) async for each in letters.each()}
-        if missing:
-            label = "{}/{}".format(*min(missing))
-            why = f"{label} is not parked, and has no dead letter to replay; nothing was replayed."
-            raise click.ClickException(why)
+    await _check_named(chosen, parked, None if only == "parked" else letters, "replay")
     count = await handle.replay_parked(parked)
     replayed = Replayed()
     try:
@@ -208,6 +203,52 @@ async def replay(
     details = {"parked": count, "dead_letters": replayed.count}
     details |= {"published": replayed.published, "skipped": replayed.skipped}
     return {"replayed": total, **details}, f"replayed {total}"
+
+
+@click.command()
+@click.argument("topic")
+@click.argument("name")
+@_filter_options
+@click.option("--only", type=click.Choice(["dead", "parked"]), help="Only one of the two kinds.")
+@yes_option
+@on_cluster()
+async def dismiss(
+    engine: StreamingEngine, topic: str, name: str, only: str | None, yes: bool, **options: Any
+) -> Output:
+    """Give up dead letters and parked messages of the queue NAME of TOPIC without another attempt.
+
+    They are no longer listed, counted or kept from retention. Tasks among them become cancelled.
+
+    \b
+    Examples:
+      aegis queue dismiss orders billing --message 0/1234
+      aegis queue dismiss mails senders --error InvalidAddress --yes
+    """
+    chosen = Filter(**options)
+    handle = engine.persistent_subscription(topic, name)
+    letters = _letters_of(handle, engine)
+    parked = [] if only == "dead" else await _chosen_parked(engine, handle, chosen)
+    await _check_named(chosen, parked, None if only == "parked" else letters, "dismiss")
+    if not yes:
+        which = "the chosen" if only or chosen.offsets or chosen.looks_inside else "all"
+        confirm(f"Give up {which} failed messages of the queue {name} of {topic}?")
+    count = await handle.dismiss_parked(parked)
+    of_letters = 0 if only == "parked" else await letters.dismiss(chosen.wants)
+    total = count + of_letters
+    return {"dismissed": total, "parked": count, "dead_letters": of_letters}, f"dismissed {total}"
+
+
+async def _check_named(
+    chosen: Filter, parked: list[ParkedMessage] | None, letters: DeadLetters | None, verb: str
+) -> None:
+    """Refuse the whole command if `--message` names a message that has not failed."""
+    missing = chosen.offsets - {(each.partition, each.offset) for each in parked or ()}
+    if missing and letters is not None:
+        missing -= {(each.partition, each.offset) async for each in letters.each()}
+    if missing:
+        label = "{}/{}".format(*min(missing))
+        why = f"{label} is not parked, and has no dead letter to {verb}; nothing was {verb}ed."
+        raise click.ClickException(why)
 
 
 async def _chosen_parked(

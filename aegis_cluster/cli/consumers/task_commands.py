@@ -1,4 +1,4 @@
-"""`aegis task enqueue | list | show | result | cancel`."""
+"""`aegis task enqueue | list | show | result | cancel | retry | dismiss`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster
 from aegis_cluster.cli.consumers.task_json import status_to_json
 from aegis_cluster.cli.output.tables import show
@@ -19,7 +20,7 @@ from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.task_header import PRIORITIES
 
 if TYPE_CHECKING:
-    from aegis_cluster import StreamingEngine, TaskStatus
+    from aegis_cluster import StreamingEngine, Task, TaskStatus
     from aegis_cluster.basics.quantities import Seconds
 
 ERROR_CHARS: Final = 60
@@ -29,7 +30,7 @@ _duration: Final = partial(click.option, callback=as_seconds, metavar="DURATION"
 
 @click.group()
 def task() -> None:
-    """Enqueue, list, inspect and cancel tasks."""
+    """Enqueue, list, inspect, cancel and retry tasks."""
 
 
 @task.command()
@@ -134,19 +135,73 @@ async def result(
 
 
 @task.command()
-@click.argument("task_id", metavar="ID")
+@click.argument("task_id", metavar="ID|TOPIC")
+@click.option("--key", help="Cancel all unfinished tasks of TOPIC with this key.")
+@yes_option
 @on_cluster()
-async def cancel(engine: StreamingEngine, task_id: str) -> Output:
+async def cancel(engine: StreamingEngine, task_id: str, key: str | None, yes: bool) -> Output:
     """Cancel a task that is delayed, waiting or running. It fails if the task has finished.
 
     \b
-    Example:
+    Examples:
       aegis task cancel reports:4.17.d6b2a3f0
+      aegis task cancel reports --key customer-7 --yes
     """
+    if key is not None:
+        return await _cancel_by_key(engine, task_id, key, yes=yes)
     handle = engine.task(task_id)
     if not await handle.cancel():
         raise CommandFailed(f"{task_id} has {(await handle.status()).state}; it was not cancelled.")
     return {"id": task_id, "cancelled": True}, f"cancelled {task_id}"
+
+
+async def _cancel_by_key(engine: StreamingEngine, topic: str, key: str, *, yes: bool) -> Output:
+    if ":" in topic:
+        raise click.UsageError("With --key, give the topic, and not the ID of a task.")
+    if not yes:
+        confirm(f"Cancel all unfinished tasks of {topic} with the key {key!r}?")
+    count = await engine.cancel_tasks(topic, key=key.encode(errors="surrogateescape"))
+    return {"topic": topic, "key": key, "cancelled": count}, f"cancelled {count}"
+
+
+@task.command()
+@click.argument("task_id", metavar="ID")
+@on_cluster()
+async def retry(engine: StreamingEngine, task_id: str) -> Output:
+    """Run a failed task again, with all its attempts. It fails for a task in another state.
+
+    \b
+    Example:
+      aegis task retry reports:4.17.d6b2a3f0
+    """
+    handle = engine.task(task_id)
+    if not await handle.retry():
+        raise await _not_failed(handle, "retried")
+    return {"id": task_id, "retried": True}, f"retried {task_id}"
+
+
+@task.command()
+@click.argument("task_id", metavar="ID")
+@yes_option
+@on_cluster()
+async def dismiss(engine: StreamingEngine, task_id: str, yes: bool) -> Output:
+    """Give up a failed task, which becomes cancelled. It fails for a task in another state.
+
+    \b
+    Example:
+      aegis task dismiss reports:4.17.d6b2a3f0 --yes
+    """
+    handle = engine.task(task_id)
+    if not yes:
+        confirm(f"Give up the task {task_id}? It cannot be retried afterwards.")
+    if not await handle.dismiss():
+        raise await _not_failed(handle, "dismissed")
+    return {"id": task_id, "dismissed": True}, f"dismissed {task_id}"
+
+
+async def _not_failed(handle: Task, verb: str) -> CommandFailed:
+    state = (await handle.status()).state
+    return CommandFailed(f"The state of {handle.id} is {state}; only a failed task can be {verb}.")
 
 
 def _show(status: TaskStatus) -> None:

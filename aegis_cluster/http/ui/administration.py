@@ -46,6 +46,15 @@ async def done(change: Awaitable[None], name: str, verb: str) -> Response:
     return answer(shapes.Done(name, verb))
 
 
+async def affected(change: Awaitable[int]) -> Response:
+    """The same as `done`, for a change that returns a number."""
+    try:
+        return answer(shapes.Affected(int(await change)))
+    except AegisError as error:
+        problem = problem_of(error, is_write=True)
+        return answer(problem, problem.error_code)
+
+
 async def create_topic(watch: Watch, call: Call) -> Response:
     (topic,) = await call.written(shapes.NewTopic)
     options = asdict(topic)

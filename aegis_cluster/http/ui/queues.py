@@ -24,7 +24,7 @@ from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.calls import answer, problem_of
 from aegis_cluster.http.responses import in_path
 from aegis_cluster.http.ui import shapes
-from aegis_cluster.http.ui.administration import done
+from aegis_cluster.http.ui.administration import affected, done
 from aegis_cluster.http.ui.contents import Codec, content_of, shown
 from aegis_cluster.http.ui.parameters import count, page, visibility, wanted
 from aegis_cluster.http.ui.watch import SURVEY_S
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from aegis_cluster.client.subscriptions.persistent import (
+        ParkedMessage,
         PersistentSubscription,
         SubscriptionDescription,
         SubscriptionListing,
@@ -171,6 +172,12 @@ async def resume(watch: Watch, call: Call) -> Response:
     return await done(handle.resume(), handle.name, "resumed")
 
 
+async def purge(watch: Watch, call: Call) -> Response:
+    handle = _handle(call, Operation.READ)
+    (asked,) = await call.written(shapes.Purge)
+    return await affected(handle.purge(delayed=asked.delayed))
+
+
 # ---- messages that have failed
 
 
@@ -238,8 +245,10 @@ async def _reads_letters(call: Call, handle: PersistentSubscription) -> bool:
     return not topic or (topic != HIDDEN_TOPIC and permits(Operation.READ, Kind.TOPIC, topic))
 
 
-async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
-    handle = _handle(call, Operation.READ)
+async def _chosen(
+    call: Call, handle: PersistentSubscription
+) -> tuple[set[tuple[int, int]], list[ParkedMessage] | None]:
+    """Return the positions that the body names, and the parked messages among them; None: all."""
     (asked,) = await call.written(shapes.Replay)
     if asked.all == bool(asked.messages):
         raise Misuse(
@@ -249,15 +258,35 @@ async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
     parked_messages = [
         await parked_at(handle.calls, *at, call.engine.deadline(None)) for at in sorted(positions)
     ]
+    return positions, None if asked.all else list(filter(None, parked_messages))
+
+
+async def dismiss(watch: Watch, call: Call) -> Response:
+    handle = _handle(call, Operation.READ)
+    positions, parked = await _chosen(call, handle)
+    reads_letters = await _reads_letters(call, handle)
+
+    async def dismiss_both() -> int:
+        total = await handle.dismiss_parked(parked)
+        if reads_letters and (parked is None or total < len(positions)):
+            total += await _letters(call, handle).dismiss(
+                lambda letter: parked is None or (letter.partition, letter.offset) in positions
+            )
+        return total
+
+    return await affected(dismiss_both())
+
+
+async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
+    handle = _handle(call, Operation.READ)
+    positions, parked = await _chosen(call, handle)
     reads_letters = await _reads_letters(call, handle)
     try:
-        total = await handle.replay_parked(
-            None if asked.all else list(filter(None, parked_messages))
-        )
+        total = await handle.replay_parked(parked)
         remarks = [] if reads_letters else [HIDDEN]
-        if reads_letters and (asked.all or total < len(positions)):
+        if reads_letters and (parked is None or total < len(positions)):
             letters = await _letters(call, handle).replay(
-                lambda letter: asked.all or (letter.partition, letter.offset) in positions
+                lambda letter: parked is None or (letter.partition, letter.offset) in positions
             )
             total = total + letters.count
             remarks = letters.remarks(handle.topic)

@@ -201,6 +201,11 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             "Resume a queue. It also needs `read` on the queue and its topic.", shapes.Done,
         ),
         row(
+            "purge", f"POST {_QUEUE}/purge", _READ_QUEUE, queues.purge,
+            "Drop the messages that wait. It also needs `read` on the topic, and `write` for"
+            " delayed ones.", shapes.Affected, (), shapes.Purge,
+        ),
+        row(
             "dead", f"GET {_QUEUE}/dead", _READ_QUEUE, queues.dead,
             "Parked messages and dead letters. It also needs `read` on their topics.",
             shapes.Letters, (*_PAGE, "sort"),
@@ -220,6 +225,20 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             "Cancel a task. It also needs `read`.", shapes.Cancelled, (), shapes.Cancel,
         ),
         row(
+            "cancel_key", "POST /tasks/{topic}/cancel-key", _WRITE, tasks.cancel_key,
+            "Cancel the unfinished tasks with a key. It also needs `read`.", shapes.Affected,
+            (), shapes.CancelKey,
+        ),
+        row(
+            "retry_task", "POST /tasks/{topic}/retry", _WRITE, tasks.retry,
+            "Run a failed task again. It also needs `read`.", shapes.Affected,
+            (), shapes.Cancel, stores=True,
+        ),
+        row(
+            "dismiss_task", "POST /tasks/{topic}/dismiss", _WRITE, tasks.dismiss,
+            "Give up a failed task. It also needs `read`.", shapes.Affected, (), shapes.Cancel,
+        ),
+        row(
             "schedules", "GET /schedules", _ANY, schedules.listed,
             "A page of the periodic jobs, with their last and next tick.", shapes.Schedules, _PAGE,
         ),
@@ -227,6 +246,11 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             "replay", f"POST {_QUEUE}/replay", _READ_QUEUE, queues.replay,
             "Deliver them again, each once. It also needs `read` on their topics.",
             shapes.Replayed, (), shapes.Replay, stores=True,
+        ),
+        row(
+            "dismiss", f"POST {_QUEUE}/dismiss", _READ_QUEUE, queues.dismiss,
+            "Give up parked messages and dead letters. It also needs `read` on their topics.",
+            shapes.Affected, (), shapes.Replay,
         ),
         row(
             "later", "GET /later", _ANY, queues.waiting_topics,

@@ -579,6 +579,24 @@ class Cancelled(Struct):
     cancelled: bool
 
 
+class CancelKey(Struct, forbid_unknown_fields=True):
+    """The key whose unfinished tasks are cancelled."""
+
+    key: str
+
+
+class Purge(Struct, forbid_unknown_fields=True):
+    """`delayed`: also drop the messages that are not due yet."""
+
+    delayed: bool = True
+
+
+class Affected(Struct):
+    """The number of messages or tasks that were changed."""
+
+    count: int
+
+
 class Feed(Struct):
     """A change feed. `status` and `skipped` are as in `aegis cdc status --json`, and need the right
     `read` on its control topic."""

@@ -9,6 +9,7 @@ from aegis_cluster.client.tasks.listing import STATES
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.http.data.calls import answer, problem_of
 from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui.administration import affected
 from aegis_cluster.http.ui.parameters import count
 from aegis_cluster.wire import exact_json
 
@@ -43,6 +44,23 @@ async def cancel(watch: Watch, call: Call) -> shapes.Cancelled | Response:
     except AegisError as error:
         problem = problem_of(error, is_write=True)
         return answer(problem, problem.error_code)
+
+
+async def cancel_key(watch: Watch, call: Call) -> Response:
+    (asked,) = await call.written(shapes.CancelKey)
+    return await affected(call.engine.cancel_tasks(call.topic_name, key=asked.key))
+
+
+async def retry(watch: Watch, call: Call) -> Response:
+    (asked,) = await call.written(shapes.Cancel)
+    _check_id(call, asked.id)
+    return await affected(call.engine.task(asked.id).retry())
+
+
+async def dismiss(watch: Watch, call: Call) -> Response:
+    (asked,) = await call.written(shapes.Cancel)
+    _check_id(call, asked.id)
+    return await affected(call.engine.task(asked.id).dismiss())
 
 
 def _check_id(call: Call, task_id: str) -> None:

@@ -56,12 +56,19 @@ function deadLetters(page, topic, name) {
     return [`${count(replayed, "message")} replayed.`, ...remarks].join(" ");
   });
 
+  const dismiss = (title, text, body) => dialog(title, h("p", text), "Dismiss", async () => {
+    const done = await post(`${url}/dismiss`, body);
+    list.reload();
+    return `${count(done.count, "message")} dismissed.`;
+  });
+
   const details = ({ error, traceback, message, partition, offset, is_unwritten }) => [
     (traceback || error) && h("div", h("p.label", "Error"), block([error && !traceback?.includes(error) && `${error}\n`, traceback])),
     message ? contents(message) : h("p.muted", "The message itself is no longer stored, or you may not read it."),
     is_unwritten && h("p.muted", "The next worker moves it to the topic of dead letters. Then it can be replayed."),
     h("div.actions",
       !is_unwritten && button("Replay", () => replay("Replay this message", `The queue ${name} gets ${partition}/${offset} again, unchanged.`, { messages: [{ partition, offset }] })),
+      !is_unwritten && button("Dismiss", () => dismiss("Dismiss this message", `${partition}/${offset} leaves this list, and cannot be replayed afterwards.`, { messages: [{ partition, offset }] })),
       message && button([icon("send"), "Edit and send again"], () =>
         send(topic, message, `This publishes a new message, which every queue of ${topic} gets. The letter stays in this list.`))),
   ];
@@ -106,6 +113,7 @@ function deadLetters(page, topic, name) {
       h("div.actions",
         choice("Order", [["newest", "Newest first"], ["oldest", "Oldest first"]], page.query.get("sort"), (sort) => change({ sort, skip: null })),
         button("Refresh", list.reload),
+        button("Dismiss all", () => dismiss("Dismiss all", `All dead and parked messages of ${name} leave this list, also those that the search hides. They cannot be replayed afterwards.`, { all: true })),
         button("Replay all", () => replay("Replay all", `The queue ${name} gets all its dead and parked messages again, also those that the search hides.`, { all: true })))),
     list);
 }
@@ -148,7 +156,9 @@ function controls({ topic, name, paused }, reload) {
     (url) => post(`${url}/pause`, {}).then(() => "The queue is paused."));
   const resume = ask("Resume this queue", `The workers of ${name} get its messages again.`, "Resume the queue",
     (url) => post(`${url}/resume`, {}).then(() => "The queue is resumed."));
-  return [paused && badge("Paused", "warn"), paused ? button("Resume", resume) : button("Pause", pause)];
+  const purge = ask("Purge this queue", `All waiting, retrying and delayed messages of ${name} are dropped, and its tasks among them are cancelled. Running and failed ones stay. This cannot be undone.`, "Purge the queue",
+    (url) => post(`${url}/purge`, {}).then((done) => `${count(done.count, "message")} dropped.`));
+  return [paused && badge("Paused", "warn"), paused ? button("Resume", resume) : button("Pause", pause), button("Purge", purge)];
 }
 
 export function queue(page, topic, name) {

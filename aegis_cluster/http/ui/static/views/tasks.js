@@ -51,6 +51,23 @@ export function taskList(page, topic) {
       return cancelled ? "The task is cancelled." : "The task had finished already.";
     });
 
+  const resolve = (verb, { id }, text, said) =>
+    dialog(`${title(verb)} this task`, h("p", text), `${title(verb)} the task`, async () => {
+      const done = await post(api`/tasks/${topic}/${verb}`, { id });
+      list.reload();
+      return done.count ? said : "The task is no longer failed.";
+    });
+
+  const cancelKey = () => {
+    const input = h("input", { required: true, "aria-label": "Key" });
+    const text = h("p", `All delayed, waiting and running tasks of ${topic} with this key are cancelled. This cannot be undone.`);
+    dialog("Cancel by key", [text, input], "Cancel the tasks", async () => {
+      const done = await post(api`/tasks/${topic}/cancel-key`, { key: input.value });
+      list.reload();
+      return `${count(done.count, "task")} cancelled.`;
+    });
+  };
+
   const details = (task) => [
     facts([
       ["ID", task.id], ["Key", task.key], ["Priority", task.priority],
@@ -67,6 +84,9 @@ export function taskList(page, topic) {
       ["Error", (row) => row.error, "wrap"],
     ], task.history),
     UNFINISHED.includes(task.state) && h("div.actions", button("Cancel this task", () => cancel(task))),
+    task.state === "failed" && h("div.actions",
+      button("Retry this task", () => resolve("retry", task, `${task.id} runs again, with all its attempts.`, "The task runs again.")),
+      button("Dismiss this task", () => resolve("dismiss", task, `${task.id} becomes cancelled, and cannot be retried afterwards.`, "The task is dismissed."))),
   ];
 
   const change = (parameters) => {
@@ -101,7 +121,8 @@ export function taskList(page, topic) {
   const states = [["", "All states"], ...Object.keys(TONES).map((state) => [state, title(state)])];
   return h("section.card",
     h("header", filter(page, "Find a task by its ID", list.reload),
-      h("div.actions", choice("State", states, page.query.get("state") ?? "", (state) => change({ state, before: null })), button("Refresh", list.reload))),
+      h("div.actions", choice("State", states, page.query.get("state") ?? "", (state) => change({ state, before: null })), button("Refresh", list.reload),
+        button("Cancel by key", cancelKey))),
     list);
 }
 
