@@ -9,6 +9,8 @@ from aegis_cluster.broker.subscriptions import dispatcher
 from aegis_cluster.broker.subscriptions import requests as broker_requests
 from aegis_cluster.errors import NotReady
 from tests.engine.test_queue_controls import restart_all, run, world  # noqa: F401
+from tests.engine.test_tasks import working
+from tests.places import SimulatedCluster
 
 # ruff: noqa: F811
 
@@ -83,6 +85,58 @@ def test_a_dead_letter_stays_until_it_is_replayed(run):
             assert await start_after_expiry(engine, "dead") >= 1
 
     run(work)
+
+
+def test_queues_that_share_a_dead_letter_topic_keep_only_their_open_letters(run):
+    async def work(engine, queue):
+        await engine.create_topic("dead", retention="2s")
+        await engine.create_topic("other")
+        options = {"dead_letter": "dead", "keep_unfinished": True}
+        async with (
+            engine.persistent_subscription("other", "idle", **options),
+            engine.persistent_subscription("jobs", "workers", **options) as jobs,
+        ):
+            for payload in ("first", "second"):
+                await engine.publish("jobs", payload)
+                await (await anext(jobs)).nack(retry=False)
+                await asyncio.sleep(1)
+            await jobs.dismiss_dead_letters(lambda letter: letter.message.payload == "first")
+            await asyncio.sleep(EXPIRY_S)
+            await start_after_expiry(engine, "dead")
+            assert [message.payload for message in await engine.history("dead", 5)] == ["second"]
+            assert await jobs.dismiss_dead_letters() == 1
+            await start_after_expiry(engine, "dead")
+            assert await engine.history("dead", 5) == []
+
+    run(work)
+
+
+@pytest.mark.parametrize("naming", [{}, {"id": "may"}, {"unique": "may"}], ids=str)
+def test_a_task_keeps_its_state_and_name_far_beyond_the_retention(world, naming):
+    async def enqueue(engine):
+        await engine.create_topic("jobs", retention="2s")
+        await keeping(engine).create()
+        task = await engine.enqueue("jobs", 5, **naming)
+        await asyncio.sleep(3)
+        return task.id
+
+    async def finish(engine):
+        await asyncio.sleep(EXPIRY_S)
+        task = engine.task(task_id)
+        assert (await task.status()).state == "waiting"
+        if naming:
+            assert await engine.enqueue("jobs", 6, **naming) == task
+        async with working(engine, "jobs"):
+            assert await task.result(timeout=30) == 5
+
+    place = SimulatedCluster(world)
+    task_id = place.run_with_engine(enqueue)
+    for node in world.nodes:
+        node.kill()
+    world.run(asyncio.sleep(3 * 86_400), timeout="4d")
+    for node in world.nodes:
+        node.start()
+    place.run_with_engine(finish)
 
 
 def test_the_limit_of_the_size_still_applies(run):

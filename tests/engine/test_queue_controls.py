@@ -2,6 +2,7 @@
 
 import asyncio
 import pickle
+from collections import Counter
 
 import pytest
 
@@ -134,6 +135,57 @@ def test_postponing_beyond_the_retention_fails_the_attempt_unless_the_queue_keep
             await engine.enqueue("jobs", 2)
             await asyncio.sleep(1)
             assert (await queue.describe()).delayed == 1
+
+    run(work)
+
+
+def test_a_replayed_message_that_is_postponed_knows_its_last_attempt(run):
+    async def work(engine, queue):
+        await engine.publish("jobs", 1)
+        async with engine.persistent_subscription("jobs", "workers", max_deliveries=2) as jobs:
+            await (await anext(jobs)).park()
+            await jobs.replay_parked()
+            are_last = []
+            for settle in ("postpone", "postpone", "nack", "nack"):
+                are_last.append((message := await anext(jobs)).is_last_attempt)
+                await getattr(message, settle)(0)
+            assert are_last == [False, False, False, True]
+
+    run(work)
+
+
+@pytest.mark.parametrize("state", ["parked", "retrying", "shelved"])
+@pytest.mark.parametrize("rule", [{"limit_per_key": 1}, {"ordered": True}], ids=str)
+def test_a_new_rule_for_keys_applies_to_messages_that_were_delivered_before(
+    run, state, rule, monkeypatch
+):
+    if state == "shelved":
+        monkeypatch.setattr(dispatcher, "SUBSCRIPTION_UNSETTLED_MAX", 100)
+    running = Counter()
+    most = Counter()
+    attempts = []
+
+    async def handler(job):
+        attempts.append(job.delivery_count)
+        running[job.key] += 1
+        most[job.key] = max(most[job.key], running[job.key])
+        await asyncio.sleep(0.5)
+        running[job.key] -= 1
+
+    async def work(engine, queue):
+        await engine.publish_many("jobs", range(8), keys=["a"] * 4 + ["b", None] * 2)
+        async with engine.persistent_subscription("jobs", "workers") as jobs:
+            messages = [await anext(jobs) for _ in range(8)]
+            await (jobs.park(messages) if state == "parked" else jobs.nack(messages, delay=11))
+        await asyncio.sleep(0.5)
+        await queue.update(**rule)
+        await queue.replay_parked()
+        async with working(engine, "jobs", handler, concurrency=8):
+            while sum((await queue.lag()).values()):  # noqa: ASYNC110
+                await asyncio.sleep(1)
+        assert most == {"a": 1, "b": 1, None: 2}
+        assert len(attempts) == 8
+        assert state == "parked" or set(attempts) == {2}
 
     run(work)
 

@@ -124,9 +124,10 @@ def test_failed_and_waiting_tasks_are_retried_dismissed_cancelled_and_purged(dea
     async def fail(job):
         raise KeyError(job.payload)
 
-    async def test(site, admin):
+    async def test(site, _):
         engine = site.engine
         await engine.create_topic("jobs")
+        admin = await site.user("operator", "read topic jobs*", "write topic jobs", "read queue q")
         reader = await site.user("reader", "read topic jobs")
         worker = Worker("jobs", "q", fail, max_deliveries=1, dead_letter=dead_letter)
         async with Background(engine, worker):

@@ -23,7 +23,7 @@ INTERNAL: Final = {
     "EventStore": "page scan ends end_of decode decode_all info link",
     "EventSubscription": "delivery next_without_waiting",
     "LeasedEvent": "of message",
-    "LeasedMessage": "lock",
+    "LeasedMessage": "lock tries",
     "Leases": "ask",
     "Offset": "resolve time_ms",
     "OutboxConfig": "is_of message",

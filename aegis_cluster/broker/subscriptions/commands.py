@@ -190,6 +190,16 @@ class Replay(Command, frozen=True, tag="replay"):
     messages: tuple[tuple[LogId, int], ...]
 
 
+class Relabel(Command, frozen=True, tag="relabel"):
+    """Keep the keys of open messages that were first delivered while keys did not matter.
+
+    labels: the log, offset and label of each; see `Handed`.
+    """
+
+    key: Key
+    labels: tuple[tuple[LogId, int, int], ...]
+
+
 class Failure(NamedTuple):
     """Why the last attempt of a message has failed.
 
@@ -408,6 +418,7 @@ Change = (
     | Settle
     | SettleOnCommit
     | Replay
+    | Relabel
     | Fail
     | TakeBack
     | Remember

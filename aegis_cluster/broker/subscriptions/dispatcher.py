@@ -328,7 +328,7 @@ class Dispatcher:
         progress = self.state.of(log)
         opened = progress.open
         while start < end:
-            count, not_counted, *_ = opened[start]
+            count, not_counted, _, label = opened[start]
             most = self.max_deliveries_of(opened[start])
             deliveries = progress.deliveries(start)
             is_unanswered = (log, start) in self._unanswered
@@ -339,6 +339,8 @@ class Dispatcher:
                     break
                 if delivery.count != count or delivery.not_counted != not_counted:
                     break
+                if count > 1 and (delivery.key is None) != (label is None):
+                    break
                 if not_counted and progress.deliveries(stop) != deliveries:
                     break
                 if count > 1 and self.max_deliveries_of(delivery) != most:
@@ -346,8 +348,11 @@ class Dispatcher:
                 stop += 1
             alone = 1 < most == count - not_counted
             suspect = is_unanswered and (alone or count - not_counted >= SUSPECT_TRIES)
-            run_options = (alone or suspect, True, suspect, progress.is_replayed(start))
-            yield DeliveredRun(log, start, stop, count, deliveries, *run_options)
+            is_replayed = progress.is_replayed(start)
+            run_options = (alone or suspect, True, suspect, is_replayed)
+            lacks_keys = count > 1 and label is None and self.state.rules.keyed
+            tries = count - not_counted if is_replayed else 0
+            yield DeliveredRun(log, start, stop, count, deliveries, *run_options, lacks_keys, tries)
             start = stop
 
     def take_dead_letters(self, consumer: str, now_ms: int) -> list[DeadLetter]:
@@ -423,6 +428,12 @@ class Dispatcher:
         self._ready.free(log, offset, key)
         if self._unanswered:
             self._unanswered.discard((log, offset))
+
+    def relabel(self, log: LogId, offset: int, label: int) -> None:
+        """Give a key to a held message that had none. The command follows."""
+        self._ready.free(log, offset, None)
+        self.state.of(log).relabel(offset, label)
+        self._ready.hold(log, offset, label)
 
     def never_started(self, log: LogId, offsets: Iterable[int]) -> None:
         """Note that no program has got these held messages. Only a rate limit cares."""

@@ -25,6 +25,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Poll,
     Post,
     Posted,
+    Relabel,
     Reset,
     Run,
     Settle,
@@ -264,6 +265,7 @@ class LiveSubscription:
         marks = (
             request.marks if self.manager is None else sparing_replays(self.state, request.marks)
         )
+        self._learn_keys(marks)
         outcome = settle(self.dispatcher, session, marks, now_ms=self.now_ms, log_ms=self.log_ms)
         if outcome.done or outcome.later or outcome.parked:
             command = Settle(
@@ -280,6 +282,22 @@ class LiveSubscription:
             self._record_outcome(command, outcome.failures, answers)
         self.answer(exchange, [outcome.refused, outcome.crowded])
         self.serve()
+
+    def _learn_keys(self, marks: Iterable[messages.Mark]) -> None:
+        """Take the keys that a consumer names for messages from before keys have mattered."""
+        labels = []
+        for mark in marks:
+            log = mark.log
+            offset = mark.first
+            if mark.key is None or not self.dispatcher.holds(log, offset, mark.count):
+                continue
+            label = self.label_of(mark.key, mark.digest, 0)
+            if label is not None and self.state.of(log).open[offset].key is None:
+                self.dispatcher.relabel(log, offset, label)
+                labels.append((log, offset, label))
+        # Before `finalize`, only this coordinator knows them, and the next one asks again.
+        if labels and versions.may_write(versions.QUEUE_CONTROLS, self.coordinator.release()):
+            self.append([Relabel(self.state.key, tuple(labels))])
 
     def settle_on_commit(self, exchange: Exchange, request: messages.SettleDeadLetters) -> None:
         """Settle messages with the transaction in which this consumer writes their dead letters.

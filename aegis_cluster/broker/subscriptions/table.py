@@ -40,6 +40,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Poll,
     Post,
     Posted,
+    Relabel,
     Remember,
     Replay,
     Reset,
@@ -285,6 +286,10 @@ class LogProgress:
         is_new = run.first >= self.position and not self.ahead.overlaps(run.first, run.end)
         invariant(is_new, "a settled message is handed out", log=run.log, at=run.first)
 
+    def relabel(self, offset: int, label: int) -> None:
+        if (delivery := self.open.get(offset)) is not None:
+            self.open[offset] = delivery._replace(key=label)
+
     def finish(self, first: int, end: int) -> None:
         """Settle a range, which may have a few messages or millions that retention has deleted."""
         _remove(self.open, first, end)
@@ -468,6 +473,9 @@ class Subscription:
             case Replay():
                 for log, offset in command.messages:
                     self._replay(log, offset, command.at_ms)
+            case Relabel():
+                for log, offset, label in command.labels:
+                    self.of(log).relabel(offset, label)
             case Fail():
                 progress = self.of(command.log)
                 failed = filter(progress.open.__contains__, command.offsets)

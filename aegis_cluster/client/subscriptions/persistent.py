@@ -122,7 +122,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     `ack_timeout` has passed, or because the message was settled before.
     """
 
-    __slots__ = ("lock", "subscription", "task")
+    __slots__ = ("lock", "subscription", "task", "tries")
 
     def __init__(
         self, record: ReceivedMessage, lease: MessageLock, subscription: PersistentSubscription
@@ -134,6 +134,8 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         """The subscription that has delivered it."""
         self.task: TaskRun | None = record.task if isinstance(record, LeasedMessage) else None
         """What is known of it if it is a task. It is for this package."""
+        self.tries: int = record.tries if isinstance(record, LeasedMessage) else 0
+        """The number of this attempt since a replay, or 0. It is for this package."""
 
     @property
     def task_id(self) -> str | None:
@@ -156,11 +158,11 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     @property
     def is_last_attempt(self) -> bool:
         """Whether a failure of this attempt makes it a dead letter, or parks it. After a change of
-        `max_deliveries`, or the replay of a message that was given up early, it may be wrong."""
+        `max_deliveries`, it may be wrong."""
         consumer = session_of(self.subscription)
         most = consumer.opened.rules.max_deliveries if consumer else 0
         most = (self.task and self.task.header.max_deliveries) or most
-        return bool(most) and self.delivery_count % most == 0
+        return bool(most) and (self.tries or self.delivery_count) % most == 0
 
     @fixes(result=fixed_payload)
     async def ack(self, *, result: object = None, timeout: Timeout = None) -> None:

@@ -262,6 +262,30 @@ class DeadLetters:
                         return not replayed.skipped
         return False
 
+    async def release_others(self, released: dict[LogId, int]) -> None:
+        """Take back the offsets before the first letter that was not replayed, in each partition.
+
+        released: the offsets below which that is done; this call advances them.
+        """
+        for span in await self._spans():
+            log = span.info.partitions[span.number].log_id
+            first = max(span.start, released.get(log, 0))
+            end = await self._first_fresh(span._replace(first=first))
+            if end > first:
+                covered = (WrittenLetter(first, end - 1, None, 1, None),)
+                numbered = (self._session, next(self._numbers))
+                request = DismissLetters(*self._calls.key, *numbered, log, end, covered)
+                await self._calls.ask(request, self._deadline_of())
+            released[log] = end
+
+    async def _first_fresh(self, span: _Span) -> int:
+        """Return the offset of the first letter that was not replayed, or else the span's end."""
+        async with aclosing(self._pages_in(span)) as pages:
+            async for page in pages:
+                if fresh := await self._fresh(page):
+                    return fresh[0].record.offset
+        return span.end
+
     async def _chosen(self, where: Callable[[DeadLetter], object] | None) -> AsyncGenerator[_Page]:
         async with aclosing(self._pages()) as pages:
             async for page in pages:

@@ -27,6 +27,7 @@ from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.subscriptions.holdings import MOMENT_S, Holdings, MessageLock, Portion
+from aegis_cluster.client.subscriptions.letter_release import release_letters
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
@@ -54,7 +55,9 @@ from aegis_cluster.wire.messages.subscriptions import (
     PollSubscription,
     SettleMessages,
 )
+from aegis_cluster.wire.partitioner import key_hash
 from aegis_cluster.wire.protocol import NUMBER_MAX
+from aegis_cluster.wire.task_header import key_digest
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Typed
@@ -533,6 +536,8 @@ class SubscriptionSession:
         if is_new:
             self._era = reply.era
             self.opened.rules = reply.rules
+            if reply.rules.keep_unfinished and reply.rules.dead_letter:
+                self._tasks.once("letters", self._release_letters)
             self._held.lock_s = reply.rules.ack_timeout_ms / 1000
             # A new coordinator does not know which messages the program has, and locks may be
             # shorter.
@@ -635,11 +640,15 @@ class SubscriptionSession:
             return
         self._unreadable.pop(run.log, None)
         records = meant_for(self.calls, records)
-        locks = _locks(run, (record.offset for record in records))
+        usable = self._without_keys(run, records) if run.lacks_keys else records
+        locks = _locks(run, (record.offset for record in usable))
         try:
-            messages = list(map(self._make, repeat(partition), locks, records))
+            messages = list(map(self._make, repeat(partition), locks, usable))
         except CorruptRecord:
-            locks, messages = self._decodable(partition, locks, records)
+            locks, messages = self._decodable(partition, locks, usable)
+        if run.tries:
+            for message in messages:
+                message.tries = run.tries
         if self.has_tasks:
             locks, messages = self._with_tasks(run, records, locks, messages)
         announced = 0 if run.unseen else len(locks)
@@ -653,6 +662,15 @@ class SubscriptionSession:
             # Compaction has replaced the others by later records, which are delivered. Or they
             # are replays of other subscriptions.
             self.settle_soon(REPLACED, [lock for lock in gone if lock.offset >= start])
+
+    def _without_keys(self, run: Run, records: Sequence[Record]) -> list[Record]:
+        """Return the records without a key, and give the others back with theirs. The coordinator
+        then delivers those within the limits and the order of their keys."""
+        for record in records:
+            if (key := record.key) is not None:
+                naming = RELEASE._replace(key=key_hash(key), digest=key_digest(key))
+                self.settle_soon(naming, _locks(run, [record.offset]))
+        return [record for record in records if record.key is None]
 
     def _decodable(
         self, partition: int, locks: Sequence[MessageLock], records: Sequence[Record]
@@ -700,6 +718,10 @@ class SubscriptionSession:
         await self._write_dead_letters(self, dead_letters)
 
     # ---- tasks
+
+    async def _release_letters(self) -> None:
+        stop_counting()
+        await release_letters(self.calls, self.opened, lambda: 0 in self._ahead_reader.partitions)
 
     async def _keep_on(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Begin the work again after each failure, for as long as the subscription exists."""

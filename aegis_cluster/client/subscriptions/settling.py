@@ -76,6 +76,7 @@ class Decision(NamedTuple):
     trace: the traceback of that.
     is_final: no further try.
     error_class: the path of the exception's class.
+    key, digest: see `Mark`.
     """
 
     kind: str
@@ -84,6 +85,8 @@ class Decision(NamedTuple):
     trace: str = ""
     is_final: bool = False
     error_class: str = ""
+    key: int | None = None
+    digest: bytes = b""
 
 
 ACK: Final = Decision("ack")
@@ -315,7 +318,8 @@ async def settle_as_nobody(
 def most_at_once(decision: Decision) -> int:
     """The number of messages that one request may settle if each needs a line of its own."""
     chars = len(decision.reason) + len(decision.trace) + len(decision.error_class)
-    return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // (LINE_BYTES + 4 * chars))
+    size = LINE_BYTES + 4 * chars + len(decision.digest)
+    return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // size)
 
 
 def marks(decided: Iterable[tuple[Decision, Iterable[MessageLock]]]) -> tuple[Mark, ...]:

@@ -40,6 +40,8 @@ R = TypeVar("R", bound=Message)
 RUNNING_LISTED_MAX: Final = 10_000
 
 Wanted = Annotated[int, Meta(ge=0, le=SUBSCRIPTION_IN_FLIGHT_MAX)]
+KeyHash = Annotated[int, Meta(ge=0, le=2**31)]
+KeyDigest = Annotated[bytes, Meta(max_length=KEY_DIGEST_BYTES)]
 
 OF_GATEWAY: Final = "kafka/"
 """Begins the names of a gateway's consumers, and the tokens of the queues that one has created."""
@@ -216,6 +218,9 @@ class Run(Range):
     unseen: the consumer reports when its program receives them.
     suspect: they may have ended their last consumer, so nothing should run beside one of them.
     replayed: they had failed, and an operator has asked for them, so they do not expire.
+    lacks_keys: keys matter, and the coordinator knows none for them. The consumer releases those
+        that have one with a `Mark` that names it.
+    tries: the number of this attempt since a replay; 0 if there was no replay.
     """
 
     count: Number
@@ -224,6 +229,8 @@ class Run(Range):
     unseen: bool = False
     suspect: bool = False
     replayed: bool = False
+    lacks_keys: bool = False
+    tries: Number = 0
 
     def __post_init__(self) -> None:
         if self.deliveries < 0:  # nodes of release 0.1 do not send it
@@ -398,6 +405,7 @@ class Mark(Message):
     trace: the traceback of that.
     is_final: they get no further try.
     error_class: the path of the exception's class.
+    key, digest: the hash and the digest of their key; see `Run.lacks_keys`.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A(ack|nack|release|extend|park)\Z")]
@@ -410,6 +418,8 @@ class Mark(Message):
     trace: Annotated[str, Meta(max_length=SUBSCRIPTION_TRACE_CHARS_MAX)] = ""
     is_final: bool = False
     error_class: Name = ""
+    key: KeyHash | None = None
+    digest: KeyDigest = b""
 
 
 class Settled(Message):
@@ -630,8 +640,6 @@ class PurgeSubscription(SubscriptionRequest[Replayed]):
     starts: tuple[Start, ...]
 
 
-KeyHash = Annotated[int, Meta(ge=0, le=2**31)]
-KeyDigest = Annotated[bytes, Meta(max_length=KEY_DIGEST_BYTES)]
 TaskOptions = Annotated[int, Meta(ge=0, le=DELIVERIES_MAX << 2 | 3)]
 
 
