@@ -22,6 +22,14 @@ def keeping(engine, **options):
     return engine.persistent_subscription("jobs", "workers", keep_unfinished=True, **options)
 
 
+def stay_off_for_days(world):
+    for node in world.nodes:
+        node.kill()
+    world.run(asyncio.sleep(3 * 86_400), timeout="4d")
+    for node in world.nodes:
+        node.start()
+
+
 async def start_after_expiry(engine, topic="jobs"):
     await engine.alter_topic(topic, retention="2s")
     await asyncio.sleep(EXPIRY_S)
@@ -124,19 +132,39 @@ def test_a_task_keeps_its_state_and_name_far_beyond_the_retention(world, naming)
         await asyncio.sleep(EXPIRY_S)
         task = engine.task(task_id)
         assert (await task.status()).state == "waiting"
-        if naming:
+        if "unique" in naming:
             assert await engine.enqueue("jobs", 6, **naming) == task
         async with working(engine, "jobs"):
             assert await task.result(timeout=30) == 5
+        assert await start_after_expiry(engine) == 1
+        assert await task.result(timeout=30) == 5
 
     place = SimulatedCluster(world)
     task_id = place.run_with_engine(enqueue)
-    for node in world.nodes:
-        node.kill()
-    world.run(asyncio.sleep(3 * 86_400), timeout="4d")
-    for node in world.nodes:
-        node.start()
+    stay_off_for_days(world)
     place.run_with_engine(finish)
+
+
+def test_a_named_task_is_retried_far_beyond_the_retention(world):
+    async def fail(engine):
+        await engine.create_topic("jobs", retention="2s")
+        async with keeping(engine) as jobs:
+            await engine.enqueue("jobs", 5, id="may")
+            await (await anext(jobs)).nack(retry=False)
+
+    async def retry(engine):
+        await asyncio.sleep(EXPIRY_S)
+        task = engine.task("jobs:may")
+        assert (await task.status()).state == "failed"
+        assert await task.retry()
+        async with working(engine, "jobs"):
+            assert await start_after_expiry(engine) == 1
+        assert await task.result(timeout=30) == 5
+
+    place = SimulatedCluster(world)
+    place.run_with_engine(fail)
+    stay_off_for_days(world)
+    place.run_with_engine(retry)
 
 
 def test_the_limit_of_the_size_still_applies(run):

@@ -208,6 +208,9 @@ class LiveSubscription:
         partition = self.logs.get(log)
         if partition is None:
             raise NotReady(f"No partition of {key.topic} known here has log {log} (yet).")
+        if request.renews:
+            self._renew_names(exchange, request, lookup)
+            return
         if request.lost and (gone := self.dispatcher.give_up_delayed(log, request.end)):
             done: list[Run] = []
             add_runs(done, log, gone)
@@ -221,6 +224,20 @@ class LiveSubscription:
             self.readers.keep(report)
         else:
             self._take_report(report)
+
+    def _renew_names(
+        self, exchange: Exchange, request: messages.ReportMessages, lookup: Lookup | None
+    ) -> None:
+        """Keep the names of tasks that begin after their topic's retention."""
+        log = request.log
+        if self.manager is not None and lookup is not None:
+            machine = self.manager.machine(self.deliveries, lookup)
+            for offset, name in request.names:
+                if self.dispatcher.lock_of(log, offset) is not None:
+                    machine.renew_name((log, offset), name)
+            self.coordinator.carry_out(self.manager, machine.effects)
+        scan_from = self.dispatcher.scan_from(log)
+        self.answer(exchange, messages.Reported(scan_from, False, False, False))
 
     def _take_report(self, report: Report) -> None:
         exchange, request, keys, partition, _, lookup = report

@@ -29,6 +29,7 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.subscriptions.holdings import MOMENT_S, Holdings, MessageLock, Portion
 from aegis_cluster.client.subscriptions.letter_release import release_letters
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
+from aegis_cluster.client.subscriptions.overdue import renew_names
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
 from aegis_cluster.client.subscriptions.replay import meant_for
@@ -631,6 +632,8 @@ class SubscriptionSession:
             records = await self.reader.read(run.log, run.first, run.end, deadline)
             if self._typed is not None:
                 await self._typed.prepare(self.calls.topic, records, deadline)
+            if self.has_tasks and self.opened.rules.keep_unfinished:
+                await renew_names(self.calls, self.key, run.log, records, deadline)
         except FINAL:
             raise
         except AegisError as error:

@@ -11,6 +11,7 @@ from aegis_cluster.client.message import from_ms, from_record, now_ms
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
 from aegis_cluster.client.tasks.delayed import due_ms_of
+from aegis_cluster.client.tasks.overdue import find_overdue
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.errors import CorruptRecord, Forbidden
 from aegis_cluster.wire.messages.delayed import SCHEDULE
@@ -141,6 +142,9 @@ async def sight(
     record: its message, if the caller has read that.
     """
     view = await calls.view(task.key, deadline)
+    is_forgotten = view.state == State.UNKNOWN and task.stamp is None
+    if is_forgotten and (overdue := await find_overdue(calls, task.key, deadline)):
+        view = await calls.view(overdue, deadline)
     if view.state == State.PLACED and position_in(place_of(view)) is None:  # an alias
         view = await calls.view(place_of(view), deadline)
     submission = TaskRecords.decode(view.rows).submission

@@ -362,6 +362,7 @@ class ReportMessages(ConsumerRequest[Reported]):
     options: 4 bytes for each message, if any is a task; see `task_header`.
     names: the offsets of the tasks that have one.
     log_end: where the log ends, in a report without messages.
+    renews: the report only has the names of delivered tasks, which have to stay known.
     """
 
     api = Api.SUBSCRIPTION_REPORT
@@ -378,6 +379,7 @@ class ReportMessages(ConsumerRequest[Reported]):
         Meta(max_length=TASKS_AT_ONCE_MAX),
     ] = ()
     log_end: Number | None = None
+    renews: bool = False
 
 
 NO_RESULT: Final = (

@@ -287,6 +287,22 @@ class TaskMachine:
         elif submission is not None and submission.unique and self._will_run(position):
             self._claims.add(submission.unique, self._lasting_claim(key, position))
 
+    def renew_name(self, position: Position, name: str) -> None:
+        """Keep the name of a task that is about to run, for longer than its result."""
+        key = key_named(name)
+        target = key_at(*position)
+        records = self._records(key)
+        keep_ms = self._name_kept_ms(2 * TASK_RESULT_MS_DEFAULT)
+        known = records.placement
+        if known is None:
+            is_due = records.is_empty  # otherwise a newer task has the name
+        else:
+            is_due = (
+                known.target == target and known.keep_ms - self._age_of(known.time_ms) < keep_ms
+            )
+        if is_due:
+            self.effects.records.append(Placement(key, self.now_ms, keep_ms, target))
+
     def _is_republished(self, placement: Placement, position: Position) -> bool:
         """Whether a task has a second message, made from the dead letter of its first."""
         earlier = position_in(placement.target)
