@@ -106,7 +106,7 @@ COMMANDS: Final = {
         "List, describe, reset and delete consumer groups.",
     ),
     "queue": (
-        "consumers.queue_commands:queue",
+        "consumers.subscription_commands:queue",
         "Manage, pause and purge queues, and their failed messages.",
     ),
     "worker": (
@@ -142,7 +142,7 @@ COMMANDS: Final = {
     "log": ("nodes.log_commands:log", "Inspect a node's files, and save damaged ones."),
     "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),
     "completion": ("completion:completion", "Print a script that lets a shell complete commands."),
-    "subscription": ("consumers.queue_commands:subscription", ""),
+    "subscription": ("consumers.subscription_commands:subscription", ""),
 }
 """The commands of every day come first. Earlier names have no summary, and are not listed."""
 
