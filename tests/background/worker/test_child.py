@@ -136,6 +136,28 @@ def test_a_signal_ends_it_immediately_before_its_first_queue(outside):
     assert exits(outside) == [1]
 
 
+def test_the_last_possible_process_works_on_despite_a_stuck_job(world):
+    async def handle(job):
+        while job.payload == "deaf" and not is_over:
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(1)
+        handled.append(job.payload)
+
+    async def work(engine, jobs):
+        task, shared = serving(engine, Worker("jobs", "workers", handle, time_limit=2))
+        shared.write_orders(Orders(may_start=True, is_last=True))
+        await until(lambda: handled)
+        assert (handled, shared.status.is_leaving) == (["next"], False)
+        shared.write_orders(Orders(may_start=True))
+        await task
+        is_over.append(True)
+        assert shared.status.is_leaving
+
+    handled = []
+    is_over = []
+    with_jobs(world, ["deaf", "next"], work)
+
+
 def test_a_stuck_job_stays_locked_and_on_the_scoreboard_after_its_worker(world):
     async def deaf(_):
         while not is_over:

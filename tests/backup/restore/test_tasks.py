@@ -1,7 +1,25 @@
 """A backup has the states, results and unique names of tasks."""
 
 from aegis_cluster import Worker, sync
-from tests.waiting import PATIENCE_S
+from tests.waiting import PATIENCE_S, wait_until
+
+
+def test_a_pause_and_a_hold_go_on_after_a_restore(orders):
+    with orders.open(orders.old) as engine:
+        engine.create_topic("jobs", partitions=1)
+        engine.publish_many("jobs", ["done", "waits"])
+        with engine.persistent_subscription("jobs", "workers", keep_unfinished=True) as jobs:
+            next(jobs).ack()
+            jobs.pause()
+        engine.backup(orders.backups)
+    orders.restore_embedded()
+    with orders.open(orders.new) as engine:
+        engine.alter_topic("jobs", retention="1s")
+        wait_until(lambda: engine.offsets("jobs")[0].log_start, "the done message is deleted")
+        with engine.persistent_subscription("jobs", "workers") as jobs:
+            assert jobs.describe().paused
+            jobs.resume()
+            assert next(jobs).payload == "waits"
 
 
 def test_tasks_go_on_after_a_restore(orders, monkeypatch):
