@@ -164,6 +164,7 @@ def encoded(codec: Any, rows: list[Row], message: list[Any], size: int) -> list[
     queue = codec.RowQueue(4 * size, size, size % 2 == 1)
     return [
         codec.usual_row(*message),
+        queue.add_usual(*message[1:], size or None) and queue.items[0][1:],
         codec.is_plain_json(message[1]),
         [codec.murmur2(key or b"") for key in keys],
         list(codec.grouped(rows, partitions).items()),
@@ -191,6 +192,7 @@ def misuse(codec: Any, rng: random.Random) -> None:
         (codec.row_bytes, (1, b"", b"", [])),
         (codec.doubtful_rows, [some_object(rng)], 1, True),
         (codec.RowQueue(999, 999, False).add, ()),
+        (codec.RowQueue(999, 999, True).add_usual, b"", "k", {}, None),
         (writer.append, 0, 0, b"", b"", [some_object(rng)]),
         (writer.append, rng.choice(_EXTREMES), rng.choice(_EXTREMES), b"", b"", []),
         (writer.fill, [some_object(rng)], 0, 99, 99, 99),

@@ -69,17 +69,6 @@ class ReceivedMessage(message.ReceivedMessage[PayloadT]):
         """It is for this package."""
         self._inner = inner
 
-    @classmethod
-    def adopted(cls, portal: Portal, read: message.ReceivedMessage) -> Self:
-        """Return the blocking form of a message. It is for this package.
-
-        read: may be of this class already, if the codec has made it.
-        """
-        if not isinstance(read, cls):
-            return cls(portal, read)
-        read.portal = portal
-        return read
-
     def ack(self) -> None:  # type: ignore[override]  # the same promise, kept before it returns
         """See `aegis_cluster.ReceivedMessage.ack`."""
         self.portal.run(message.ReceivedMessage.ack(getattr(self, "_inner", self)))
@@ -87,3 +76,14 @@ class ReceivedMessage(message.ReceivedMessage[PayloadT]):
     def nack(self, delay: Seconds | None = None) -> None:  # type: ignore[override]
         """See `aegis_cluster.ReceivedMessage.nack`."""
         self.portal.run(message.ReceivedMessage.nack(getattr(self, "_inner", self), delay))
+
+
+def blocking_form(portal: Portal, read: message.ReceivedMessage) -> ReceivedMessage:
+    """Return a message for code that blocks.
+
+    read: may be of that class already, if the codec has made it.
+    """
+    if not isinstance(read, ReceivedMessage):
+        return ReceivedMessage(portal, read)
+    read.portal = portal
+    return read

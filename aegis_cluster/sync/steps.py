@@ -27,7 +27,7 @@ _RUNS: Final[WeakSet[Run]] = WeakSet()
 class Steps(LoopIterator):
     """It can be used again after an error.
 
-    step: see `Subscriber._step_or_run`.
+    step: see `Subscriber._step_with_run`.
     """
 
     __slots__ = ("_portal", "_run", "_step", "_thread")
@@ -36,7 +36,7 @@ class Steps(LoopIterator):
     def __init__(
         self,
         delivery: Delivery[Any],
-        step: Callable[[Run | None], tuple[Portal, ReceivedMessage | None]],
+        step: Callable[[Run | None], ReceivedMessage],
     ) -> None:
         super().__init__(delivery)
         self._step = step
@@ -49,8 +49,7 @@ class Steps(LoopIterator):
         return self
 
     def __next__(self) -> ReceivedMessage:
-        is_same_thread = self._thread == get_ident()
-        if is_same_thread:
+        if self._thread == get_ident():
             try:
                 for message in self._run.messages:
                     if type(message) is not ReceivedMessage:
@@ -63,12 +62,12 @@ class Steps(LoopIterator):
                     raise
         if self._loop is None:
             self._loop = Loop(self._delivery, python_internals.calling_frame())
-        # Only a `for` statement shows by itself that an error has ended the work on a message.
-        may_run = is_same_thread and self._loop.statements
         self._thread = None
-        self._portal, read = self._step(self._run if may_run else None)
+        # Only a `for` statement shows by itself that an error has ended the work on a message.
+        read = self._step(self._run if self._loop.statements else None)
+        self._portal = read.portal
         self._thread = get_ident()
-        return self.__next__() if read is None else read
+        return read
 
     def close(self) -> None:
         """Do nothing. Programs call this as they do for a generator."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 import weakref
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic
@@ -22,7 +21,7 @@ from aegis_cluster.client.portal import (
 )
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.user_functions import begin
-from aegis_cluster.sync.messages import ReceivedMessage
+from aegis_cluster.sync.messages import ReceivedMessage, blocking_form
 from aegis_cluster.sync.steps import Steps
 
 if TYPE_CHECKING:
@@ -123,7 +122,7 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
         self._succeed_dropped()
         polled = self._read(lambda: self._inner.poll(max_records, timeout))
         portal = self._portal
-        return self._delivery.tracked([ReceivedMessage.adopted(portal, read) for read in polled])
+        return self._delivery.tracked([blocking_form(portal, read) for read in polled])
 
     def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """See `aegis_cluster.Subscriber.poll_batch`."""
@@ -152,32 +151,28 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
         return self._stepped(self._own.batches())
 
     def __iter__(self) -> Iterator[ReceivedMessage[ModelT]]:
-        return Steps(self._own.consumer.delivery, self._step_or_run)
+        return Steps(self._own.consumer.delivery, self._step_with_run)
 
     def __next__(self) -> ReceivedMessage[ModelT]:
         self._succeed_dropped()
         inner = self._step(lambda: self._inner)
-        return ReceivedMessage.adopted(self._portal, inner)
+        return blocking_form(self._portal, inner)
 
-    def _step_or_run(self, run: Run | None) -> tuple[Portal, ReceivedMessage | None]:
-        """Begin a run if one is given and that is possible, or else read the next message. Raises
-        `StopIteration` at the end."""
+    def _step_with_run(self, run: Run | None) -> ReceivedMessage[ModelT]:
+        """Read the next message, and give a run the rest of its block if that is possible."""
 
         async def step() -> Any:
+            read = await next_of(self._inner)
             consumer = self._inner.consumer
-            may_run = consumer.has_runs and not consumer.is_closed
-            is_reader = consumer.delivery.reader is thread
-            if run is not None and may_run and is_reader and consumer.buffer.begin_run(run):
-                return run
-            return await next_of(self._inner)
+            if read is not None and run is not None and consumer.has_runs:
+                consumer.buffer.begin_run(run)
+            return read
 
-        thread = threading.current_thread()
         self._succeed_dropped()
-        result = self._read(step)
-        if result is None:
+        read = self._read(step)
+        if read is None:
             raise StopIteration
-        portal = self._portal
-        return portal, None if result is run else ReceivedMessage.adopted(portal, result)
+        return blocking_form(self._portal, read)
 
 
 class ConsumerGroup(Blocking[consumer_group.ConsumerGroup]):

@@ -138,8 +138,11 @@ def grouped(items, list partitions not None):
 # ---- rows
 
 
-def now_ms():
-    return time.time_ns() // 1_000_000
+cpdef now_ms():
+    cdef int overflow = 0
+    now_ns = time.time_ns()  # looked up each time, because tests and simulations replace it
+    cdef int64_t small = PyLong_AsLongLongAndOverflow(now_ns, &overflow)
+    return now_ns // 1_000_000 if overflow else small // 1_000_000
 
 
 def is_plain_json(value):
@@ -172,7 +175,7 @@ cdef bint is_plain(value, Py_ssize_t* containers) except -1:
     return False
 
 
-def usual_row(time_ms, value, key, headers):
+cpdef tuple usual_row(time_ms, value, key, headers):
     cdef Py_ssize_t containers = 0
     cdef list pairs = None
     if not is_timestamp(time_ms):
@@ -261,7 +264,16 @@ cdef class RowQueue:
         self.size_max = size_max
         self.needs_keys = needs_keys
 
+    def add_usual(self, value, key, headers, extra):
+        cdef tuple row = usual_row(now_ms(), value, key, headers)
+        if row is None:
+            return False
+        return self.append(row if extra is None else (row[0], row[1], row[2], row[3], extra))
+
     def add(self, row):
+        return self.append(row)
+
+    cdef bint append(self, row) except -1:
         cdef Py_ssize_t size = row_bytes(row)
         if size > self.left or size > self.size_max or (self.needs_keys and row[1] is None):
             return False

@@ -196,6 +196,14 @@ class RowQueue:
         self.size_max = size_max
         self.needs_keys = needs_keys
 
+    def add_usual(self, value: Any, key: Any, headers: Any, extra: object) -> bool:
+        """Add the `usual_row` of a message with the present time, if it has one within the limits.
+
+        extra: a fifth item for the row, or None.
+        """
+        row = usual_row(time.time_ns() // 1_000_000, value, key, headers)
+        return row is not None and self.add(row if extra is None else (*row, extra))
+
     def add(self, row: Any) -> bool:
         """Add a row if it is within the limits."""
         size = row_bytes(row)

@@ -9,7 +9,9 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.publish.pending import QueuedPending
 from aegis_cluster.client.publish.posting import DIRECT_SENDS
+from aegis_cluster.client.publish.sender import STREAM_RECORDS
 from aegis_cluster.errors import MessageTooLarge, OutcomeUnknown, RequestTimeout
+from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, mute, run, topic_info
 
@@ -85,5 +87,26 @@ def test_a_queued_message_gets_an_error_when_its_producer_gives_up(is_topic_forg
             with pytest.raises((RequestTimeout, OutcomeUnknown)):
                 await asyncio.wait_for(receipt, 5)
             assert pending.done
+
+    run(test())
+
+
+def test_a_stream_of_posts_fills_its_batches_and_its_end_leaves_without_a_flush():
+    async def test():
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+            engine.producer(linger="60s") as producer,
+        ):
+            await (await producer.send("t", b"first"))
+            for _ in range(20):
+                for _ in range(STREAM_RECORDS):
+                    producer.post("t", b"value")
+                await producer.drain()
+            await asyncio.sleep(1)
+            assert producer.buffered_bytes == 0
+            requests = (request for request in node.requests if request.api == Api.PRODUCE)
+            counts = [batch_header(batch).count for request in requests for batch in request.parts]
+            assert counts == [1, STREAM_RECORDS, 19 * STREAM_RECORDS]
 
     run(test())

@@ -134,7 +134,7 @@ class Accumulator:
         self,
         info: TopicInfo,
         partition: int | None,
-        rows: list[Row],
+        rows: list[Any],
         start: int,
         deadline: float,
         is_posted: bool,
@@ -142,6 +142,7 @@ class Accumulator:
         """Add as many checked rows as fit to one batch, from index `start` on.
 
         partition: None: that of records without a key.
+        rows: those from a queue may have a fifth item.
         is_posted: whether they have had their space in the buffer before.
 
         Returns the batch whose last records they are now, and their number; None if the buffer is
@@ -166,7 +167,7 @@ class Accumulator:
             if count:
                 return batch, count
 
-    def partitions_of(self, info: TopicInfo, rows: list[Row]) -> list[int] | None:
+    def partitions_of(self, info: TopicInfo, rows: list[Any]) -> list[int] | None:
         """The partition of each row; None if all can go to that of records without a key."""
         if len(info.partitions) == 1:
             return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.outcome import NO_OFFSET, BatchOutcome, Stored
@@ -27,7 +27,6 @@ from aegis_cluster.wire.protocol import Acks
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.buffer import Buffer
     from aegis_cluster.ids import LogId, NodeId
-    from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
 DEADLINE_SPREAD_S: Final = 1.0
@@ -82,7 +81,7 @@ class OpenBatch:
         """The size of its records in the buffer."""
         buffer.under_way.add(self.outcome)
 
-    def admit(self, rows: list[Row], start: int, capacity: int, deadline: float) -> int:
+    def admit(self, rows: list[Any], start: int, capacity: int, deadline: float) -> int:
         """Add the rows from index `start` on while they fit, as any row does into an empty batch.
         Returns their number.
 

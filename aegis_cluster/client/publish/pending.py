@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -11,6 +11,7 @@ from aegis_cluster.client.message import Receipt, from_ms
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.outcome import BatchOutcome
+    from aegis_cluster.client.publish.posts import Posts
 
 _new_tuple: Final = tuple.__new__
 _time_of: Final = lru_cache(maxsize=16)(from_ms)
@@ -51,33 +52,30 @@ class Pending:
 
 
 class QueuedPending(Pending):
-    """A message that waits in a queue of `Posts`, until `assign` names its batch.
+    """A message that waits in a queue of `Posts`, until `assign` names its batch."""
 
-    hurry: moves the queued messages into batches.
-    """
+    __slots__ = ("_assigned", "_posts")
 
-    __slots__ = ("_assigned", "_hurry")
-
-    def __init__(self, topic: str, hurry: Callable[[], None]) -> None:
+    def __init__(self, topic: str, posts: Posts) -> None:
         self._topic = topic
-        self._hurry: Callable[[], None] | None = hurry
+        self._posts: Posts | None = posts
         self._assigned: asyncio.Event | None = None
 
     def assign(self, batch: BatchOutcome, index: int) -> None:
         self._batch = batch
         self._index = index
-        self._hurry = None
+        self._posts = None
         if self._assigned is not None:
             self._assigned.set()
 
     @property
     def done(self) -> bool:
-        return self._hurry is None and self._batch.is_known
+        return self._posts is None and self._batch.is_known
 
     async def receipt(self) -> Receipt:
-        if self._hurry is not None:
-            self._hurry()
-        if self._hurry is not None:  # its topic has to be found again
+        if self._posts is not None:
+            self._posts.take_all()
+        if self._posts is not None:  # its topic has to be found again
             self._assigned = self._assigned or asyncio.Event()
             await self._assigned.wait()
         return await super().receipt()

@@ -41,7 +41,10 @@ DIRECT_SENDS: Final = 16
 """After this number of messages that `send` has put straight into batches, a queue is opened. A
 program that waits for each message gains nothing from one."""
 
-_usual_row: Final = codec.usual_row
+
+def _is_untraced(value: Any, headers: object) -> bool:
+    """Whether `post` adds no header of the current trace."""
+    return type(value) is bytes and headers is None
 
 
 def _checked_row(
@@ -79,20 +82,19 @@ class Posting:
         Raises `UnsupportedPayload`, `MessageTooLarge`, `KeyRequired`, and `BufferFull`, which is
         also a `BufferError`: `await drain()` now and then prevents it.
         """
-        row = None
-        if timestamp is None and (tracing.tracer is None or (type(value) is bytes and not headers)):
-            row = _usual_row(now_ms(), value, key, headers)
-        if row is None:
-            row = _checked_row(value, key, headers, timestamp)
         try:
             queue = self._queues.get(topic)
         except TypeError:  # what has no hash is no name
             queue = None
-        if queue is None or not queue.add(row):
-            size = row_bytes(row)
-            queue = self._queue_for(topic, size, has_key=row[1] is not None)
-            queue.left -= size  # other threads may have used the space, but that is bounded
-            queue.items.append(row)
+        is_usual = timestamp is None and (tracing.tracer is None or _is_untraced(value, headers))
+        if queue is None or not (is_usual and queue.add_usual(value, key, headers, None)):
+            row = codec.usual_row(now_ms(), value, key, headers) if is_usual else None
+            row = row or _checked_row(value, key, headers, timestamp)
+            if queue is None or not queue.add(row):
+                size = row_bytes(row)
+                queue = self._queue_for(topic, size, has_key=row[1] is not None)
+                queue.left -= size  # other threads may have used the space, but that is bounded
+                queue.items.append(row)
         if queue.is_taken:  # meanwhile, by the event loop in another thread
             self._take_rest(queue)
 
@@ -108,15 +110,12 @@ class Posting:
         queue = self._queues.get(topic) if type(topic) is str else None
         if queue is None or queue.settings is None:
             return None
-        row = None
-        if timestamp is None and tracing.tracer is None:
-            row = _usual_row(now_ms(), message, key, headers)
-        if row is None:
-            row = _checked_row(message, key, headers, timestamp)
         posts = queue.posts
         posts.has_pendings = True
-        pending = QueuedPending(topic, posts.take_all)
-        if not queue.add((*row, pending)):
+        pending = QueuedPending(topic, posts)
+        is_usual = timestamp is None and tracing.tracer is None
+        is_added = is_usual and queue.add_usual(message, key, headers, pending)
+        if not (is_added or queue.add((*_checked_row(message, key, headers, timestamp), pending))):
             return None
         if queue.is_taken:
             self._take_rest(queue)

@@ -75,7 +75,8 @@ class ProducerConfig(Options):
 
     acks: the moment at which a message counts as stored; see below.
     linger: the longest time that a message waits for others in its batch, `"5ms"`. It waits only
-        while a request to that leader is in flight, so an idle producer sends at once.
+        while a request to that leader is in flight, or the program keeps posting hundreds of
+        messages, so an idle producer sends at once.
     batch_size: the size at which a batch is full, before compression, `"1MB"`.
     buffer_size: the total size of messages that are sent and not acknowledged yet, `"64MB"`.
     compression: `"lz4"`, `"zstd"`, `"none"`, …; None: the compression of the topic.

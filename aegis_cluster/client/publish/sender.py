@@ -2,8 +2,9 @@
 
 The idea: if no request to a leader is in flight, its open batches are closed and sent at once.
 Otherwise a batch is sent when it is full or has waited for `linger`. So an idle producer has the
-lowest latency, and a busy one the largest batches. `PartitionQueue` decides about order, sequences
-and retries; this module does the I/O.
+lowest latency, and a busy one the largest batches. A program that posts many records in every turn
+of the event loop is busy, too. `PartitionQueue` decides about order, sequences and retries; this
+module does the I/O.
 
 The rule it protects: by its deadline every record is stored, refused or unknown. Deadlines stand
 still while the program blocks the event loop, in which nothing can be sent and no answer read.
@@ -56,6 +57,9 @@ REQUESTS_IN_FLIGHT: Final = 2
 """The limit for each shard: it handles one request while the next one is sent. Batches that are
 full meanwhile go together in a later request, so a busy shard has fewer requests, writes and
 replies for the same bytes."""
+STREAM_RECORDS: Final = 256
+"""While a program posts so many records from turn to turn, batches wait until they are full. A
+small batch costs the nodes nearly as much as a full one."""
 QUICK_RETRY: Final = Backoff(0.002, 0.002, jitter=0)
 """The other replicas need this time to notice that the leader has ended. Then they keep a batch
 until they have elected another one."""
@@ -101,6 +105,8 @@ class _Attempt(NamedTuple):
 class Backlog(Protocol):
     """Records that were accepted and are in no batch yet; see `Posts`."""
 
+    @property
+    def count(self) -> int: ...
     def take_all(self) -> None: ...
     def postpone(self, seconds: float) -> None: ...
     def end(self, error: AegisError | None) -> None: ...
@@ -143,6 +149,10 @@ class Sender:
         self._alarm = Alarm(self.loop, lambda _: self.wake())
         self._turned_at = self._excused_at = self.loop.time()
         """The last call of `_turn`, and the time up to which deadlines were moved."""
+        self._streamed_at = -math.inf
+        """The last turn that has found `STREAM_RECORDS` posted records."""
+        self._is_streaming = False
+        """Whether the present turn is such a one, and has closely followed another."""
         self._is_stopped = False
         self._crash: BaseException | None = None
 
@@ -274,8 +284,14 @@ class Sender:
         now = self.loop.time()
         self.excuse_stall(now)  # before `expire` looks at deadlines
         self._turned_at = now
+        self._is_streaming = False
         if self.backlog is not None:
+            if self.backlog.count >= STREAM_RECORDS:
+                self._is_streaming = now - self._streamed_at < self.options.linger_s
+                self._streamed_at = now
             self.backlog.take_all()
+        if self._is_streaming:
+            self.wake()  # the next turn sends, unless more records have come
         by_shard: dict[ShardAddress, list[PartitionBuffer]] = {}
         for target in list(self.busy.values()):
             if target.open is not None and target.open.deadline <= now:
@@ -333,7 +349,7 @@ class Sender:
             # If its shard has enough requests, the batch may grow until an answer comes.
             if opened is not None and len(under_way) < REQUESTS_IN_FLIGHT:
                 ripe_in = opened.since + self.options.linger_s - now
-                if not under_way or ripe_in <= 0:
+                if not (under_way or self._is_streaming) or ripe_in <= 0:
                     target.close_batch()
                 else:
                     pause = min(pause, ripe_in)

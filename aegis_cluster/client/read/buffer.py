@@ -263,8 +263,8 @@ class ReadBuffer:
         if self.membership is not None:
             if self.membership.has_failed:
                 return False
-            # So that it commits soon, however long the run is.
-            self.membership.positions.all_handled()
+            if not self.delivery.is_blocking:  # a thread gets its run with the message before it
+                self.membership.positions.all_handled()  # so it commits soon, however long the run
         run.messages = block.messages
         self._run = (run, block, block.at)
         self._taken = {block: None}
