@@ -37,7 +37,7 @@ TOLD = {
     "progress": f"{limits.TASK_PROGRESS_BYTES_MAX // limits.KIB} KB",
     "unique names of a topic with an unfinished task": limits.TASK_UNIQUE_NAMES_MAX,
     "tasks of a topic for which clients wait": limits.TASKS_WATCHED_MAX,
-    "tasks of a queue that run, or wait for a retry": limits.SUBSCRIPTION_UNSETTLED_MAX,
+    "tasks of a queue that run, or wait in memory for a retry": limits.SUBSCRIPTION_UNSETTLED_MAX,
     "starts within the period of `rate_limit_per_key`": limits.SUBSCRIPTION_STARTS_MAX,
     "events per append": limits.EVENTS_PER_APPEND_MAX,
     "streams per append and partition": limits.STREAMS_PER_APPEND_MAX,
