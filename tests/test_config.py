@@ -7,12 +7,9 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster import config, limits
-from aegis_cluster.config import (
-    NodeAddress,
-    load_node_config,
-    load_streaming_config,
-)
+from aegis_cluster.config import NodeAddress, load_streaming_config
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.node_config import load_node_config
 
 AEGIS_TOML = """
 [streaming]

@@ -23,13 +23,14 @@ from aegis_cluster.basics.quantities import duration_ms, number_from_text
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import control_endpoint, load_streaming_config, peers_in
+from aegis_cluster.config import control_endpoint, load_streaming_config
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.host import system
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.node.directory.identity import IDENTITY_NAME
 from aegis_cluster.node.local_cluster.discovery import Here, cluster_here, embedded_engines
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
+from aegis_cluster.node_config import peers_in
 from aegis_cluster.security.secret import configured_links
 
 if TYPE_CHECKING:

@@ -101,6 +101,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         kafka: HostPort | None = None,
         shared: bool = False,
     ) -> None:
+        from aegis_cluster.client.connection.keys import link_keys
         from aegis_cluster.config import StreamingConfig, load_streaming_config
 
         if config is not None:
@@ -121,7 +122,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         self._is_shared = shared
         self._keys: LinkKeys | None = None
         if directory is None:
-            self._keys = _link_keys(keys, self.settings)
+            self._keys = link_keys(keys, self.settings)
         self.session = Session(self.settings, timeout_s)
         """The connections and defaults, for the other parts of this package."""
         self._node: EmbeddedNode | SharedDirectory | None = None
@@ -172,7 +173,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             serves the others, and another takes over when it ends.
         """
         from aegis_cluster.client.location import warn_if_no_directory
-        from aegis_cluster.config import SERVED_HERE
+        from aegis_cluster.node_config import SERVED_HERE
 
         if shared and (kafka is not None or durability == "memory"):
             raise ConfigError(
@@ -544,14 +545,3 @@ async def _each(ends: Iterable[Coroutine[Any, Any, None]]) -> None:
     for failure in await asyncio.gather(*tasks, return_exceptions=True):
         if failure is not None:
             raise failure
-
-
-def _link_keys(keys: ClientKeys | None, settings: StreamingConfig) -> LinkKeys | None:
-    """Load the client's keys; None: those of the settings, if there are any."""
-    from aegis_cluster.security.keys import ClientKeys, load_client_keys
-    from aegis_cluster.security.secret import configured_links
-
-    if keys is None:
-        return configured_links(settings)
-    arguments.instance(keys, ClientKeys, "keys", "give ClientKeys(key=…, servers=…)")
-    return load_client_keys(keys)

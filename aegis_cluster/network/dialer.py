@@ -10,22 +10,12 @@ connection has a new socket. With `IMMEDIATE`, nothing is queued before it is co
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, ClassVar, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
-import zmq
-from zmq.utils.monitor import recv_monitor_message
-
-from aegis_cluster.limits import FETCH_BYTES_MAX, FRAME_BYTES_MAX, LINK_TIMEOUT_MS_DEFAULT
-from aegis_cluster.network import closing
 from aegis_cluster.network.host_name import HostName
-from aegis_cluster.network.tcp_info import Connection, Pulse
-from aegis_cluster.network.zeromq import HANDSHAKE_MS, HEARTBEAT_MS, has_input, new_socket
 from aegis_cluster.security.handshakes import (
-    FAILED_EVENTS,
-    UNANSWERED,
-    UNDECIDED,
-    UNDECIDED_STATUS,
     UNREACHABLE,
     Handshakes,
 )
@@ -33,102 +23,11 @@ from aegis_cluster.security.handshakes import (
 if TYPE_CHECKING:
     from aegis_cluster.security.keys import LinkKeys
 
-CONNECTED: Final = zmq.EVENT_HANDSHAKE_SUCCEEDED
-LOST: Final = zmq.EVENT_DISCONNECTED
-_FAILED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-UNANSWERED_S: Final = HANDSHAKE_MS / 2_000
-"""A wrong key is refused at once. A handshake that fails after this time has had no answer."""
+CONNECTED: Final = 0x1000
+LOST: Final = 0x0200
+"""The numbers of libzmq's events; links without keys do not import it."""
 LOOK_UP_S: Final = 2.0
 """Seconds between two look-ups of a host name without a connection."""
-_OPTIONS: Final = {
-    zmq.IMMEDIATE: 1,
-    zmq.RECONNECT_IVL: 50,
-    zmq.RECONNECT_IVL_MAX: 500,
-    # The kernel's own attempt takes minutes and repeats its packet at growing intervals, so after a
-    # long outage it would wait equally long for the next one.
-    zmq.CONNECT_TIMEOUT: 1_000,
-}
-
-
-class LinkSocket:
-    """A DEALER socket for one connection. Only one thread may use it.
-
-    address: an endpoint with an IP address.
-    routing_id: our name for the other end.
-    """
-
-    part_bytes_max: ClassVar[int] = FRAME_BYTES_MAX + FETCH_BYTES_MAX
-    """The most bytes of one received part."""
-    silent_ms: int = LINK_TIMEOUT_MS_DEFAULT
-    """The connection counts as lost after this time without any received byte. A stopped process
-    keeps its connections open. A busy one still answers pings, because ZeroMQ's own threads do
-    that."""
-    heartbeat_ms: ClassVar[int] = HEARTBEAT_MS
-
-    def __init__(
-        self,
-        context: zmq.Context[zmq.Socket[bytes]],
-        address: str,
-        handshakes: Handshakes,
-        routing_id: bytes = b"",
-    ) -> None:
-        self.socket = new_socket(
-            context, zmq.DEALER, address, self.part_bytes_max, self.heartbeat_ms
-        )
-        for option, value in _OPTIONS.items():
-            self.socket.set(option, value)
-        if routing_id:
-            self.socket.set(zmq.ROUTING_ID, routing_id)
-        handshakes.apply(self.socket)
-        self.monitor: zmq.Socket[bytes] = self.socket.get_monitor_socket(
-            zmq.EVENT_CONNECTED | CONNECTED | LOST | FAILED_EVENTS
-        )
-        """Readable when `events` has something to report."""
-        self.monitor.set(zmq.LINGER, 0)
-        self.pulse: Pulse | None = None
-        """Detects a dead connection; None while there is no connection."""
-        self.due = 0.0
-        """The time at which `events` checks the pulse."""
-        self._connections: dict[int, Connection] = {}
-        self._shaking_since = 0.0
-        """When the handshake has begun."""
-        self.socket.connect(address)
-
-    def events(self, now: float) -> Iterator[int]:
-        """Yield `CONNECTED`, `LOST`, or for a failed handshake `UNANSWERED`, `UNDECIDED` or one of
-        `FAILED_EVENTS`. The socket is of no use after any but the first."""
-        while not self.monitor.closed and has_input(self.monitor):
-            news = recv_monitor_message(self.monitor)
-            closing.follow(self._connections, news["event"], news["value"])
-            if news["event"] == zmq.EVENT_CONNECTED:
-                self.pulse = Pulse(news["value"])
-                self._shaking_since = now
-                self.due = now + HANDSHAKE_MS / 1_000
-                continue
-            if news["event"] == CONNECTED:
-                self.due = now
-            if (
-                news["event"] == zmq.EVENT_HANDSHAKE_FAILED_AUTH
-                and news["value"] == UNDECIDED_STATUS
-            ):
-                yield UNDECIDED
-                continue
-            is_late = self.pulse is not None and now >= self._shaking_since + UNANSWERED_S
-            yield UNANSWERED if is_late and news["event"] == _FAILED else news["event"]
-        if self.pulse is not None and now >= self.due:
-            left_ms = self.pulse.left_ms(self.silent_ms)
-            self.due = now + left_ms / 1_000
-            if left_ms == 0:
-                yield LOST
-
-    def close(self) -> None:
-        """Close the socket, and drop what waits in it."""
-        if not self.socket.closed:
-            self.pulse = None
-            closing.end_connections(self.monitor, self._connections)
-            self.socket.disable_monitor()
-            self.monitor.close(0)
-            self.socket.close(0)
 
 
 class Connecting(Protocol):
@@ -192,7 +91,7 @@ class Dialer(Generic[S]):
         if self._address is not None:
             try:
                 self.socket = self._open_socket(self._address, self.handshakes)
-            except (OSError, zmq.ZMQError):  # this process has too many open files
+            except _opening_errors():  # this process has too many open files
                 self.refused(UNREACHABLE, now)
 
     def follow(self, now: float) -> float | None:
@@ -243,3 +142,8 @@ class Dialer(Generic[S]):
                     yield True
                 else:
                     self.refused(event, now)
+
+
+def _opening_errors() -> tuple[type[Exception], ...]:
+    zmq = sys.modules.get("zmq")  # without it, no socket can have raised its error
+    return (OSError,) if zmq is None else (OSError, zmq.ZMQError)

@@ -21,21 +21,19 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, ClassVar, Final
 
-import zmq
-
 from aegis_cluster.config import host_of
 from aegis_cluster.host import system
-from aegis_cluster.limits import KIB, MIB
-from aegis_cluster.network.dialer import CONNECTED, LOST, LinkSocket
-from aegis_cluster.network.zeromq import HANDSHAKE_MS, HEARTBEAT_MS, STALL_MS
+from aegis_cluster.limits import KIB, LINK_TIMEOUT_MS_DEFAULT, MIB
+from aegis_cluster.network.dialer import CONNECTED, LOST
+from aegis_cluster.network.link_limits import HANDSHAKE_MS, HEARTBEAT_MS, PART_BYTES_MAX, STALL_MS
 from aegis_cluster.network.zmtp import DEALER, PING, ROUTER, Zmtp, encode
-from aegis_cluster.security.handshakes import UNREACHABLE
+from aegis_cluster.security.handshakes import FAILED_NO_DETAIL, FAILED_PROTOCOL, UNREACHABLE
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
 
-REFUSED: Final = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-ENDED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+REFUSED: Final = FAILED_PROTOCOL
+ENDED: Final = FAILED_NO_DETAIL
 
 CONNECT_S: Final = 1.0
 """The kernel's own attempt takes minutes and repeats its packet at growing intervals, so after a
@@ -400,8 +398,8 @@ class PlainLink(PlainConnection):
     address: an endpoint with an IP address.
     """
 
-    silent_ms = LinkSocket.silent_ms
-    part_bytes_max: ClassVar[int] = LinkSocket.part_bytes_max
+    silent_ms = LINK_TIMEOUT_MS_DEFAULT
+    part_bytes_max: ClassVar[int] = PART_BYTES_MAX
 
     def __init__(self, address: str, now: float) -> None:
         family, socket_address = tcp_address(address)

@@ -19,6 +19,7 @@ from aegis_cluster.config import host_of
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import KIB, LINKS_PER_CLIENT_MAX
 from aegis_cluster.network import tcp_info
+from aegis_cluster.network.link_limits import HANDSHAKE_MS, HEARTBEAT_MS, STALL_MS
 from aegis_cluster.security.key_owner import CLIENTS_DOMAIN
 
 if TYPE_CHECKING:
@@ -31,11 +32,6 @@ FRAME_MS: Final = 60_000 if tcp_info.IS_KNOWN else 1_200
 """libzmq's heartbeat timeout, which limits the time to receive one frame; see `tcp_info.Pulse`."""
 FRAMING_BYTES: Final = 64
 """The bytes that CURVE adds to a frame. libzmq counts them as part of it."""
-HANDSHAKE_MS: Final = 5_000
-HEARTBEAT_MS: Final = 300
-STALL_MS: Final = 10_000
-"""The kernel breaks a connection whose other end accepts no data for this time, even if its machine
-answers (TCP_USER_TIMEOUT). The data that waited for it is released."""
 COPY_BYTES: Final = 64 * KIB
 """Smaller parts are cheaper to copy than to track."""
 _HIGH_WATER_MESSAGES: Final = 1_000

@@ -26,7 +26,7 @@ from aegis_cluster.node.side_process import SideProcess
 from aegis_cluster.security.keys import load_pair
 
 if TYPE_CHECKING:
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
 
 BACKLOG: Final = 1_024
 """Clients that may wait until the gateway accepts them."""

@@ -28,7 +28,7 @@ from aegis_cluster.broker.loop import READ, monotonic_ms
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.cluster.controller import register_node
-from aegis_cluster.config import NodeAddress, NodeConfig, control_endpoint, load_node_config
+from aegis_cluster.config import NodeAddress, control_endpoint
 from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken, NotReady, StorageFailed
 from aegis_cluster.host import owners
 from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
@@ -51,6 +51,7 @@ from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.embedded_gateways import ONLY_NODE
 from aegis_cluster.node.lease_file import LeaseFile
 from aegis_cluster.node.shard_main import open_shard
+from aegis_cluster.node_config import NodeConfig, load_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.node_dir import prepare_node_dir
 

@@ -23,7 +23,7 @@ from aegis_cluster.node.deaths import recent_deaths
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
 
 LOW_SHARE: Final = 10
 LOW_BYTES_MIN: Final = 128 * MIB

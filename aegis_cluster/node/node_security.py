@@ -10,9 +10,9 @@ from __future__ import annotations
 import socket
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.config import NoAddress
 from aegis_cluster.errors import NotReady
 from aegis_cluster.host import owners
+from aegis_cluster.node_config import NoAddress
 from aegis_cluster.security.keys import (
     KeyList,
     LinkKeys,
@@ -27,7 +27,7 @@ from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.reserve import NO_ROOM, with_room
 
 if TYPE_CHECKING:
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
 
 OPERATOR_NAME: Final = "operator.key"
 

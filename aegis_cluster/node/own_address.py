@@ -6,19 +6,21 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from aegis_cluster.config import NoAddress, control_endpoint, is_wildcard, own_node_config
+from aegis_cluster.config import control_endpoint, is_wildcard
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host.this_machine import addresses_of_name, is_this_machine
 from aegis_cluster.node.directory.address_file import read_book
 from aegis_cluster.node.directory.duplicates import DUPLICATE_NAME, is_duplicate, mark_duplicate
 from aegis_cluster.node.directory.identity import cluster_id_in, identified
 from aegis_cluster.node.node_security import listening_host, operator_links
+from aegis_cluster.node_config import NoAddress, own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import NodeAddress, NodeConfig
+    from aegis_cluster.config import NodeAddress
+    from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.security.keys import LinkKeys
 
 NodeAt: TypeAlias = "Callable[[str, LinkKeys | None, str], int | None]"

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from aegis_cluster.config import SECRET_VARIABLE, own_node_config, variable_of
+from aegis_cluster.config import SECRET_VARIABLE, variable_of
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.host import children, sizing, system
 from aegis_cluster.limits import MIB
@@ -58,6 +58,7 @@ from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.processes import mark_of
 from aegis_cluster.node.supervisor import Supervisor
 from aegis_cluster.node.view_process import VIEW_MODULE, ViewProcess
+from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.reserve import NO_ROOM, with_room
 from aegis_cluster.storage.node_dir import prepare_node_dir
@@ -65,11 +66,11 @@ from aegis_cluster.storage.node_dir import prepare_node_dir
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import NodeConfig
     from aegis_cluster.ids import ShardId
     from aegis_cluster.node.directory.identity import Identity
     from aegis_cluster.node.own_address import NodeAt
     from aegis_cluster.node.processes import ProcessMark
+    from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.security.keys import LinkKeys, PublicKey
 
 

@@ -31,13 +31,7 @@ from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.workers import Workers
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.broker.witness import DiskWentBack
-from aegis_cluster.config import (
-    NodeConfig,
-    control_endpoint,
-    data_endpoint,
-    own_node_config,
-    peers_endpoint,
-)
+from aegis_cluster.config import control_endpoint, data_endpoint, peers_endpoint
 from aegis_cluster.errors import AegisError, ConfigError, Refused, StorageFailed
 from aegis_cluster.host import system
 from aegis_cluster.host.child_log import log_to_parent
@@ -60,6 +54,7 @@ from aegis_cluster.node.supervision import (
     EXIT_STORAGE,
     EXIT_WENT_BACK,
 )
+from aegis_cluster.node_config import NodeConfig, own_node_config
 from aegis_cluster.security.keys import PublicKey
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.reserve import NO_ROOM

@@ -27,7 +27,7 @@ import psutil
 import zmq
 
 from aegis_cluster.cluster.address_book import at_start
-from aegis_cluster.config import NodeAddress, own_node_config, view_endpoint
+from aegis_cluster.config import NodeAddress, view_endpoint
 from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViolation
 from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.ids import METADATA_VOTERS
@@ -38,15 +38,16 @@ from aegis_cluster.node.directory.identity import identified, read_identity
 from aegis_cluster.node.load import machine_load, process_load
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.node.view_lines import answer_to, numbered, split
+from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.records import LeaseAction
 from aegis_cluster.wire.protocol import Api, check_version, decode_request
 
 if TYPE_CHECKING:
-    from aegis_cluster.config import NodeConfig
     from aegis_cluster.ids import NodeId
     from aegis_cluster.node.view.view import View
+    from aegis_cluster.node_config import NodeConfig
 
 BOOK_S: Final = 0.5
 PROBE_S: Final = 2.0

@@ -12,21 +12,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-import zmq
-
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.config import host_of, is_loopback
-from aegis_cluster.security.keys import new_pair
 
 if TYPE_CHECKING:
+    import zmq
+
     from aegis_cluster.security.keys import KeyPair, LinkKeys, PublicKey
 
-FAILED_EVENTS: Final = (
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
-)
-UNREACHABLE: Final = int(zmq.EVENT_CONNECT_RETRIED)
+# These are the numbers of libzmq's events; links without keys do not import it.
+FAILED_NO_DETAIL: Final = 0x0800
+FAILED_PROTOCOL: Final = 0x2000
+FAILED_AUTH: Final = 0x4000
+FAILED_EVENTS: Final = FAILED_NO_DETAIL | FAILED_PROTOCOL | FAILED_AUTH
+UNREACHABLE: Final = 0x0004
 """Nothing answers at the address."""
 UNANSWERED: Final = -1
 """Something accepts connections at the address, and does not finish the handshake: a process that
@@ -54,6 +53,8 @@ def needs_keys(endpoint: str) -> bool:
 
 def connect_with(socket: zmq.Socket[bytes], own: KeyPair, server: PublicKey) -> None:
     """Connect only to a process that has the secret key of `server`. Call this before `connect`."""
+    import zmq
+
     socket.set(zmq.CURVE_PUBLICKEY, own.public.encode())
     socket.set(zmq.CURVE_SECRETKEY, own.secret.encode())
     socket.set(zmq.CURVE_SERVERKEY, server.encode())
@@ -85,6 +86,8 @@ class Handshakes:
         """Set up a socket for the next attempt."""
         if self._keys is None:
             return
+        from aegis_cluster.security.keys import new_pair
+
         # Without a trusted key, no connection may succeed. No node has the secret of a new key.
         servers = self._keys.servers or [new_pair("nobody").public]
         own = self._keys.pairs[self._refusals % len(self._keys.pairs)]
@@ -115,10 +118,10 @@ class Handshakes:
             self.rest_s = self._pauses.next_s()
             return
         self._failures += 1
-        if event in (zmq.EVENT_HANDSHAKE_FAILED_AUTH, UNDECIDED) and self._keys is not None:
+        if event in (FAILED_AUTH, UNDECIDED) and self._keys is not None:
             self._refused(self._keys)
             return
-        if self._keys is None and event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+        if self._keys is None and event == FAILED_NO_DETAIL:
             # The other end has closed the connection: a process that ends, or a proxy. A node that
             # needs keys causes another event.
             self.rest_s = NEXT_KEY_S
@@ -150,7 +153,7 @@ class Handshakes:
                 f"The node at {self._endpoint} does not take links without keys, and"
                 f" {self._who} has none: give it a key pair and the node's public key."
             )
-        if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+        if event == FAILED_PROTOCOL:
             return (
                 f"The node at {self._endpoint} speaks without keys, and {self._who}, which has"
                 " keys, does not: give keys to the node, or take them away here."

@@ -18,11 +18,12 @@ from aegis_cluster.client.message import EPOCH, ReceivedMessage
 from aegis_cluster.client.message_json import leniently, message_from_json
 from aegis_cluster.client.read import comparisons
 from aegis_cluster.client.read.conditions import Conditions
-from aegis_cluster.config import load_node_config, load_streaming_config, parse_duration, parse_size
+from aegis_cluster.config import load_streaming_config, parse_duration, parse_size
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.event.event_json import event_from_json
 from aegis_cluster.event.subscription import Position
 from aegis_cluster.node.local_cluster.toml_text import with_settings
+from aegis_cluster.node_config import load_node_config
 from aegis_cluster.security.keys import load_public
 from aegis_cluster.wire import exact_json
 from chaos.decoders.inputs import Decoder, mixed, of_text

@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from aegis_cluster.config import control_endpoint, data_endpoint, load_node_config
+from aegis_cluster.config import control_endpoint, data_endpoint
 from aegis_cluster.node.shard_main import main
+from aegis_cluster.node_config import load_node_config
 from chaos.processes.injection import install
 
 if __name__ == "__main__":

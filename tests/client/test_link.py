@@ -179,7 +179,7 @@ def test_a_link_reconnects_and_reports_requests_under_way_as_unknown() -> None:
 def test_a_link_reconnects_once_the_process_has_free_descriptors(kind: str, monkeypatch) -> None:
     opened, error = {
         "plain": ("plain_link.PlainLink", OSError(errno.EMFILE, "Too many open files")),
-        "libzmq": ("dialer.LinkSocket", zmq.ZMQError(errno.EMFILE)),
+        "libzmq": ("link_socket.LinkSocket", zmq.ZMQError(errno.EMFILE)),
     }[kind]
 
     async def test() -> None:

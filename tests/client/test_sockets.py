@@ -13,8 +13,9 @@ import pytest
 import zmq
 
 from aegis_cluster.client.connection.plain_socket import PlainSocket
-from aegis_cluster.client.connection.socket import MESSAGES_PER_TURN, ClientSocket
+from aegis_cluster.client.connection.socket import ClientSocket
 from aegis_cluster.network.dialer import CONNECTED, LOST
+from aegis_cluster.network.link_limits import MESSAGES_PER_TURN
 from aegis_cluster.security.handshakes import Handshakes
 from aegis_cluster.security.keys import new_pair
 from tests.client.fake_node import run_on_sockets, until

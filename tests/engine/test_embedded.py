@@ -22,7 +22,7 @@ from aegis_cluster import Message, Offset, StreamingEngine, TopicConfig, sync
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.session import Session
-from aegis_cluster.config import NodeAddress, NodeConfig
+from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import (
     ConfigError,
     InvariantBroken,
@@ -35,6 +35,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.node import in_process
 from aegis_cluster.node.directory.identity import format_nodes
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
+from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.shard.rounds import Rounds
 from tests.waiting import PATIENCE_S

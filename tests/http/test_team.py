@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from aegis_cluster.config import node_config_of
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.http.data import engines, following
 from aegis_cluster.http.guards import refused
 from aegis_cluster.http.proxy import Proxy
 from aegis_cluster.http.ui.history import History
+from aegis_cluster.node_config import node_config_of
 from aegis_cluster.wire.descriptions import TopicSettings, settings_to_fields
 from tests.client.reports import LOG, replica, shard, survey_of
 from tests.http.test_dashboard import ask, begin_group, look

@@ -14,8 +14,8 @@ import yaml
 
 from aegis_cluster.client.connection.cluster import addresses_of
 from aegis_cluster.client.connection.metadata import TcpRoutes
-from aegis_cluster.config import own_node_config
 from aegis_cluster.node.directory.adding import described
+from aegis_cluster.node_config import own_node_config
 from tests import needs
 
 ROOT = Path(__file__).resolve().parents[2]

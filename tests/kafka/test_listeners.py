@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from aegis_cluster.config import HostPort, load_node_config
+from aegis_cluster.config import HostPort
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.cluster import (
@@ -16,6 +16,7 @@ from aegis_cluster.kafka.messages.cluster import (
 )
 from aegis_cluster.network.gateway_arguments import GatewayArguments
 from aegis_cluster.node.gateways import Gateway, GatewayProcess
+from aegis_cluster.node_config import load_node_config
 from tests.gateway_nodes import GatewayNodes
 from tests.kafka.requests import create
 from tests.kafka.wire import Wire, ask_until

@@ -16,7 +16,7 @@ import yaml
 from cryptography import x509
 
 from aegis_cluster import versions
-from aegis_cluster.config import own_node_config
+from aegis_cluster.node_config import own_node_config
 from tests.monitoring.test_alerts import CASES
 from tests.needs import HELM, PROMTOOL, needs_helm
 

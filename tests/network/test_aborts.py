@@ -15,7 +15,8 @@ import zmq
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.network import closing, dialer, tcp_info, zeromq
-from aegis_cluster.network.dialer import CONNECTED, LinkSocket
+from aegis_cluster.network.dialer import CONNECTED
+from aegis_cluster.network.link_socket import LinkSocket
 from aegis_cluster.network.zeromq import listen
 from aegis_cluster.security.handshakes import ROUNDS_BEFORE_REPORT, Handshakes, connect_with
 from aegis_cluster.security.keys import KeyList, LinkKeys, NodeKeys, new_pair, write_public

@@ -13,10 +13,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from aegis_cluster.config import load_node_config
 from aegis_cluster.node.directory.identity import lock_directory
 from aegis_cluster.node.directory.run_file import remove_run_file, write_run_file
 from aegis_cluster.node.processes import mark_of
+from aegis_cluster.node_config import load_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
 

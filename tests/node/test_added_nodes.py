@@ -5,7 +5,6 @@ import shutil
 import pytest
 
 from aegis_cluster.cluster.address_book import AddressBook
-from aegis_cluster.config import load_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.directory import adding
 from aegis_cluster.node.directory.address_file import read_book, write_book
@@ -20,6 +19,7 @@ from aegis_cluster.node.local_cluster.node_files import (
 )
 from aegis_cluster.node.local_cluster.port_changes import moves_for
 from aegis_cluster.node.node_security import node_keys
+from aegis_cluster.node_config import load_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
 

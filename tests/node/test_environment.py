@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from aegis_cluster import config
-from aegis_cluster.config import NodeConfig, load_node_config, own_node_config, variable_of
+from aegis_cluster import config, node_config
+from aegis_cluster.config import variable_of
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.node_config import NodeConfig, load_node_config, own_node_config
 
 LEAST = {
     "AEGIS_NAME": "a",
@@ -53,15 +54,15 @@ def test_variables_say_what_a_file_does(tmp_path, commas):
         return value if isinstance(value, str) else json.dumps(value)
 
     (tmp_path / "a.toml").write_text(FILE)
-    pairs = config._flatten(tomllib.loads(FILE), "")
+    pairs = config.flatten(tomllib.loads(FILE), "")
     variables = {variable_of(key): text(value) for key, value in pairs}
     variables.setdefault("AEGIS_LOG_TO_STDERR", "false")  # without a file, it is on
     assert own_node_config(None, variables) == load_node_config(tmp_path / "a.toml")
 
 
 def test_every_setting_has_a_variable_of_its_own():
-    for key in config._kinds(NodeConfig, "node"):
-        assert config._meant_key(variable_of(key)) == key
+    for key in config.kinds_of(NodeConfig, "node"):
+        assert node_config._meant_key(variable_of(key)) == key
 
 
 def test_a_variable_wins_and_its_path_is_not_relative_to_the_file(tmp_path):
@@ -100,4 +101,4 @@ def test_variables_of_kubernetes_and_of_clients_are_left_alone():
     names += ["BOOTSTRAP", "HOME", "ETC", "DEBUG", "DIRECTORY", "STREAMING__SECURITY__KEY"]
     others = {f"AEGIS_{name}": "x" for name in names}
     assert own_node_config(None, LEAST | others) == own_node_config(None, LEAST)
-    assert config.without_node_settings(LEAST | others) == others
+    assert node_config.without_node_settings(LEAST | others) == others

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from aegis_cluster import config
+from aegis_cluster import node_config
 from aegis_cluster.broker.network.clients import IN_FLIGHT
 from aegis_cluster.cli.doctor.checks import judge
 from aegis_cluster.cli.nodes import status_report
@@ -90,8 +90,10 @@ def test_shards_and_buffers_follow_the_container_or_the_setting(
 ):
     monkeypatch.setattr("os.sched_getaffinity", lambda _: range(64), raising=False)
     found = group(tmp_path, "0::/", V2, {"memory.max": container, "cpu.max": "45 10"})
-    monkeypatch.setattr(config, "ControlGroup", lambda: found)
-    node = config.own_node_config(None, LEAST | {"AEGIS_SHARDS": "auto", "AEGIS_MEMORY": setting})
+    monkeypatch.setattr(node_config, "ControlGroup", lambda: found)
+    node = node_config.own_node_config(
+        None, LEAST | {"AEGIS_SHARDS": "auto", "AEGIS_MEMORY": setting}
+    )
     assert (node.memory_limit, node.shards) == (limit and limit * MIB, shards)
     assert (node.memory_share < 1) == (limit is not None)
     assert node.memory_share * shards * sizing.SHARD_BUFFERS_BYTES < (limit or 1e9) * MIB
@@ -104,7 +106,7 @@ def test_in_a_small_node_one_client_still_leaves_room_for_others():
 
 def test_doctor_warns_of_too_little_memory(tmp_path):
     variables = {"AEGIS_MEMORY": "128MB", "AEGIS_SHARDS": "2", "AEGIS_DATA": str(tmp_path)}
-    checks = judge(facts_of(config.own_node_config(None, LEAST | variables)), 1)
+    checks = judge(facts_of(node_config.own_node_config(None, LEAST | variables)), 1)
     assert "little_memory" in [check.code for check in checks]
 
 

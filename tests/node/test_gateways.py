@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.config import HostPort, load_node_config
+from aegis_cluster.config import HostPort
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId
 from aegis_cluster.network.gateway_arguments import GatewayArguments
 from aegis_cluster.node import gateways, side_process
 from aegis_cluster.node.gateways import Gateway, GatewayProcess
 from aegis_cluster.node.supervision import EXIT_CONFIG
+from aegis_cluster.node_config import load_node_config
 from tests.node.test_supervisor import runs
 from tests.waiting import wait_until
 

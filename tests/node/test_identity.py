@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from aegis_cluster import versions
-from aegis_cluster.config import NodeAddress, NodeConfig
+from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import ConfigError, CorruptLog, NotReady
 from aegis_cluster.ids import NodeId
 from aegis_cluster.node.directory.identity import (
@@ -27,6 +27,7 @@ from aegis_cluster.node.directory.identity import (
 )
 from aegis_cluster.node.directory.run_file import write_run_file
 from aegis_cluster.node.processes import mark_of
+from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.checked_file import read_checked, write_checked
 from aegis_cluster.storage.files.disk import RealDisk, RealFile, remove_tree
 

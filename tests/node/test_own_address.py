@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from aegis_cluster import config as settings
+from aegis_cluster import node_config as settings
 from aegis_cluster import versions
-from aegis_cluster.config import own_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node import own_address
 from aegis_cluster.node.directory.adding import described
 from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
 from aegis_cluster.node.directory.identity import identified
+from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
 

@@ -25,7 +25,7 @@ SHOW = """
 import os, sys
 from pathlib import Path
 from aegis_cluster.broker.loop import ShardLoop
-from aegis_cluster.config import load_node_config
+from aegis_cluster.node_config import load_node_config
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node import shard_main
 

@@ -21,7 +21,6 @@ from aegis_cluster.backup.restore.logs import NewCluster, SavedCluster
 from aegis_cluster.backup.restore.replicas import NewNode
 from aegis_cluster.backup.restore.security import SavedSecurity, security_of
 from aegis_cluster.backup.restore.staging import DOWNLOADS, require_empty, staged
-from aegis_cluster.config import NodeConfig
 from aegis_cluster.errors import DiskFull, NotEnoughReplicas, StorageFailed
 from aegis_cluster.host import owners, system
 from aegis_cluster.ids import origin_of
@@ -40,6 +39,7 @@ from aegis_cluster.node.local_cluster.node_files import (
     new_nodes,
     write_nodes,
 )
+from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.manifest import ManifestEntry, partition_dir
 from aegis_cluster.storage.types import StoreLimits

@@ -29,8 +29,9 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
 from aegis_cluster.limits import READ_AHEAD_BYTES_TOTAL_MAX
 from aegis_cluster.network.dialer import CONNECTED
+from aegis_cluster.network.link_limits import HEARTBEAT_MS
 from aegis_cluster.network.plain_link import PlainConnection, PlainLink, tcp_address
-from aegis_cluster.network.zeromq import HEARTBEAT_MS, cannot_bind
+from aegis_cluster.network.zeromq import cannot_bind
 
 if TYPE_CHECKING:
     from aegis_cluster.security.handshakes import Handshakes

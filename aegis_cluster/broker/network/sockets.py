@@ -23,8 +23,9 @@ from aegis_cluster.broker.network.connection_limit import ConnectionLimit
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.errors import ConfigError, invariant
 from aegis_cluster.limits import BATCH_BYTES_MAX, LINK_TIMEOUT_MS_DEFAULT, MIB
-from aegis_cluster.network.dialer import Dialer, LinkSocket
-from aegis_cluster.network.zeromq import STALL_MS
+from aegis_cluster.network import link_limits
+from aegis_cluster.network.dialer import Dialer
+from aegis_cluster.network.link_limits import STALL_MS
 from aegis_cluster.security.handshakes import needs_keys
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
 
 PART_BYTES_MAX: Final = {
-    Listener.PEERS: LinkSocket.part_bytes_max,
+    Listener.PEERS: link_limits.PART_BYTES_MAX,
     Listener.CONTROL: MIB,
     Listener.DATA: BATCH_BYTES_MAX,
 }

@@ -23,7 +23,7 @@ from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.broker.network.unsent import Unsent
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import MIB
-from aegis_cluster.network.dialer import LinkSocket
+from aegis_cluster.network.link_socket import LinkSocket
 from aegis_cluster.network.zeromq import (
     COPY_BYTES,
     NOW,

@@ -16,15 +16,16 @@ from aegis_cluster.cli.connection import ask_now, bootstrap_option, json_option,
 from aegis_cluster.cli.doctor.checks import Check, judge
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import own_node_config, variable_of
+from aegis_cluster.config import variable_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import system
 from aegis_cluster.ids import NodeId
 from aegis_cluster.monitoring.explain.findings import counted, listed
+from aegis_cluster.node_config import own_node_config
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status import Access
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
 
     Checks = dict[str, list[Check]]
 

@@ -27,7 +27,7 @@ from aegis_cluster.storage.files.manifest import PARTITIONS_DIR
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
 
 SYNCS: Final = 5
 SLOW_SYNC_MS: Final = 50

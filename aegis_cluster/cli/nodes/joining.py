@@ -34,7 +34,7 @@ from aegis_cluster.wire.messages.moves import Rebalance
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status import Access
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.wire.descriptions import NodeInfo
     from aegis_cluster.wire.messages.moves import Moves, Planned
 

@@ -21,12 +21,13 @@ from aegis_cluster.cli.connection import (
 from aegis_cluster.cli.nodes import move_report
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import NodeConfig, control_endpoint, is_loopback, own_node_config
+from aegis_cluster.config import control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
 from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.local_cluster.discovery import runs_here
 from aegis_cluster.node.local_cluster.node_files import added_node, load_nodes
+from aegis_cluster.node_config import NodeConfig, own_node_config
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.nodes.joining import Cluster

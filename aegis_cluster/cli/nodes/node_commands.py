@@ -16,12 +16,13 @@ from aegis_cluster.cli.nodes import move_commands
 from aegis_cluster.cli.nodes.node_add import add
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.config import SECRET_VARIABLE, NodeConfig, own_node_config, variable_of
+from aegis_cluster.config import SECRET_VARIABLE, variable_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import ShardId
 from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.directory.formatting import format_files
 from aegis_cluster.node.log import LOG_NAME, stuck_line
+from aegis_cluster.node_config import NodeConfig, own_node_config
 
 if TYPE_CHECKING:
     from aegis_cluster.security.keys import LinkKeys

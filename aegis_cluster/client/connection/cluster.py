@@ -54,9 +54,8 @@ from aegis_cluster.errors import (
     WrongCluster,
 )
 from aegis_cluster.ids import LogIndex, NodeId
-from aegis_cluster.network.zeromq import new_context
+from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.security.acl.model import Kind, Need, Operation
-from aegis_cluster.wire.messages.acls import CheckAcls, in_pieces
 from aegis_cluster.wire.messages.records import (
     AlterTopic,
     AskMetadata,
@@ -65,7 +64,6 @@ from aegis_cluster.wire.messages.records import (
     Finalize,
     InitProducer,
 )
-from aegis_cluster.wire.messages.users import AskUsers, RemoveUser, SetUser, User
 
 if TYPE_CHECKING:
     import zmq
@@ -75,6 +73,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message, Request
     from aegis_cluster.wire.messages.records import Metadata as MetadataReply
+    from aegis_cluster.wire.messages.users import User
     from aegis_cluster.wire.protocol import Part
 
 R = TypeVar("R", bound="Message")
@@ -142,9 +141,7 @@ class ClusterClient:
         """By event store, the highest stamp that this client has appended or read."""
         self._bootstrap = [split_node_name(address)[1] for address in bootstrap]
         self._own_context = context is None
-        self._context: zmq.Context[zmq.Socket[bytes]] = (
-            new_context() if context is None else context
-        )
+        self._context = context
         self.links: dict[str, Link] = {}
         self._watchdog = Watchdog(self._control_of, self._give_up)
         self._tasks = Tasks()
@@ -197,6 +194,8 @@ class ClusterClient:
         link = self.links.get(name)
         if link is None:
             cluster_id = self.metadata.cluster_id
+            if self._context is None and not is_plain(endpoint, self._keys):
+                self._context = new_context()
             link = Link(
                 self._context,
                 endpoint,
@@ -267,7 +266,7 @@ class ClusterClient:
         for link in self.links.values():
             link.close()
         self.links.clear()
-        if self._own_context:
+        if self._own_context and self._context is not None:
             self._context.destroy(linger=0)
         await self._tasks.close()
 
@@ -276,7 +275,7 @@ class ClusterClient:
         self._closed = True
         for link in self.links.values():
             link.abandon()
-        if self._own_context:
+        if self._own_context and self._context is not None:
             self._context.destroy(linger=0)
 
     # ---- metadata
@@ -355,6 +354,8 @@ class ClusterClient:
 
     async def check_acls(self, needs: list[Need], deadline: float) -> None:
         """Raise `Forbidden` unless this client has these permissions. Missing ones are audited."""
+        from aegis_cluster.wire.messages.acls import CheckAcls, in_pieces
+
         with contextlib.suppress(UnsupportedVersion):  # a node of release 0.3
             if self.metadata.user:
                 for some in in_pieces(needs):
@@ -720,6 +721,8 @@ class ClusterClient:
 
     async def set_user(self, user: User, deadline: float, *, replace: bool) -> None:
         """Add a user, or replace it, on all nodes that answer. Raises `Refused`."""
+        from aegis_cluster.wire.messages.users import SetUser
+
         if not await self.may_write(versions.USERS, deadline):
             raise versions.not_finalized("Users", self.metadata.release)
         done = await self.ask_controller(SetUser(user, replace), deadline)
@@ -727,6 +730,8 @@ class ClusterClient:
 
     async def remove_user(self, name: str, deadline: float) -> None:
         """Remove a user on all nodes that answer. Raises `Refused`."""
+        from aegis_cluster.wire.messages.users import RemoveUser
+
         done = await self.ask_controller(RemoveUser(name), deadline)
         await self.await_everybody(done.index, deadline)
 
@@ -737,6 +742,8 @@ class ClusterClient:
 
         Raises `Unavailable`.
         """
+        from aegis_cluster.wire.messages.users import AskUsers
+
         asked = AskUsers(None if names is None else list(names))
         return (await self.ask_any(asked, deadline)).users
 
@@ -755,6 +762,13 @@ class ClusterClient:
 
 def _another_may_serve(error: AegisError) -> bool:
     return is_undecided(error) or isinstance(error, WrongCluster)
+
+
+def new_context() -> zmq.Context[zmq.Socket[bytes]]:
+    """Only links that are not plain need libzmq, whose import takes a tenth of a client's start."""
+    from aegis_cluster.network import zeromq
+
+    return zeromq.new_context()
 
 
 def addresses_of(bootstrap: str | Sequence[str]) -> list[str]:

@@ -19,7 +19,6 @@ from aegis_cluster.basics.concurrency.tasks import Alarm
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.plain_socket import PlainSocket
-from aegis_cluster.client.connection.socket import SILENT_MS, ClientSocket
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -33,6 +32,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.host.loop_thread import started_in_thread
 from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.network.dialer import CONNECTED, LOST, Dialer
+from aegis_cluster.network.link_limits import SILENT_MS
 from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.security.handshakes import UNANSWERED, UNDECIDED, UNREACHABLE, needs_keys
@@ -52,6 +52,7 @@ from aegis_cluster.wire.protocol import (
 if TYPE_CHECKING:
     import zmq
 
+    from aegis_cluster.client.connection.socket import ClientSocket
     from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.security.keys import LinkKeys
@@ -99,7 +100,7 @@ class Link:
 
     def __init__(
         self,
-        context: zmq.Context[zmq.Socket[bytes]],
+        context: zmq.Context[zmq.Socket[bytes]] | None,
         endpoint: str,
         *,
         client_id: str,
@@ -410,6 +411,9 @@ class Link:
     def _open(self, address: str, handshakes: Handshakes) -> ClientSocket | PlainSocket:
         callbacks: dict[str, Any] = {"on_message": self._received, "on_event": self._changed}
         if not is_plain(address, self._keys):
+            from aegis_cluster.client.connection.socket import ClientSocket
+
+            assert self._context is not None, "only a plain link needs none"
             return ClientSocket(self._context, address, handshakes=handshakes, **callbacks)
         socket = PlainSocket(address, **callbacks)
         socket.is_idle = self._is_idle

@@ -18,7 +18,6 @@ from aegis_cluster.basics.changes import Changes
 from aegis_cluster.config import base_address_of, control_endpoint, data_endpoint
 from aegis_cluster.errors import Forbidden, TopicNotFound
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, NodeId, TopicPartition
-from aegis_cluster.security.acl.advice import forbidden
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
@@ -46,6 +45,8 @@ def hidden_topic(name: str, user: str) -> Forbidden:
 
     user: "" if no node has told it.
     """
+    from aegis_cluster.security.acl.advice import forbidden
+
     return forbidden(user or "NAME", Need(Operation.DESCRIBE, Kind.TOPIC, name))
 
 

@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.client.connection.socket import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.host import system
+from aegis_cluster.network.link_limits import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.network.plain_link import PlainLink
 
 if TYPE_CHECKING:

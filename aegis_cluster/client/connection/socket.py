@@ -10,20 +10,19 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import zmq
 
 from aegis_cluster.host import system
-from aegis_cluster.network.dialer import CONNECTED, LOST, LinkSocket
+from aegis_cluster.network.dialer import CONNECTED, LOST
+from aegis_cluster.network.link_limits import MESSAGES_PER_TURN, SILENT_MS
+from aegis_cluster.network.link_socket import LinkSocket
 from aegis_cluster.network.zeromq import COPY_BYTES, NOW, has_input, send_parts
 
 if TYPE_CHECKING:
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.wire.protocol import Part
-
-MESSAGES_PER_TURN: Final = 64
-SILENT_MS: Final = 1_000
 
 
 class ClientSocket(LinkSocket):

@@ -32,7 +32,6 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.client.fixed_arguments import fixes_message
 from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
 from aegis_cluster.client.outputs import note_output
-from aegis_cluster.client.publish import delayed
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.client.publish.losses import LossLog
@@ -250,6 +249,8 @@ class Producer(LoopPosting, LegacyMethods):
             note_output(topic)
             if not self._options.idempotent:
                 raise Misuse("delay= and at= need a producer that is idempotent, as by default.")
+            from aegis_cluster.client.publish import delayed
+
             when = delayed.When.of(delay, at)
             row = to_row(message, delayed.UNDATED, key, headers, timestamp)
             batches = self._accumulator_now()

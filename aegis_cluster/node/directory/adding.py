@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from aegis_cluster.cluster.address_book import of_new_node
-from aegis_cluster.config import NodeSecurity
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId
 from aegis_cluster.node.directory.address_file import read_book, write_book
@@ -21,12 +20,13 @@ from aegis_cluster.node.directory.identity import (
 )
 from aegis_cluster.node.directory.removal import require_member
 from aegis_cluster.node.node_security import listening_host, node_keys
+from aegis_cluster.node_config import NodeSecurity
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.wire.descriptions import NodeInfo
 
 if TYPE_CHECKING:
-    from aegis_cluster.config import NodeConfig
     from aegis_cluster.node.directory.identity import Identity
+    from aegis_cluster.node_config import NodeConfig
 
 
 def examine(config: NodeConfig) -> Identity | None:

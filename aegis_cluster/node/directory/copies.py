@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.config import load_node_config
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.ids import origin_of
 from aegis_cluster.node.directory.identity import (
@@ -32,13 +31,15 @@ from aegis_cluster.node.directory.identity import (
     read_identity,
     write_identity,
 )
+from aegis_cluster.node_config import load_node_config
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.reserve import with_room
 
 if TYPE_CHECKING:
-    from aegis_cluster.config import HostPort, NodeConfig
+    from aegis_cluster.config import HostPort
     from aegis_cluster.node.local_cluster.node_files import LocalNode
+    from aegis_cluster.node_config import NodeConfig
 
 HOME_VERSION: Final = versions.HOME.since
 

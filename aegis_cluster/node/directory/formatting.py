@@ -10,7 +10,6 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.config import NodeConfig, load_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
 from aegis_cluster.node.directory.identity import (
@@ -20,6 +19,7 @@ from aegis_cluster.node.directory.identity import (
     join_cluster,
 )
 from aegis_cluster.node.local_cluster.node_files import LocalNode, alone_in, check_one_cluster
+from aegis_cluster.node_config import NodeConfig, load_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:

@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.config import default_name
 from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
 from aegis_cluster.host import system
 from aegis_cluster.ids import Member, NodeId
@@ -37,6 +36,7 @@ from aegis_cluster.node.directory.duplicates import DUPLICATE_NAME
 from aegis_cluster.node.directory.run_file import RUN_NAME, holder_of
 from aegis_cluster.node.log import LOG_NAME, OLD_LOG_NAME
 from aegis_cluster.node.polling import tries_for
+from aegis_cluster.node_config import default_name
 from aegis_cluster.storage.files.checked_file import (
     TEMPORARY_SUFFIX,
     read_checked,
@@ -50,7 +50,7 @@ from aegis_cluster.wire.descriptions import NodeInfo
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.storage.files.disk import Disk, Lock
 
 IDENTITY_NAME: Final = "identity"

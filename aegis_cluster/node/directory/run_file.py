@@ -18,10 +18,10 @@ from typing import Final
 
 import msgspec
 
-from aegis_cluster.config import load_node_config
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import owners
 from aegis_cluster.node.processes import ProcessMark, is_alive, user_of_file
+from aegis_cluster.node_config import load_node_config
 
 RUN_NAME: Final = "node.run"
 

@@ -11,8 +11,9 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.security.certificates import RenewedContext, TlsFiles
 
 if TYPE_CHECKING:
-    from aegis_cluster.config import HostPort, NodeConfig
+    from aegis_cluster.config import HostPort
     from aegis_cluster.node.founding.candidate import Candidate
+    from aegis_cluster.node_config import NodeConfig
 
 REQUEST_S: Final = 5.0
 

@@ -30,8 +30,8 @@ from aegis_cluster.security.secret import admin_links
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
-    from aegis_cluster.config import NodeConfig
     from aegis_cluster.node.founding.candidate import Entry
+    from aegis_cluster.node_config import NodeConfig
 
 POLL_S: Final = 0.02
 

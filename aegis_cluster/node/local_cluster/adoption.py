@@ -29,7 +29,7 @@ from aegis_cluster.storage.files.disk import RealDisk
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
 
 UNFINISHED: Final = f"{NODES_DIRECTORY}/unfinished-replication"
 """This file exists until all topics have their replicas, so that any later `up` continues."""

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 from aegis_cluster import limits, versions
 from aegis_cluster.cluster.internal_logs import USUAL_MAX
-from aegis_cluster.config import without_node_settings
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -63,12 +62,14 @@ from aegis_cluster.node.local_cluster.port_changes import moves_for
 from aegis_cluster.node.log import last_lines, size_of_log
 from aegis_cluster.node.polling import tries_until
 from aegis_cluster.node.supervisor import STOP_SIGNALS
+from aegis_cluster.node_config import without_node_settings
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import HostPort, NodeAddress, NodeConfig
+    from aegis_cluster.config import HostPort, NodeAddress
+    from aegis_cluster.node_config import NodeConfig
 
 UP_SECONDS: Final = 60.0
 _PROBE_SECONDS: Final = 1.0

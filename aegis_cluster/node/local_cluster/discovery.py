@@ -22,8 +22,8 @@ from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import NodeConfig
     from aegis_cluster.node.local_cluster.node_files import LocalNode
+    from aegis_cluster.node_config import NodeConfig
 
 _CONNECT_S: Final = 0.2
 

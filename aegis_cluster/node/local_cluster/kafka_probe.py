@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.config import from_here
 
 if TYPE_CHECKING:
-    from aegis_cluster.config import HostPort, NodeConfig
+    from aegis_cluster.config import HostPort
+    from aegis_cluster.node_config import NodeConfig
 
 _CLIENT: Final = b"aegis"
 _METADATA = 3

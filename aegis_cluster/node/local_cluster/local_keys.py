@@ -24,7 +24,7 @@ from aegis_cluster.security.keys import (
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node_config import NodeConfig
 
 KEYS_DIRECTORY: Final = "keys"
 """Lies beside the node files."""

@@ -20,16 +20,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
-from aegis_cluster.config import (
-    BASE_PORT_MIN,
-    PORT_MAX,
-    HostPort,
-    NodeAddress,
-    NodeConfig,
-    load_node_config,
-    node_config_of,
-    port_span,
-)
+from aegis_cluster.config import BASE_PORT_MIN, PORT_MAX, HostPort, NodeAddress, port_span
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.host import owners, system
 from aegis_cluster.node.directory.address_file import read_book
@@ -42,6 +33,7 @@ from aegis_cluster.node.local_cluster.local_keys import (
     write_keys,
 )
 from aegis_cluster.node.local_cluster.toml_text import with_settings
+from aegis_cluster.node_config import NodeConfig, load_node_config, node_config_of
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:

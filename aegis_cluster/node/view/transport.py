@@ -26,8 +26,9 @@ from pysyncobj.transport import Transport
 
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.network.dialer import Dialer, LinkSocket
+from aegis_cluster.network.dialer import Dialer
 from aegis_cluster.network.flood_guard import ReadAhead
+from aegis_cluster.network.link_socket import LinkSocket
 from aegis_cluster.network.zeromq import has_input, listen
 from aegis_cluster.node.view import frames
 from aegis_cluster.node.view.frames import Frame

@@ -16,9 +16,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.client.connection.socket import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.config import control_endpoint, data_endpoint, host_of
 from aegis_cluster.network.dialer import CONNECTED, LOST
+from aegis_cluster.network.link_limits import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
 from aegis_cluster.testing.simulator.machine import Machine
 from aegis_cluster.testing.simulator.network import FIRST_HOST, Port
