@@ -532,6 +532,9 @@ STAGED_TASKS: Final = Addition(
     "tasks that are enqueued in a transaction; a name that stands for another task",
     6,
 )
+CELERY_CHUNKS: Final = Addition(
+    "messages and results of Celery", "references to large ones, which are stored in chunks", 6
+)
 FINGERPRINTS: Final = Addition(
     "snapshots of aggregates; notes of projections; a processor's topology",
     "fingerprints of functions, version 2; the settings of the stream `$fingerprints`",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from contextlib import ExitStack
 from datetime import timedelta
 
 import pytest
@@ -34,6 +35,18 @@ def output_of(directory, *command):
 @needs_django6
 def test_what_django_expects_of_a_backend(tmp_path):
     output_of(tmp_path, DJANGO6_PYTHON, "-m", "unittest", "tests.integrations.django6.contract")
+
+
+@needs_django6
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=needs_postgres())])
+def test_tasks_commit_with_the_database(tmp_path, database, monkeypatch):
+    with ExitStack() as stack:
+        if database == "postgres":
+            monkeypatch.setitem(
+                ENVIRONMENT, "PGHOST", str(stack.enter_context(postgres()).directory)
+            )
+        program = "tests.integrations.django6.transactions"
+        output_of(tmp_path, DJANGO6_PYTHON, "-m", "unittest", program)
 
 
 @needs_django6

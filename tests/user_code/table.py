@@ -53,6 +53,7 @@ EXEMPT = {
         EventStore.decode_all OutboxConfig.is_of OutboxConfig.message
         PersistentSubscription.is_cancelled PersistentSubscription.note_progress
         ProcessorSettings.of Producer.send_row Schedule.enqueue Topology.behind
+        TaskQueue.provide
         Topology.carries_rows Topology.fed_by Topology.repartition_topic Topology.view_topic
     """,
     "It is not async, uses its argument before it returns, and keeps nothing of it.": """

@@ -5,10 +5,13 @@
 
 - `transport`, `channel` and `backend` are what kombu and Celery call. They block, and within a task
   with `patience`.
-- The others work on the engine's event loop. `broker` routes messages by `bindings`, to `queues`,
-  whose `reader` holds their locks, and to `mailboxes`. `results` and `chords` store values.
+  `ranking` chooses among a channel's queues. `first_task` sends without the engine.
+- The others work on the event loop of one of the `engines`. `broker` routes messages by `bindings`,
+  to `queues`, whose `reader` holds their locks, and to `mailboxes`. `results` and `chords` store
+  values, and `large_values` what is too large for one.
 
-Nothing connects at import.
+Nothing connects at import. A sender imports only what it needs, since Airflow sends from new
+processes: tests/integrations/celery/test_imports.py lists the modules.
 """
 
 from __future__ import annotations

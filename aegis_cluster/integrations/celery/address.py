@@ -5,32 +5,20 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
-from functools import cache, lru_cache
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from aegis_cluster.basics.options import check_names, refusal
 from aegis_cluster.client.location import locate
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.host import greenlets
-from aegis_cluster.sync.engine import parts
-from aegis_cluster.sync.lazy_engine import LazyEngine
-
-if TYPE_CHECKING:
-    from aegis_cluster.client.portal import Portal
-    from aegis_cluster.engine import StreamingEngine
-
-T = TypeVar("T")
 
 SCHEME: Final = "aegis://"
 _PREFIX: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,59}", re.ASCII)
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,149}", re.ASCII)
 _NOT_IN_TOPICS: Final = re.compile(r"[^\w.-]", re.ASCII)
-
-_engine_for: Final = cache(LazyEngine)
-_making: Final = greenlets.ProcessLock()
 
 
 class Address(NamedTuple):
@@ -73,17 +61,12 @@ class Address(NamedTuple):
             raise refusal("prefix", prefix, "up to 60 letters, digits, '.', '-' and '_'")
         return cls(_bootstrap(",".join(places)), prefix, options.get("request_timeout"))
 
-    def open(self, kind: Callable[[StreamingEngine, str], T]) -> tuple[Portal, T]:
-        """Return this process's engine, and its only `kind(engine, prefix)`."""
-        portal, engine = parts(_engine_for(self.bootstrap, request_timeout=self.request_timeout))
-        with _making:
-            made: T = _made(kind, engine, self.prefix)
-        return portal, made
+    def topic_of(self, queue: str) -> str:
+        return topic_of(self.prefix, queue)
 
 
-@lru_cache(maxsize=256)
-def _made(kind: Any, engine: StreamingEngine, prefix: str) -> Any:
-    return kind(engine, prefix)
+def topic_of(prefix: str, queue: str) -> str:
+    return f"{prefix}.{topic_part(queue)}"
 
 
 def _bootstrap(place: str) -> str | None:

@@ -29,12 +29,14 @@ from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.integrations.celery import patience
 from aegis_cluster.integrations.celery.address import SCHEME, Address
-from aegis_cluster.integrations.celery.chords import Chord, Outcome
-from aegis_cluster.integrations.celery.results import Results
 from aegis_cluster.limits import TASK_VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
+
+    from aegis_cluster.client.portal import Portal
+    from aegis_cluster.integrations.celery.chords import Chord, Outcome
+    from aegis_cluster.integrations.celery.results import Results
 
 T = TypeVar("T")
 Meta = dict[str, Any]
@@ -81,13 +83,21 @@ class Backend(KeyValueStoreBackend):
         options = self.app.conf.get("result_backend_transport_options") or {}
         return Address.of(self.url.split(";"), options)
 
+    def _open(self) -> tuple[Portal, Results]:
+        from aegis_cluster.integrations.celery.engines import open_engine
+        from aegis_cluster.integrations.celery.results import Results
+
+        return open_engine(self._address, Results)
+
     def _run(self, call: Callable[[Results], Awaitable[T]], *, is_patient: bool = False) -> T:
-        portal, results = self._address.open(Results)
+        portal, results = self._open()
         return patience.run(portal, partial(call, results), is_patient=is_patient)
 
     def _with_chord(
         self, id: str, call: Callable[[Chord], Awaitable[T]], *, is_patient: bool = False
     ) -> T:
+        from aegis_cluster.integrations.celery.chords import Chord
+
         async def attempt(results: Results) -> T:
             ttl_s = _longest(self._chord_ttl_s, CHORDS_KEPT_S)
             return await call(Chord(await results.values(), id, ttl_s))
@@ -196,7 +206,7 @@ class Backend(KeyValueStoreBackend):
         if not left:
             return
         inbox: queue.Queue[tuple[str, bytes] | None] = queue.Queue()
-        portal, results = self._address.open(Results)
+        portal, results = self._open()
         watching = portal.submit(
             results.watch(list(left), lambda *told: inbox.put(told), each_change=bool(on_message))
         )

@@ -1,17 +1,17 @@
-"""Which queues get the messages of an exchange. All processes share this table, in one stream."""
+"""Which queues get the messages of an exchange, and their `x-max-priority`. All processes share
+this table, in one stream."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
-
-from aegis_cluster.event.model import Event
-from aegis_cluster.event.store import EventStore
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.event.store import EventStore
 
 STREAM: Final = "bindings"
 MAILBOXES: Final = ""
@@ -54,11 +54,19 @@ class Bindings:
     """This process's copy of the table."""
 
     def __init__(self, engine: StreamingEngine, topic: str) -> None:
-        self._store = EventStore(engine, topic, partitions=1)
+        self._engine = engine
+        self._topic = topic
+        self._highest: dict[str, int] = {}
         self._known: dict[Binding, None] = {}
         self._next_version = 0
         self._read_at = -math.inf
         self._reading = asyncio.Lock()
+
+    @cached_property
+    def _store(self) -> EventStore:
+        from aegis_cluster.event.store import EventStore
+
+        return EventStore(self._engine, self._topic, partitions=1)
 
     async def all(self, *, age_s: float = 0, timeout: float | None = None) -> list[Binding]:
         """Return all bindings.
@@ -81,6 +89,8 @@ class Bindings:
         ):
             if event.event_type == "Bound":
                 self._known[Binding(**event.data)] = None
+            elif event.event_type == "Prioritized":
+                self._highest[event.data["queue"]] = int(event.data["key"])
             else:
                 self._known.pop(Binding(**event.data), None)
             self._next_version += 1
@@ -93,6 +103,18 @@ class Bindings:
         if bindings := list(bindings):
             await self._write("Unbound", bindings)
 
+    def highest(self, queue: str) -> int:
+        """Return a queue's `x-max-priority` as of the last `all`; 0 if it has none."""
+        return self._highest.get(queue, 0)
+
+    async def set_highest(self, queue: str, highest: int) -> None:
+        await self.all()
+        if self.highest(queue) != highest:
+            # To release 0.5, this removes a binding that does not exist.
+            await self._write("Prioritized", [Binding("", "priority", str(highest), queue)])
+
     async def _write(self, change: str, bindings: Sequence[Binding]) -> None:
+        from aegis_cluster.event.model import Event
+
         await self._store.append(STREAM, [Event(change, one._asdict()) for one in bindings])
         self._read_at = -math.inf

@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.errors import AegisError, Forbidden
+from aegis_cluster.errors import AegisError
 from aegis_cluster.integrations.celery.bindings import MAILBOXES, Binding, Bindings
 from aegis_cluster.integrations.celery.mailboxes import Mailbox, Mailboxes
 from aegis_cluster.integrations.celery.queues import Queue
-from aegis_cluster.integrations.celery.reader import Reader
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.integrations.celery.envelope import Envelope
+    from aegis_cluster.integrations.celery.reader import Reader
 
 NOTICE_AGE_S: Final = 1.0
 """Events are many, so they are routed by bindings of up to this age."""
+PRIORITY_AGE_S: Final = 5.0
+"""How old a sender's knowledge of another process's `x-max-priority` may be."""
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +41,7 @@ class Broker:
         self._undecided: set[str] = set()
         """Queues that become mailboxes if they are bound to a fanout exchange."""
         self._highest: dict[str, int] = {}
-        """The `x-max-priority` of the queues that have one."""
+        """The `x-max-priority` of the queues that this process has declared with one."""
         self._warning = RepeatedWarning(log)
 
     def _queue(self, name: str) -> Queue:
@@ -54,21 +55,20 @@ class Broker:
 
     async def declare(
         self, name: str, arguments: Mapping[str, Any], *, exclusive: bool, auto_delete: bool
-    ) -> int:
-        """Return the queue's size. `auto_delete` alone makes no mailbox: workers may share such a
-        queue, and each would get all of its tasks."""
+    ) -> None:
+        """`auto_delete` alone makes no mailbox: workers may share such a queue, and each would get
+        all of its tasks."""
         expires_s = arguments.get("x-expires", 0) / 1000
         if exclusive or (auto_delete and expires_s and not await self._queue(name).exists()):
-            return len(self.mailboxes.declare(name, expires_s))
-        if highest := arguments.get("x-max-priority"):
+            self.mailboxes.declare(name, expires_s)
+            return
+        if highest := int(arguments.get("x-max-priority") or 0):
             self._highest[name] = highest
+            await self.bindings.set_highest(name, highest)
         if auto_delete:
             self._undecided.add(name)
         else:
             await self._queue(name).create()
-        with suppress(Forbidden):  # a sender need not be allowed to read
-            return await self.size(name) or 0
-        return 0
 
     async def bind(self, name: str, exchange: str, key: str) -> None:
         binding = Binding(exchange, self.kinds.get(exchange, "direct"), key, name)
@@ -104,6 +104,8 @@ class Broker:
             self.mailboxes.delete(name)
         else:
             await self.bindings.remove(b for b in await self.bindings.all() if b.queue == name)
+            await self.bindings.set_highest(name, 0)
+            self._highest.pop(name, None)
             await self._queue(name).delete()
 
     async def delete_exchange(self, name: str) -> None:
@@ -127,7 +129,7 @@ class Broker:
             if name == MAILBOXES:
                 await self.mailboxes.send(exchange, key, envelope, timeout)
             else:
-                priority = envelope.priority(self._highest.get(name))
+                priority = envelope.priority(await self._highest_of(name, envelope, timeout))
                 await self._queue(name).put(envelope, priority, timeout)
         if not names and envelope.is_task:
             log.warning(
@@ -136,6 +138,14 @@ class Broker:
                 exchange,
                 key,
             )
+
+    async def _highest_of(self, name: str, envelope: Envelope, timeout: float | None) -> int:
+        """A sender that routes by a key, or has other settings, has not declared the queue so."""
+        if name in self._highest:
+            return self._highest[name]
+        if envelope.priority_number:
+            await self.bindings.all(age_s=PRIORITY_AGE_S, timeout=timeout)
+        return self.bindings.highest(name)
 
     async def notify(self, exchange: str, key: str, envelope: Envelope) -> None:
         """Publish a message whose sender does not wait."""
@@ -172,12 +182,13 @@ class Broker:
         if (mailbox := await self._mailbox(name)) is not None:
             mailbox.wakes.append(wake)
             return mailbox
+        await self.bindings.set_highest(name, self._highest.get(name, 0))  # its workers decide
         reader = await self._reader(name, room, wake, ack_timeout)
         reader.start()
         return reader
 
     async def cancel(self, name: str, source: Reader | Mailbox, wake: Callable[[], None]) -> None:
-        if isinstance(source, Reader):
+        if not isinstance(source, Mailbox):
             await source.stop()
             return
         source.wakes.remove(wake)
@@ -190,9 +201,11 @@ class Broker:
             return mailbox
         if not await self.size(name):
             return None
+        queue = self._queue(name)
         reader = await self._reader(name, lambda: 0, lambda: None, ack_timeout)
         try:
-            reader.keep(await self._queue(name).take(reader.subscription, 1))
+            while not len(reader) and (taken := await queue.take(reader.subscription, 1)):
+                await reader.keep(taken)  # it may become a delayed message instead
         except BaseException:
             await reader.close()
             raise
@@ -205,9 +218,11 @@ class Broker:
         wake: Callable[[], None],
         ack_timeout: Seconds | None,
     ) -> Reader:
+        from aegis_cluster.integrations.celery.reader import Reader  # a sender needs none
+
         queue = self._queue(name)
         await queue.create()
-        reader = Reader(queue.subscription(ack_timeout), room, wake)
+        reader = Reader(queue, queue.subscription(ack_timeout), room, wake)
         await reader.open()
         return reader
 

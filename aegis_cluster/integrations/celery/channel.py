@@ -5,8 +5,9 @@ from __future__ import annotations
 import concurrent.futures
 import uuid
 from collections import defaultdict, deque
-from collections.abc import Callable, Coroutine, Iterable, Mapping
-from functools import partial
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -14,16 +15,15 @@ from kombu import Message
 from kombu.exceptions import ChannelError
 from kombu.transport import base
 
-from aegis_cluster.errors import ConfigError
-from aegis_cluster.integrations.celery import patience
-from aegis_cluster.integrations.celery.bindings import MAILBOXES
+from aegis_cluster.errors import AegisError, ConfigError, Forbidden
+from aegis_cluster.integrations.celery import patience, ranking
 from aegis_cluster.integrations.celery.envelope import Envelope
-from aegis_cluster.integrations.celery.reader import Reader
 
 if TYPE_CHECKING:
     from aegis_cluster.client.portal import Portal
     from aegis_cluster.integrations.celery.broker import Broker
     from aegis_cluster.integrations.celery.mailboxes import Mailbox
+    from aegis_cluster.integrations.celery.reader import Reader
 
 T = TypeVar("T")
 
@@ -33,15 +33,35 @@ NOTICES_S: Final = 2.0
 """How long `close` waits for the events and replies that are on their way."""
 
 
-class Declared(NamedTuple):
-    queue: str
-    message_count: int
-    consumer_count: int = 0
+class Declared(Sequence[Any]):
+    """AMQP's answer to a declaration. The messages are counted only if somebody asks."""
+
+    consumer_count = 0
+
+    def __init__(self, queue: str, count: Callable[[], int]) -> None:
+        self.queue = queue
+        self._count = count
+
+    @cached_property
+    def message_count(self) -> int:
+        return self._count()
+
+    def __len__(self) -> int:
+        return 3
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.queue if index == 0 else (self.queue, self.message_count, 0)[index]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Sequence) and tuple(self) == tuple(other)
+
+    __hash__ = None  # type: ignore[assignment]
 
 
 class _Consumer(NamedTuple):
     tag: str
     queue: str
+    number: int
     source: Reader | Mailbox
     no_ack: bool
     callback: Callable[[Any], object]
@@ -50,24 +70,58 @@ class _Consumer(NamedTuple):
 class Channel(base.StdChannel):
     """One thread receives. Messages may be settled by others, as the pools of threads do."""
 
-    def __init__(self, transport: Any, portal: Portal, broker: Broker) -> None:
+    def __init__(self, transport: Any) -> None:
         self.connection = transport
         """None once it is closed."""
         self.events: defaultdict[str, set[object]] = defaultdict(set)
         """kombu notes `on_return` here. No message is ever returned."""
         self.no_ack_consumers: set[str] = set()
         self._transport = transport
-        self._portal = portal
-        self._broker = broker
+        self._deferred: dict[str, list[Callable[[], object]]] = {}
+        """By queue, the declarations that wait for the engine; see `_defer`."""
         self._ack_timeout = transport.client.transport_options.get("ack_timeout")
-        broker.ack_timeout = self._ack_timeout
+        self._strategy = ranking.checked_strategy(
+            transport.client.transport_options.get("queue_order_strategy")
+        )
         self._prefetch = 0
         self._consumers: deque[_Consumer] = deque()
         self._readers: list[Reader] = []
         """Also those that fetch no more, while they hold locks."""
         self._unsettled: dict[int, tuple[Reader | Mailbox, Any]] = {}
         self._tags = count(1)
+        self._consumer_numbers = count()
         self._notices: set[concurrent.futures.Future[None]] = set()
+
+    @cached_property
+    def _opened(self) -> tuple[Portal, Broker]:
+        opened: tuple[Portal, Broker] = self._transport.open()
+        opened[1].ack_timeout = self._ack_timeout
+        return opened
+
+    @property
+    def _portal(self) -> Portal:
+        return self._opened[0]
+
+    @property
+    def _broker(self) -> Broker:
+        """The broker, which has all declarations of this channel."""
+        self._declare_deferred()
+        return self._opened[1]
+
+    def _declare_deferred(self) -> None:
+        deferred = self._deferred
+        self._deferred = {}
+        for declarations in deferred.values():
+            for declare in declarations:
+                declare()
+
+    def _defer(self, queue: str, declare: Callable[[], object]) -> bool:
+        """Put off a declaration that a `FirstTask` for this queue would make unnecessary."""
+        first = self._transport.first_task
+        if first is None or not first.has_queue(queue):
+            return False
+        self._deferred.setdefault(queue, []).append(declare)
+        return True
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return self._portal.run(work)
@@ -82,7 +136,9 @@ class Channel(base.StdChannel):
         self.connection = None
         self._transport.close_channel(self)
         self._unsettled.clear()
-        if self._portal.is_open:
+        with suppress(AegisError):  # the queue's consumers declare it, too
+            self._declare_deferred()
+        if (portal := self._transport.portal) is not None and portal.is_open:
             concurrent.futures.wait(self._notices.copy(), NOTICES_S)
             for consumer in tuple(self._consumers):
                 self.basic_cancel(consumer.tag)
@@ -95,7 +151,8 @@ class Channel(base.StdChannel):
             raise ConfigError(
                 f"The exchange {exchange!r} has the type {kind!r}. Use direct, topic or fanout."
             )
-        self._broker.kinds.setdefault(exchange, kind)
+        if kind != "direct" or self._transport.first_task is None:  # direct is the default
+            self._broker.kinds.setdefault(exchange, kind)
 
     def exchange_delete(self, exchange: str, **_: object) -> None:
         self._run(self._broker.delete_exchange(exchange))
@@ -115,23 +172,32 @@ class Channel(base.StdChannel):
     ) -> Declared:
         if not passive:
             queue = queue or f"amq.gen-{uuid.uuid4()}"
-            declaring = partial(
-                self._broker.declare,
-                queue,
-                arguments or {},
-                exclusive=exclusive,
-                auto_delete=auto_delete,
-            )
-            return Declared(queue, self._send(declaring))
+            how = {"exclusive": exclusive, "auto_delete": auto_delete}
+
+            def declare() -> None:
+                self._send(partial(self._broker.declare, queue, arguments or {}, **how))
+
+            if arguments or exclusive or auto_delete or not self._defer(queue, declare):
+                declare()
+            return Declared(queue, partial(self._size_if_allowed, queue))
         if (size := self._run(self._broker.size(queue))) is None:
             raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "queue_declare", "404")
-        return Declared(queue, size)
+        return Declared(queue, lambda: size)
+
+    def _size_if_allowed(self, queue: str) -> int:
+        with suppress(Forbidden):  # a sender need not be allowed to read
+            return self._run(self._broker.size(queue)) or 0
+        return 0
 
     def queue_bind(
         self, queue: str, exchange: str = "", routing_key: str = "", **_: object
     ) -> None:
-        if exchange:
+        def bind() -> None:
             self._send(partial(self._broker.bind, queue, exchange, routing_key or ""))
+
+        is_default = queue == exchange == routing_key
+        if exchange and not (is_default and self._defer(queue, bind)):
+            bind()
 
     def queue_unbind(
         self, queue: str, exchange: str = "", routing_key: str = "", **_: object
@@ -146,6 +212,8 @@ class Channel(base.StdChannel):
             self._run(self._broker.delete(queue))
 
     def get_bindings(self) -> list[dict[str, str]]:
+        from aegis_cluster.integrations.celery.bindings import MAILBOXES
+
         return [
             {"source": one.exchange, "destination": one.queue, "routing_key": one.key}
             for one in self._run(self._broker.bindings.all())
@@ -181,7 +249,10 @@ class Channel(base.StdChannel):
         key = routing_key or ""
         route = {"delivery_info": {"exchange": exchange, "routing_key": key}}
         message = message._replace(properties=message.properties | route)
-        if exchange and message.is_notice:  # an outage must not stop a worker's event loop
+        first = self._transport.first_task
+        if first is not None and not exchange and first.send(key, message, timeout):
+            self._deferred.pop(key, None)  # whoever has created the queue has declared it
+        elif exchange and message.is_notice:  # an outage must not stop a worker's event loop
             sending = self._portal.submit(self._broker.notify(exchange, key, message))
             self._notices.add(sending)
             sending.add_done_callback(self._notices.discard)
@@ -208,11 +279,13 @@ class Channel(base.StdChannel):
     ) -> str:
         ring = self._transport.bell.ring
         source = self._run(self._broker.consume(queue, self._room, ring, self._ack_timeout))
-        if isinstance(source, Reader):
+        if source.holds_locks is True:
             self._readers.append(source)
         if no_ack:
             self.no_ack_consumers.add(consumer_tag)
-        self._consumers.append(_Consumer(consumer_tag, queue, source, no_ack, callback))
+        self._consumers.append(
+            _Consumer(consumer_tag, queue, next(self._consumer_numbers), source, no_ack, callback)
+        )
         ring()
         return consumer_tag
 
@@ -228,7 +301,7 @@ class Channel(base.StdChannel):
     def basic_get(self, queue: str, no_ack: bool = False, **_: object) -> Any:
         self._close_idle_readers()
         source = self._run(self._broker.fetch_one(queue, self._ack_timeout))
-        if isinstance(source, Reader):
+        if source is not None and source.holds_locks is True:
             self._readers.append(source)
         return None if source is None else self._take(source, no_ack=no_ack)
 
@@ -237,11 +310,14 @@ class Channel(base.StdChannel):
         return any(len(consumer.source) for consumer in self._with_room())
 
     def deliver(self) -> bool:
-        """Give one message to its consumer, if there is any. The queues take turns."""
+        """Give one message to its consumer, if there is any. See `ranking`."""
         for consumer in tuple(self._consumers):
             if consumer.source.failure is not None:
                 raise consumer.source.failure
-        for consumer in self._with_room():
+        consumers = self._with_room()
+        candidates = [ranking.Candidate(c.queue, c.number, c.source) for c in consumers]
+        while (chosen := ranking.choose(candidates, self._strategy)) is not None:
+            consumer = consumers[chosen]
             if (message := self._take(consumer.source, no_ack=consumer.no_ack)) is not None:
                 self._consumers.remove(consumer)
                 self._consumers.append(consumer)
@@ -250,7 +326,7 @@ class Channel(base.StdChannel):
                 return True
         return False
 
-    def _with_room(self) -> Iterable[_Consumer]:
+    def _with_room(self) -> list[_Consumer]:
         has_room = self._room() > 0
         return [consumer for consumer in self._consumers if has_room or consumer.no_ack]
 
@@ -261,14 +337,14 @@ class Channel(base.StdChannel):
         received: Any = source.take()
         if received is None:
             return None
+        envelope = source.envelope_of(received)
         tag = next(self._tags)
         if no_ack:
             source.settle(received, requeue=False)
         else:
             self._unsettled[tag] = source, received
-            if isinstance(source, Reader) and not len(source) and self._room() > 0:
+            if source.holds_locks is True and not len(source) and self._room() > 0:
                 source.nudge()
-        envelope = Envelope.of(received)
         route = dict(envelope.properties["delivery_info"])
         route["redelivered"] = getattr(received, "delivery_count", 1) > 1
         return Message(channel=self, delivery_tag=tag, delivery_info=route, **envelope._asdict())

@@ -17,7 +17,7 @@ from aegis_cluster.integrations.celery.results import name_of
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.tasks.values import Values
+    from aegis_cluster.integrations.celery.large_values import LargeValues
 
 
 class Outcome(NamedTuple):
@@ -34,7 +34,7 @@ class Outcome(NamedTuple):
 class Chord:
     """What is stored of one chord, until it is finished or `ttl_s` has passed."""
 
-    def __init__(self, values: Values, id: str, ttl_s: int | None) -> None:
+    def __init__(self, values: LargeValues, id: str, ttl_s: int | None) -> None:
         self._values = values
         self._id = id
         self._ttl_s = ttl_s
@@ -47,7 +47,7 @@ class Chord:
         await self._values.store(self._name("size"), b"%d" % size, ttl=self._ttl_s)
 
     async def grow(self, member: str) -> None:
-        await self._values.count(self._name("added"), member, ttl=self._ttl_s)
+        await self._values.plain.count(self._name("added"), member, ttl=self._ttl_s)
 
     async def keep_header(self, header: bytes) -> None:
         await self._values.store(self._name("header"), header, ttl=self._ttl_s)
@@ -56,9 +56,9 @@ class Chord:
         """Return the outcome if the caller has to start the callback, and then to `finish`."""
         values = self._values
         ttl = self._ttl_s
-        slot = await values.count(self._name("slots"), member, ttl=ttl)
+        slot = await values.plain.count(self._name("slots"), member, ttl=ttl)
         await values.store(self._name(slot), value, ttl=ttl, is_sealed=True)
-        number = await values.count(self._name("returned"), member, ttl=ttl)
+        number = await values.plain.count(self._name("returned"), member, ttl=ttl)
         if number != await self._size():
             return None
         header, *returned = await together(
@@ -70,11 +70,16 @@ class Chord:
 
     async def _size(self) -> int | None:
         size, added = await asyncio.gather(
-            self._values.load(self._name("size")), self._values.counted(self._name("added"))
+            self._values.load(self._name("size")), self._values.plain.counted(self._name("added"))
         )
         return None if size is None else int(size) + added
 
     async def finish(self, outcome: Outcome) -> None:
-        await self._values.delete(self._name("size"))  # first, since it ends the chord
-        parts = ["header", "added", "slots", "returned", *range(1, len(outcome.values) + 1)]
-        await together(self._values.delete, map(self._name, parts), TASKS_AT_ONCE_MAX)
+        await self._values.plain.delete(self._name("size"))  # first, since it ends the chord
+        counts = dict.fromkeys(["added", "slots", "returned"], b"")
+        parts = [*counts.items(), ("header", outcome.header), *enumerate(outcome.values, 1)]
+
+        async def delete(part: tuple[object, bytes | None]) -> None:
+            await self._values.delete(self._name(part[0]), part[1] or b"")
+
+        await together(delete, parts, TASKS_AT_ONCE_MAX)

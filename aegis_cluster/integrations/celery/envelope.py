@@ -9,10 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from kombu.utils import json
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.message import ReceivedMessage
+    from aegis_cluster.client.message import Message
     from aegis_cluster.client.tasks.options import Priority
 
 HEADER: Final = "kombu"
+IN_LINE_HEADER: Final = "kombu-in-line"
+"""Marks a task with an `eta` that first waits behind the tasks before it; see `queues`."""
+REFERENCE_MARK: Final = b"\0aegis-chunks:"
+"""Begins a body or result that is stored elsewhere; see `large_values`. No serializer writes it."""
 TRANSIENT: Final = 1
 """The delivery mode of messages that may be lost."""
 REDIS_STEP: Final = 3
@@ -32,7 +36,7 @@ class Envelope(NamedTuple):
     properties: dict[str, Any]
 
     @classmethod
-    def of(cls, message: ReceivedMessage) -> Envelope:
+    def of(cls, message: Message) -> Envelope:
         """A message that kombu has not sent becomes plain data, which Celery logs and rejects."""
         body = message.payload
         with suppress(KeyError, TypeError, ValueError, RecursionError):
@@ -57,16 +61,20 @@ class Envelope(NamedTuple):
         """Whether it is an event or a reply, for which no sender has to wait."""
         return self.properties.get("delivery_mode") == TRANSIENT and not self.is_task
 
+    @property
+    def priority_number(self) -> int:
+        try:
+            return int(self.properties.get("priority") or 0)
+        except (TypeError, ValueError):
+            return 0
+
     def priority(self, highest: int | None) -> Priority:
         """Return the name for its number. No two tasks swap their order by that.
 
         highest: the queue's `x-max-priority`, with which numbers count as on RabbitMQ. Otherwise
             they count as on Redis, where 0 is the first and also the default.
         """
-        try:
-            number = int(self.properties.get("priority") or 0)
-        except (TypeError, ValueError):
-            number = 0
+        number = self.priority_number
         if not highest:
             return "normal" if number < REDIS_STEP else "low"
         return "low" if number <= 0 else "normal" if number <= highest / 2 else "high"

@@ -11,11 +11,12 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import AegisError
 from aegis_cluster.integrations.celery.address import topic_part
+from aegis_cluster.integrations.celery.envelope import Envelope
 from aegis_cluster.integrations.topics import provide_topic
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.integrations.celery.bindings import Binding
-    from aegis_cluster.integrations.celery.envelope import Envelope
 
 RETENTION: Final = "1h"
 MESSAGES_MAX: Final = 100_000
@@ -35,6 +35,8 @@ UNUSED_S: Final = 60.0
 
 class Mailbox:
     """The event loop fills it, and any thread may `take`."""
+
+    holds_locks: Literal[False] = False
 
     def __init__(self, expires_s: float | None) -> None:
         self.bindings: set[Binding] = set()
@@ -58,6 +60,21 @@ class Mailbox:
             return self._messages.popleft()
         except IndexError:
             return None
+
+    def envelope_of(self, message: ReceivedMessage) -> Envelope:
+        return Envelope.of(message)
+
+    @property
+    def next_rank(self) -> int | None:
+        """Commands and replies go before tasks; see `ranking`."""
+        return -1 if self._messages else None
+
+    @property
+    def unfetched_rank(self) -> None:
+        return None
+
+    def find_out(self) -> None:
+        """It knows at all times whether messages wait."""
 
     def put(self, message: ReceivedMessage) -> None:
         self._messages.append(message)

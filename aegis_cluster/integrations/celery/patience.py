@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from celery import current_task
 
 from aegis_cluster.client.connection.retries import outlast
-from aegis_cluster.client.portal import result_of
 from aegis_cluster.errors import OutcomeUnknown
 
 if TYPE_CHECKING:
@@ -34,6 +33,8 @@ def run(portal: Portal, attempt: Callable[[], Awaitable[T]], *, is_patient: bool
 
     is_patient: repeat it through an outage. Raises `OutcomeUnknown` if that lasts too long.
     """
+    from aegis_cluster.client.portal import result_of
+
     done: T = portal.run(_patiently(attempt) if is_patient else result_of(attempt))
     return done
 

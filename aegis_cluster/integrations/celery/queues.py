@@ -1,38 +1,59 @@
-"""Queues that last: each is a topic, with a persistent subscription that all workers share."""
+"""Queues that last: each is a topic, with a persistent subscription that all workers share.
+
+On Redis, a task with an `eta` waits for the tasks that were sent before it, and then in a worker,
+so it passes all that were sent later. Here it waits *in line* in the same way, unless nothing is
+before it. Then it becomes a delayed message of high priority.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import uuid
 from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import meanwhile, together
-from aegis_cluster.client.message import from_ms, now_ms
-from aegis_cluster.client.subscriptions.persistent import session_of
+from aegis_cluster.client.message import from_ms, now_ms, to_ms
 from aegis_cluster.client.subscriptions.providing import provide_queue
-from aegis_cluster.client.tasks.calls import calls_for_reading
 from aegis_cluster.errors import (
+    Forbidden,
     MessageTooLarge,
     RequestTimeout,
     SubscriptionNotFound,
     TopicNotFound,
 )
-from aegis_cluster.integrations.celery.address import topic_part
+from aegis_cluster.integrations.celery.address import topic_of
+from aegis_cluster.integrations.celery.envelope import (
+    HEADER,
+    IN_LINE_HEADER,
+    REFERENCE_MARK,
+    Envelope,
+)
 from aegis_cluster.integrations.topics import provide_topic, topic_exists
 from aegis_cluster.limits import LATER_DELAY_MS_MAX, MESSAGE_BYTES_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from datetime import datetime
+
     from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.client.message import Message
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
     from aegis_cluster.client.tasks.options import Priority
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.integrations.celery.envelope import Envelope
+    from aegis_cluster.integrations.celery.large_values import LargeValues
 
 SUBSCRIPTION: Final = "celery"
 DELAY_MAX: Final = timedelta(milliseconds=LATER_DELAY_MS_MAX, days=-1)
 """A worker holds a task for the rest of a longer delay."""
+DUE_KEY: Final = "due"
+"""With a key of their own, due tasks take turns with other tasks of high priority."""
+BODY_KEPT_S: Final = 366 * 86_400
+"""How long the chunks of a large message are kept if no worker takes it."""
 AT_ONCE: Final = 1_000
 ARRIVAL_S: Final = 2.0
 """How long to wait for messages that a queue has counted, before it counts them again."""
@@ -48,7 +69,7 @@ class Queue:
     ) -> None:
         self._engine = engine
         self._ack_timeout = ack_timeout
-        self.topic = f"{prefix}.{topic_part(name)}"
+        self.topic = topic_of(prefix, name)
 
     async def exists(self, timeout: float | None = None) -> bool:
         return await topic_exists(self._engine, self.topic, timeout)
@@ -62,22 +83,89 @@ class Queue:
         with suppress(TopicNotFound):
             await self._engine.delete_topic(self.topic)
 
+    # ---- sending
+
     async def put(self, envelope: Envelope, priority: Priority, timeout: float | None) -> None:
         await self.create(timeout)
         body, headers = envelope.stored()
-        due = envelope.eta
-        if due is not None:
-            now = from_ms(now_ms())
-            due = min(due, now + DELAY_MAX) if due > now else None
-        options: dict[str, Any] = {"headers": headers, "at": due, "timeout": timeout}
+        options: dict[str, Any] = {"headers": headers, "timeout": timeout}
+        if (due := _due_of(envelope)) is not None:
+            if not await self._has_priorities():
+                options["at"] = due
+            elif await self._has_backlog():
+                headers[IN_LINE_HEADER] = "1"
+            else:
+                options |= {"at": due, "key": DUE_KEY}
+                priority = "high"
+        try:
+            await self._store(body, priority, options)
+        except MessageTooLarge as error:
+            if await self._large.can_split():
+                ttl_s = BODY_KEPT_S + (0 if due is None else (to_ms(due) - now_ms()) // 1000)
+                reference = await self._large.split(uuid.uuid4().hex, body, ttl_s)
+                await self._store(reference, priority, options)
+            elif priority == "normal":
+                raise
+            else:  # Celery drops a task whose retry is refused
+                await self._store(body, "normal", options)
+                log.warning("The task %s loses its priority. %s", envelope.headers.get("id"), error)
+
+    async def _store(self, body: bytes, priority: Priority, options: dict[str, Any]) -> None:
         if priority == "normal":  # a plain message is cheaper, since nothing is kept of it
             await self._engine.publish(self.topic, body, **options)
-            return
-        try:
+        else:
             await self._engine.enqueue(self.topic, body, priority=priority, **options)
-        except MessageTooLarge as error:  # Celery drops a task whose retry is refused
-            await self._engine.publish(self.topic, body, **options)
-            log.warning("The task %s loses its priority. %s", envelope.headers.get("id"), error)
+
+    async def _has_priorities(self) -> bool:
+        from aegis_cluster.client.tasks.calls import has_tasks
+
+        return await has_tasks(self._engine.cluster, self._engine.deadline(None))
+
+    async def _has_backlog(self) -> bool:
+        try:
+            return await self.size() > 0
+        except Forbidden:
+            return True
+
+    @cached_property
+    def _large(self) -> LargeValues:
+        from aegis_cluster.integrations.celery.large_values import LargeValues
+
+        return LargeValues(self._engine.session, self.topic)
+
+    # ---- receiving
+
+    async def open_message(self, message: LeasedMessage) -> Envelope | None:
+        """Return a fetched message for Celery. None: it has become a delayed message, and this one
+        is to be acknowledged."""
+        envelope = Envelope.of(message)
+        if IN_LINE_HEADER in message.headers and (due := _due_of(envelope)) is not None:
+            # Celery's worker holds a task that cannot be delayed here.
+            with suppress(Forbidden, MessageTooLarge):
+                await self._engine.enqueue(
+                    self.topic,
+                    envelope.body,
+                    headers={HEADER: message.headers[HEADER]},
+                    id=f"due-{message.partition}-{message.offset}-{message.timestamp}",
+                    at=due,
+                    key=DUE_KEY,
+                    priority="high",
+                )
+                return None
+        body = await self._large.join(envelope.body)
+        if body is None:
+            log.error("The task %s is dropped: its arguments are gone.", envelope.headers.get("id"))
+            return None
+        return envelope if body is envelope.body else envelope._replace(body=body)
+
+    def needs_opening(self, message: LeasedMessage) -> bool:
+        """Whether `open_message` sends requests for it."""
+        return IN_LINE_HEADER in message.headers or _is_reference(message)
+
+    async def discard_bodies(self, messages: Iterable[Message]) -> None:
+        """Remove the chunks of large messages that are done."""
+        for message in filter(_is_reference, messages):
+            await self._large.discard(message.payload)
 
     def subscription(self, ack_timeout: Seconds | None = None) -> PersistentSubscription:
         """Deliveries have no limit: Celery counts retries itself, and prefetching is no attempt."""
@@ -116,6 +204,7 @@ class Queue:
             async with self.subscription() as subscription:
                 while left and (messages := await self.take(subscription, min(left, AT_ONCE))):
                     await subscription.ack(messages)
+                    await self.discard_bodies(messages)
                     dropped += len(messages)
                     left -= len(messages)
         return dropped
@@ -126,8 +215,7 @@ class Queue:
         deadline = self._engine.deadline(None)
         async with meanwhile(subscription.poll(count, None)) as (polling,):
             while not (await asyncio.wait({polling}, timeout=ARRIVAL_S))[0]:
-                is_coming = await self.size() > 0 or _is_receiving(subscription)
-                if not is_coming and not polling.done():
+                if not await self.has_more_for(subscription) and not polling.done():
                     return []
                 if self._engine.cluster.now() > deadline and not polling.done():
                     raise RequestTimeout(
@@ -136,20 +224,39 @@ class Queue:
             messages: list[LeasedMessage] = polling.result()
             return messages
 
+    async def has_more_for(self, subscription: PersistentSubscription) -> bool:
+        """Whether messages wait, or are on their way to this consumer."""
+        from aegis_cluster.client.subscriptions.persistent import session_of
+
+        if await self.size() > 0:
+            return True
+        consumer = session_of(subscription)
+        return consumer is not None and consumer.is_receiving
+
     async def _cancel_delayed(self) -> int:
+        from aegis_cluster.client.tasks.calls import calls_for_reading
+
         engine = self._engine
         deadline = engine.deadline(None)
-        if ledger := await calls_for_reading(engine.session, self.topic, deadline):
-            await ledger.until_sent(deadline)
+        if calls := await calls_for_reading(engine.session, self.topic, deadline):
+            await calls.until_sent(deadline)
         cancelled = 0
         while waiting := await engine.list_waiting(self.topic, AT_ONCE):
-            done = sum(await together(engine.cancel, [message.id for message in waiting]))
-            if not done:  # they are arriving
+            answers = await together(engine.cancel, [message.id for message in waiting])
+            await self.discard_bodies(delayed.message for delayed in compress(waiting, answers))
+            if not (done := sum(answers)):  # they are arriving
                 break
             cancelled += done
         return cancelled
 
 
-def _is_receiving(subscription: PersistentSubscription) -> bool:
-    consumer = session_of(subscription)
-    return consumer is not None and consumer.is_receiving
+def _due_of(envelope: Envelope) -> datetime | None:
+    """Return the time of a task that is not due yet."""
+    if (eta := envelope.eta) is None:
+        return None
+    now = from_ms(now_ms())
+    return min(eta, now + DELAY_MAX) if eta > now else None
+
+
+def _is_reference(message: Message) -> bool:
+    return isinstance(message.payload, bytes) and message.payload.startswith(REFERENCE_MARK)

@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
-from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import outlast
@@ -23,9 +23,12 @@ from aegis_cluster.client.subscriptions.lock_keeper import EVERY_S_MAX, TIMES_IN
 from aegis_cluster.client.subscriptions.persistent import give_back, session_of
 from aegis_cluster.client.subscriptions.session import FAILOVER_S
 from aegis_cluster.errors import AegisError, LockLost
+from aegis_cluster.integrations.celery.envelope import REDIS_STEP, Envelope
+from aegis_cluster.wire.task_header import LOW, NORMAL
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
+    from aegis_cluster.integrations.celery.queues import Queue
 
 SPARE_S: Final = 0.5
 """Messages for which a channel has had no room for this time go to other consumers."""
@@ -33,6 +36,10 @@ BUSY: Final = 16
 GATHER_S: Final = 0.01
 """A consumer that holds `BUSY` messages has work for this time, so it asks for more and
 acknowledges no more often."""
+LOOK_S: Final = 0.02
+"""After this time without a message, a consumer that other queues wait for counts its own."""
+HOLD_BACK_S: Final = 2.0
+"""The longest time for which they wait, since its queue may be paused."""
 
 log = logging.getLogger(__name__)
 
@@ -44,14 +51,18 @@ class Reader:
     wake: called when there are messages, or a `failure`.
     """
 
+    holds_locks: Literal[True] = True
+
     def __init__(
         self,
+        queue: Queue,
         subscription: PersistentSubscription,
         room: Callable[[], int],
         wake: Callable[[], None],
     ) -> None:
         self.failure: AegisError | None = None
         self.subscription = subscription
+        self._queue = queue
         self._room = room
         self._wake = wake
         self._loop = asyncio.get_running_loop()
@@ -60,6 +71,11 @@ class Reader:
         self._held: dict[int, LeasedMessage] = {}
         """All that are fetched and not settled, by their `id`."""
         self._decided: deque[tuple[LeasedMessage, bool]] = deque()
+        self._opened: dict[int, Envelope] = {}
+        """The held messages that `Queue.open_message` has read, by their `id`."""
+        self._unfetched_rank: int | None = NORMAL
+        self._is_finding_out = False
+        self._is_opening = False
         self._is_nudged = False
         self._caught_up_at = 0.0
         self._nudged = asyncio.Event()
@@ -78,6 +94,27 @@ class Reader:
             return self._ready.popleft()
         except IndexError:
             return None
+
+    def envelope_of(self, message: LeasedMessage) -> Envelope:
+        return self._opened.get(id(message)) or Envelope.of(message)
+
+    @property
+    def next_rank(self) -> int | None:
+        try:
+            return _rank_of(self._ready[0])
+        except IndexError:
+            return None
+
+    @property
+    def unfetched_rank(self) -> int | None:
+        return self._unfetched_rank
+
+    def find_out(self) -> None:
+        self.nudge()
+        if not self._is_finding_out:
+            self._is_finding_out = True
+            with suppress(RuntimeError):  # the engine is closed
+                self._loop.call_soon_threadsafe(self._begin_to_find_out)
 
     def settle(self, message: LeasedMessage, *, requeue: bool) -> None:
         """As in AMQP, the caller does not wait for the result."""
@@ -101,10 +138,43 @@ class Reader:
         self._fetching.start(self._fetch_for_ever())
         self._fetching.start(self._share_spare_ones())
 
-    def keep(self, messages: list[LeasedMessage]) -> None:
+    async def keep(self, messages: list[LeasedMessage]) -> None:
+        """Hold fetched messages, and make them ready for the channel."""
         self._held.update(zip(map(id, messages), messages, strict=True))
+        self._unfetched_rank = min([NORMAL, *map(_rank_of, messages[-1:])])
+        self._is_opening = True
+        await together(self._open, filter(self._queue.needs_opening, messages))
+        self._is_opening = False
         self._ready_at = self._loop.time()
-        self._ready.extend(messages)
+        self._ready.extend(message for message in messages if id(message) in self._held)
+
+    async def _open(self, message: LeasedMessage) -> None:
+        envelope = await outlast(partial(self._queue.open_message, message))
+        if envelope is not None:
+            self._opened[id(message)] = envelope
+        else:
+            await self._reporting(outlast(partial(self.subscription.ack, [message])))
+            del self._held[id(message)]
+
+    def _begin_to_find_out(self) -> None:
+        if self._fetching:
+            self._fetching.start(self._find_out())
+
+    async def _find_out(self) -> None:
+        """Wake the channel once a message has arrived, or none waits."""
+        fetched_at = self._ready_at
+        with suppress(AegisError, TimeoutError):
+            async with asyncio.timeout(HOLD_BACK_S):
+                await asyncio.sleep(LOOK_S)
+                while self._ready_at == fetched_at and await self._is_expecting():  # noqa: ASYNC110
+                    await asyncio.sleep(LOOK_S)
+        if self._ready_at == fetched_at and not self._ready:
+            self._unfetched_rank = None
+        self._is_finding_out = False
+        self._wake()
+
+    async def _is_expecting(self) -> bool:
+        return self._is_opening or await self._queue.has_more_for(self.subscription)
 
     async def stop(self) -> None:
         """Fetch no more. What the channel has taken stays locked."""
@@ -130,7 +200,7 @@ class Reader:
                 if self._ready or (room := self._room()) <= 0:
                     await self._nudged.wait()
                 else:
-                    self.keep(await outlast(partial(self.subscription.poll, room, None)))
+                    await self.keep(await outlast(partial(self.subscription.poll, room, None)))
                     self._wake()
         except AegisError as error:
             self.failure = error
@@ -145,6 +215,8 @@ class Reader:
 
     def _give_back(self) -> None:
         spare = [self._held.pop(id(message)) for message in iter(self.take, None)]
+        for message in spare:
+            self._opened.pop(id(message), None)
         give_back(self.subscription, spare)
         self._nudged.set()
 
@@ -169,10 +241,16 @@ class Reader:
         while self._decided:
             message, requeue = self._decided.popleft()
             self._held.pop(id(message), None)
+            self._opened.pop(id(message), None)
             (again if requeue else done).append(message)
-        for settle, messages in (self.subscription.ack, done), (self.subscription.nack, again):
+        for settle, messages in (self._acknowledge, done), (self.subscription.nack, again):
             if messages:
                 self._settling.start(self._reporting(outlast(partial(settle, messages))))
+
+    async def _acknowledge(self, messages: list[LeasedMessage]) -> None:
+        await self.subscription.ack(messages)
+        with suppress(AegisError):  # they expire
+            await self._queue.discard_bodies(messages)
 
     async def _reporting(self, call: Awaitable[None]) -> None:
         try:
@@ -186,3 +264,11 @@ class Reader:
         except AegisError as error:
             if not is_transient(error):  # the subscription logs outages
                 self._warning.warn("failed", f"Tasks may run twice: {error}")
+
+
+def _rank_of(message: LeasedMessage) -> int:
+    """Within a queue all low priorities are alike, but between queues Redis's steps count."""
+    priority = NORMAL if message.task is None else message.task.header.priority
+    if priority != LOW:
+        return priority
+    return LOW + max(0, min(Envelope.of(message).priority_number, 9)) // REDIS_STEP

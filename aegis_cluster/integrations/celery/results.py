@@ -1,4 +1,4 @@
-"""The states and results of Celery's tasks, as values in the ledger of one topic."""
+"""The states and results of Celery's tasks, as values of one topic."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.retries import outlast
-from aegis_cluster.client.tasks.values import Values
 from aegis_cluster.integrations.topics import provide_topic
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.task_header import NAME_CHARS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.integrations.celery.large_values import LargeValues
 
 
 def name_of(key: str) -> str:
@@ -29,11 +29,13 @@ class Results:
     """Belongs to the engine's event loop. A `ttl_s` of None stands for ever."""
 
     def __init__(self, engine: StreamingEngine, prefix: str) -> None:
+        from aegis_cluster.integrations.celery.large_values import LargeValues
+
         self._engine = engine
         self._topic = f"{prefix}._results"
-        self._values = Values(engine.session, self._topic)
+        self._values = LargeValues(engine.session, self._topic)
 
-    async def values(self) -> Values:
+    async def values(self) -> LargeValues:
         """Their topic has no messages. It is created at its first use."""
         await provide_topic(self._engine, self._topic, partitions=1)
         return self._values
@@ -63,10 +65,10 @@ class Results:
         values = await outlast(self.values)
 
         async def watch_one(key: str) -> None:
-            wait = partial(values.wait, name_of(key))
+            name = name_of(key)
             value = None
             while each_change:
-                tell(key, value := await outlast(partial(wait, unlike=value)))
-            tell(key, await outlast(wait))
+                tell(key, value := await outlast(partial(values.wait_for_change, name, value)))
+            tell(key, await outlast(partial(values.wait, name)))
 
         await together(watch_one, keys, len(keys))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kombu.transport import base
 
@@ -13,8 +13,12 @@ from aegis_cluster import errors, versions
 from aegis_cluster.integrations.celery import patience
 from aegis_cluster.integrations.celery.address import SCHEME, Address
 from aegis_cluster.integrations.celery.bell import Bell
-from aegis_cluster.integrations.celery.broker import Broker
 from aegis_cluster.integrations.celery.channel import Channel
+from aegis_cluster.integrations.celery.first_task import FirstTask
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.portal import Portal
+    from aegis_cluster.integrations.celery.broker import Broker
 
 PASSING_ERRORS = (
     errors.DiskFull, errors.NotEnoughReplicas, errors.NotLeader, errors.NotReady,
@@ -50,6 +54,8 @@ class Transport(base.Transport):
         self._channels: list[Channel] = []
         self._bell: Bell | None = None
         self._hub: Any = None
+        self._opened: tuple[Portal, Broker] | None = None
+        self.first_task: FirstTask | None = None
 
     def driver_version(self) -> str:
         return versions.PROGRAM
@@ -62,14 +68,32 @@ class Transport(base.Transport):
     # ---- the connection
 
     def establish_connection(self) -> Transport:
-        address = Address.of(self._urls, self.client.transport_options)
-        self.portal, self.broker = address.open(Broker)
-        reach = partial(self.broker.reach, self.client.connect_timeout)
-        patience.run(self.portal, reach, is_patient=patience.is_in_task())
+        self._address = Address.of(self._urls, self.client.transport_options)
+        self._opened = None
+        is_in_task = patience.is_in_task()
+        timeout = self.client.connect_timeout
+        self.first_task = None if is_in_task else FirstTask.connect(self._address, timeout)
+        if self.first_task is None:
+            portal, broker = self.open()
+            patience.run(portal, partial(broker.reach, timeout), is_patient=is_in_task)
         return self
 
+    def open(self) -> tuple[Portal, Broker]:
+        """Return the engine's portal and broker."""
+        if self._opened is None:
+            from aegis_cluster.integrations.celery.broker import Broker
+            from aegis_cluster.integrations.celery.engines import open_engine
+
+            self._opened = open_engine(self._address, Broker)
+        return self._opened
+
+    @property
+    def portal(self) -> Portal | None:
+        """None while nothing has needed the engine."""
+        return None if self._opened is None else self._opened[0]
+
     def verify_connection(self, connection: object) -> bool:
-        return not (self.portal.is_inherited or self.portal.is_closed)
+        return self.portal is None or not (self.portal.is_inherited or self.portal.is_closed)
 
     def close_connection(self, connection: object) -> None:
         for channel in tuple(self._channels):
@@ -77,13 +101,13 @@ class Transport(base.Transport):
         bell = self._bell
         self._bell = None
         if bell is not None:
-            if self._hub is not None and not self.portal.is_inherited:
+            if self._hub is not None and not (self.portal and self.portal.is_inherited):
                 self._hub.remove(bell.fileno())
             bell.close()
         self._hub = None
 
     def create_channel(self, connection: object) -> Channel:
-        self._channels.append(channel := Channel(self, self.portal, self.broker))
+        self._channels.append(channel := Channel(self))
         return channel
 
     def close_channel(self, channel: Channel) -> None:

@@ -17,6 +17,7 @@ import msgspec
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core import checks
+from django.db import DEFAULT_DB_ALIAS
 from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TaskError
@@ -36,13 +37,16 @@ from aegis_cluster.client.session import OBSERVERS
 from aegis_cluster.client.subscriptions.descriptions import RULE_OF
 from aegis_cluster.client.subscriptions.providing import provide_queue
 from aegis_cluster.client.tasks.calls import has_tasks
+from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
 from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for, is_legacy, new_id
 from aegis_cluster.integrations.django.options import OwnOptions, options_of
+from aegis_cluster.integrations.django.outbox import Outbox
 from aegis_cluster.integrations.django.record import TaskRecord, record_of
 from aegis_cluster.integrations.topics import provide_topic
 from aegis_cluster.sync.engine import parts
 from aegis_cluster.sync.lazy_engine import LazyEngine
+from aegis_cluster.wire.payload import decode_payload
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
@@ -50,15 +54,18 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+OWN_OPTIONS: Final = (
+    "bootstrap", "prefix", "queues", "request_timeout", "result_ttl", "schedules", "transactional",
+)  # fmt: skip
+WORKER_OPTIONS: Final = (
+    "concurrency", "time_limit", "retry_delay", "max_retry_delay", "max_deliveries", "ack_timeout",
+    "max_in_flight", "lost", "on_mismatch", "limit", "rate_limit", "limit_per_key",
+    "rate_limit_per_key", "keep_unfinished",
+)  # fmt: skip
+RESULT_TTL: Final = duration(1, 3_650 * 86_400_000)
 QUEUE: Final = "django"
 DEAD: Final = "_dead"
 """Stands in the place of a queue's name in the topic of dead letters."""
-OWN_OPTIONS: Final = ("bootstrap", "prefix", "queues", "request_timeout", "result_ttl", "schedules")
-WORKER_OPTIONS: Final = (
-    "concurrency", "time_limit", "retry_delay", "max_retry_delay", "max_deliveries", "ack_timeout",
-    "max_in_flight", "lost", "on_mismatch", "limit", "rate_limit", "keep_unfinished",
-)  # fmt: skip
-RESULT_TTL: Final = duration(1, 3_650 * 86_400_000)
 ID_BYTES: Final = 12
 """IDs are random, since applications show results to whoever has one."""
 
@@ -100,6 +107,22 @@ class TaskBackend(BaseTaskBackend):
     def engine(self) -> LazyEngine:
         """The blocking engine of this process, which the application may use, too."""
         return _engine_for(self.bootstrap, request_timeout=self.options.get("request_timeout"))
+
+    @property
+    def outbox(self) -> Outbox | None:
+        """None unless tasks commit with the transactions of a database. Raises `ConfigError`."""
+        if (database := self._outbox_database()) is None:
+            return None
+        return Outbox(self.engine, database, self.alias, self.provide)
+
+    def _outbox_database(self) -> str | None:
+        given = self.options.get("transactional", False)
+        if given is False:
+            return None
+        database = DEFAULT_DB_ALIAS if given is True else given
+        if not isinstance(database, str) or database not in settings.DATABASES:
+            raise refusal("transactional", given, "True, False, or an alias of DATABASES")
+        return database
 
     def worker_options(self, queue: str) -> dict[str, Any]:
         """Raises `ConfigError`."""
@@ -156,7 +179,10 @@ class TaskBackend(BaseTaskBackend):
         if "cron" in when:
             when.setdefault("timezone", settings.TIME_ZONE or "UTC")
         options: dict[str, Any] = {"priority": "normal"} if as_task else {}
-        options |= options_of(found).terms | when
+        own = options_of(found)
+        if (key := own.key_of(found, args, kwargs or {})) is not None:
+            options["key"] = key
+        options |= own.terms | when
         return Schedule(f"{self.prefix}.{found.queue_name}", name, as_json(call), **options)
 
     def check(self, **_: object) -> list[checks.Error]:
@@ -166,6 +192,7 @@ class TaskBackend(BaseTaskBackend):
                 options = self.worker_options(queue)
                 Worker(self.prefix, "check", repr, result_ttl=self.result_ttl, **options)
             self.schedules()
+            self._outbox_database()
         except (AegisError, InvalidTask) as error:
             return [checks.Error(str(error), obj=f"TASKS[{self.alias!r}]", id="aegis_cluster.E001")]
         return []
@@ -197,9 +224,12 @@ class TaskBackend(BaseTaskBackend):
             run_after=run_after,
             enqueued_at=datetime.now(UTC),
         )
-        topic = self.topic_of(record.queue)
         own = options_of(task)
-        if own.terms or own.unique or own.give_up_on or self.can_store_tasks():
+        terms = _terms(own, record, own.key_of(task, args, kwargs))
+        if (outbox := self.outbox) is not None and outbox.is_in_transaction:
+            return self._enqueue_at_commit(outbox, task, record, terms)
+        topic = self.topic_of(record.queue)
+        if terms or own.give_up_on or self.can_store_tasks():
             name = secrets.token_urlsafe(ID_BYTES)
             record.id = id_for(f"{topic}:{name}")  # see `_outcome`
             handle = self.engine.enqueue(
@@ -207,7 +237,7 @@ class TaskBackend(BaseTaskBackend):
                 msgspec.to_builtins(record),
                 id=name,
                 at=run_after,
-                **_terms(own, record),
+                **terms,
             )
             record.id = handle.id
             if own.unique and not handle.is_new:
@@ -217,6 +247,21 @@ class TaskBackend(BaseTaskBackend):
             self.with_legacy_store(TaskStore.enqueue, record)
         result = self.result_of(record, task)
         task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def _enqueue_at_commit(
+        self, outbox: Outbox, task: Task, record: TaskRecord, terms: dict[str, Any]
+    ) -> TaskResult:
+        planned = PlannedTask.of(
+            f"{self.prefix}.{record.queue}",
+            msgspec.to_builtins(record),
+            id=secrets.token_urlsafe(ID_BYTES),
+            at=record.run_after,
+            **terms,
+        )
+        record.id = planned.id
+        result = self.result_of(record, task)
+        outbox.add(planned, lambda: task_enqueued.send(type(self), task_result=result))
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
@@ -229,7 +274,12 @@ class TaskBackend(BaseTaskBackend):
     def cancel(self, result_id: str) -> bool:
         """Cancel a task that is deferred, waiting or running, which makes it `FAILED`. Returns
         False if it has finished in another way. Raises `TaskResultDoesNotExist`."""
-        if (before := self._outcome(result_id := str(result_id))) is None:
+        result_id = str(result_id)
+        if (outbox := self.outbox) is not None and (planned := outbox.find(result_id)):
+            if outbox.withdraw(planned):
+                return True
+            outbox.send(planned)
+        if (before := self._outcome(result_id)) is None:
             raise TaskResultDoesNotExist(result_id)
         if before.finished_at and before.delivery:  # only the legacy store knows of its end
             return False
@@ -249,11 +299,39 @@ class TaskBackend(BaseTaskBackend):
         """See `cancel`."""
         return bool(await sync_to_async(self.cancel, thread_sensitive=True)(result_id))
 
+    def cancel_tasks(self, *, key: object) -> int:
+        """Cancel the unfinished tasks with this key in all queues, and return their number."""
+        withdrawn = 0
+        if (outbox := self.outbox) is not None:
+            for planned in outbox.tasks():
+                if planned.key != str(key).encode():
+                    continue
+                if outbox.withdraw(planned):
+                    withdrawn += 1
+                else:
+                    outbox.send(planned)
+        topics = [
+            topic
+            for topic in self.engine.list_topics()
+            if topic.startswith(f"{self.prefix}.") and self._is_queue(topic[len(self.prefix) + 1 :])
+        ]
+        return withdrawn + sum(self.engine.cancel_tasks(topic, key=str(key)) for topic in topics)
+
+    async def acancel_tasks(self, *, key: object) -> int:
+        """See `cancel_tasks`."""
+        return int(await sync_to_async(self.cancel_tasks, thread_sensitive=True)(key=key))
+
+    def _is_queue(self, name: str) -> bool:
+        return name in self.queues if self.queues else not name.startswith("_")
+
     def _outcome(self, task_id: str) -> TaskRecord | None:
         """As `load`, also for a task that a worker of release 0.4 has run. That one writes only
         to the legacy store, under the id in the message."""
         if not is_unicode(task_id):
             return None
+        if (outbox := self.outbox) is not None and (planned := outbox.find(task_id)):
+            sent = msgspec.convert(decode_payload(planned.value, planned.headers), TaskRecord)
+            return msgspec.structs.replace(sent, id=task_id)
         record = self.load(task_id)
         is_untouched = record is None or not (record.worker_ids or record.finished_at)
         lacks_value = record and record.status == "SUCCESSFUL" and record.return_value is None
@@ -267,17 +345,24 @@ class TaskBackend(BaseTaskBackend):
 
     def topic_of(self, queue: str) -> str:
         """Return the topic of a queue, which is created at its first use."""
-        portal, engine = parts(self.engine)
         topic = f"{self.prefix}.{queue}"
-        if portal.run(provide_topic(engine, topic)) and queue != DEAD:
-            options = self.worker_options(queue) | {"result_ttl": self.result_ttl}
-            stored: dict[str, Any] = {name: options[name] for name in options if name in RULE_OF}
-            stored |= {
-                "dead_letter": f"{self.prefix}.{DEAD}",
-                "on_mismatch": options["on_mismatch"],
-            }
-            portal.run(provide_queue(engine.persistent_subscription(topic, QUEUE, **stored)))
+        self.provide(topic)
         return topic
+
+    def provide(self, topic: str, timeout: float | None = None) -> None:
+        """Create a missing topic with its queue, which keeps its tasks until a worker comes."""
+        portal, engine = parts(self.engine)
+        queue = topic.removeprefix(f"{self.prefix}.")
+        if portal.run(provide_topic(engine, topic, timeout)) and queue != DEAD:
+            options = self.queue_options(queue)
+            stored = {name: options[name] for name in options.keys() & {*RULE_OF, "on_mismatch"}}
+            subscription = engine.persistent_subscription(topic, QUEUE, **stored)
+            portal.run(provide_queue(subscription, timeout))
+
+    def queue_options(self, queue: str) -> dict[str, Any]:
+        """Return all options of a queue's worker, with the topic for its dead letters."""
+        options = self.worker_options(queue) | {"dead_letter": f"{self.prefix}.{DEAD}"}
+        return options | ({"result_ttl": self.result_ttl} if self.can_store_tasks() else {})
 
     def can_store_tasks(self) -> bool:
         """Whether the cluster is finalized at a release that has them. Asking does not finalize a
@@ -337,16 +422,25 @@ class TaskBackend(BaseTaskBackend):
         return result
 
 
-def _terms(own: OwnOptions, record: TaskRecord) -> dict[str, Any]:
+def _terms(own: OwnOptions, record: TaskRecord, key: str | None) -> dict[str, Any]:
     """Return the options of `engine.enqueue` for a call."""
     terms = dict(own.terms)
     if record.run_after and not isinstance(expires := terms.get("expires"), datetime | None):
         begins = max(record.run_after, datetime.now(UTC))
         terms["expires"] = begins + timedelta(seconds=arguments.seconds(expires, "expires"))
+    if key is not None:
+        terms["key"] = key
     if own.unique:
-        call = json.dumps([record.task, record.args, record.kwargs], sort_keys=True)
-        terms["unique"] = hashlib.sha256(call.encode()).hexdigest()
+        terms["unique"] = _unique_name(record, terms.get("priority"), key)
     return terms
+
+
+def _unique_name(record: TaskRecord, priority: str | None, key: str | None) -> str:
+    """A waiting call stands only for one that would run at the same time, and as urgently."""
+    is_deferred = record.run_after is not None and record.run_after > datetime.now(UTC)
+    how = [str(record.run_after) if is_deferred else None, priority, key]
+    call = [record.task, record.args, record.kwargs, *(how if any(how) else ())]
+    return hashlib.sha256(json.dumps(call, sort_keys=True).encode()).hexdigest()
 
 
 def task_at(path: str) -> Task:

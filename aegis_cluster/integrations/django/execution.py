@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.background.worker import Worker
 from aegis_cluster.client import tracing
+from aegis_cluster.client.session import OBSERVERS
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.failures import class_of, texts_of
 from aegis_cluster.client.subscriptions.handlers import Interrupted
@@ -39,7 +40,7 @@ from aegis_cluster.integrations.django.options import options_of
 from aegis_cluster.integrations.django.record import TaskRecord, error_entry, error_in, record_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.background.scheduling.schedule import Schedule
+    from aegis_cluster.background.parts import OnePart
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage
     from aegis_cluster.client.tasks.status import TaskAttempt
 
@@ -49,7 +50,7 @@ UNREPORTED: Final = ("", class_of(TimeLimitExceeded("")))
 log = logging.getLogger(__name__)
 
 
-def workers(backend: str = "default", queues: Sequence[str] = ()) -> list[Worker | Schedule]:
+def workers(backend: str = "default", queues: Sequence[str] = ()) -> list[OnePart]:
     """Return what `manage.py aegis_worker` runs, for a `Background` or a test."""
     return Executor(task_backends[backend]).jobs(queues)
 
@@ -62,7 +63,7 @@ class Executor:
         self._without_ttl: set[str] = set()
         """The topics whose queues were opened before `finalize`, when they could not store it."""
 
-    def jobs(self, queues: Sequence[str]) -> list[Worker | Schedule]:
+    def jobs(self, queues: Sequence[str]) -> list[OnePart]:
         """Create the topics, and return what serves these queues; by default all."""
         backend = self._backend
         if unknown := backend.queues and set(queues) - backend.queues:
@@ -71,18 +72,17 @@ class Executor:
             raise ConfigError("QUEUES is empty, which allows any name. Name each with --queue.")
         dead, *topics = map(backend.topic_of, (DEAD, *queues))
         has_tasks = backend.can_store_tasks()
-        options: dict[str, Any] = {"type": TaskRecord, "dead_letter": dead}
-        if has_tasks:
-            options["result_ttl"] = backend.result_ttl
-        else:
+        if not has_tasks:
             self._without_ttl = {*topics}
+        outbox = None if OBSERVERS else backend.outbox  # in a sandbox, every commit sends its tasks
         return [
             *(
-                Worker(topic, QUEUE, self.run, **backend.worker_options(queue), **options)
+                Worker(topic, QUEUE, self.run, type=TaskRecord, **backend.queue_options(queue))
                 for queue, topic in zip(queues, topics, strict=True)
             ),
             Worker(dead, QUEUE, self.report_dead_letter, lost="skip"),
             *(one for one in backend.schedules(as_tasks=has_tasks) if one.topic in topics),
+            *(() if outbox is None else (outbox.send_leftovers,)),
         ]
 
     def run(self, job: Any) -> None:

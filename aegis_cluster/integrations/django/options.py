@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.basics.options import refusal
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _ATTRIBUTE: Final = "aegis_options"
+KEY_ALLOWED: Final = "the name of one of the task's parameters, or a function of its arguments"
 
 
 class OwnOptions(NamedTuple):
@@ -25,6 +27,20 @@ class OwnOptions(NamedTuple):
     terms: dict[str, Any]
     give_up_on: tuple[type[BaseException], ...] = ()
     unique: bool = False
+    key: str | Callable[..., object] | None = None
+
+    def key_of(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        """Return the key of a call. Raises `TypeError` for arguments that do not fit the task."""
+        if self.key is None:
+            return None
+        if callable(self.key):
+            key = self.key(*args, **kwargs)
+        else:
+            context = [None] if task.takes_context else []
+            call = inspect.signature(task.func).bind(*context, *args, **kwargs)
+            call.apply_defaults()
+            key = call.arguments[self.key]
+        return None if key is None else str(key)
 
 
 def task_options(
@@ -35,13 +51,16 @@ def task_options(
     expires: Seconds | None = None,
     give_up_on: type[BaseException] | tuple[type[BaseException], ...] = (),
     unique: bool = False,
+    key: str | Callable[..., object] | None = None,
 ) -> Callable[[T], T]:
     """Give a task options of its own, above or below `@task`. Other backends ignore them.
 
     max_deliveries, time_limit, retry_delay: replace those of the settings.
     expires: no attempt begins later than this after `enqueue`, or after `run_after`.
     give_up_on: these exceptions fail the task without a retry.
-    unique: while a call with the same arguments waits, `enqueue` returns that one.
+    unique: while a call with the same arguments, `run_after`, priority and key waits, `enqueue`
+        returns that one.
+    key: the name of the parameter whose value is the task's key, or a function of the arguments.
 
     Raises `ConfigError`.
     """
@@ -57,10 +76,15 @@ def task_options(
         raise refusal("give_up_on", give_up_on, "a class of exceptions, or a tuple of them")
     if not isinstance(unique, bool):
         raise refusal("unique", unique, "True or False")
+    if not (key is None or isinstance(key, str) or callable(key)):
+        raise refusal("key", key, KEY_ALLOWED)
     terms = {name: value for name, value in given.items() if value is not None}
 
     def decorate(task: T) -> T:
-        setattr(getattr(task, "func", task), _ATTRIBUTE, OwnOptions(terms, kinds, unique))
+        function: Any = getattr(task, "func", task)
+        if isinstance(key, str) and key not in inspect.signature(function).parameters:
+            raise refusal("key", key, KEY_ALLOWED)
+        setattr(function, _ATTRIBUTE, OwnOptions(terms, kinds, unique, key))
         return task
 
     return decorate

@@ -13,6 +13,8 @@ from aegis_cluster.errors import RequestTimeout
 from aegis_cluster.integrations.celery import queues
 from aegis_cluster.integrations.celery.broker import Broker
 from aegis_cluster.integrations.celery.envelope import Envelope
+from aegis_cluster.integrations.celery.large_values import LargeValues
+from aegis_cluster.integrations.celery.ranking import Candidate, choose
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from tests.engine.shipments import hold_shipments
 
@@ -20,7 +22,13 @@ pytestmark = pytest.mark.slow
 
 
 def task(name, priority=None, **headers):
-    return Envelope(name.encode(), None, None, {"task": "t", **headers}, {"priority": priority})
+    return Envelope(
+        name.encode(),
+        None,
+        None,
+        {"task": "t", **headers},
+        {"priority": priority, "delivery_info": {}},
+    )
 
 
 class Consumer:
@@ -40,7 +48,7 @@ class Consumer:
     def take(self):
         for source in self.sources:
             while self.room() > 0 and (message := source.take()) is not None:
-                self.seen.append(name := message.payload.decode())
+                self.seen.append(name := source.envelope_of(message).body.decode())
                 self.held[name] = source, message
         self.nudge()
 
@@ -135,7 +143,14 @@ def test_a_busy_worker_hoards_nothing_of_its_other_queues(run):
     run(work)
 
 
-def test_a_large_task_with_a_priority_can_be_retried_later(run, caplog):
+@pytest.mark.parametrize("is_finalized", [True, False])
+def test_a_large_task_with_a_priority_can_be_retried_later(run, caplog, monkeypatch, is_finalized):
+    async def cannot(_):
+        return False
+
+    if not is_finalized:
+        monkeypatch.setattr(LargeValues, "can_split", cannot)
+
     async def work(broker):
         eta = from_ms(now_ms()) + timedelta(seconds=1)
         name = "x" * 4_100_000
@@ -145,7 +160,102 @@ def test_a_large_task_with_a_priority_can_be_retried_later(run, caplog):
         assert list(map(len, consumer.seen)) == [len(name)]
 
     run(work)
-    assert "The task big loses its priority" in caplog.text
+    assert ("The task big loses its priority" in caplog.text) is not is_finalized
+
+
+def test_a_message_of_any_size_arrives_and_leaves_no_chunks(run):
+    async def work(broker):
+        name = "x" * 8_500_000
+        await send(broker, name)
+        consumer = await Consumer(1).start(broker, "q")
+        await asyncio.sleep(10)
+        assert list(map(len, consumer.seen)) == [len(name)]
+        reference = consumer.held[name][1].payload
+        consumer.settle(name)
+        await asyncio.sleep(3)
+        assert await LargeValues(broker._engine.session, "celery.q").join(reference) is None
+
+    run(work)
+
+
+async def work_off(consumer, count):
+    """Finish one task a second."""
+    while len(consumer.seen) < count:
+        await asyncio.sleep(1)
+        for name in list(consumer.held):
+            consumer.settle(name)
+    return consumer.seen
+
+
+@pytest.mark.parametrize("earlier", [0, 2, 12])
+def test_a_countdown_passes_later_tasks_and_no_earlier_ones(run, earlier):
+    async def work(broker):
+        await send(broker, *(f"earlier {number}" for number in range(earlier)))
+        eta = (from_ms(now_ms()) + timedelta(seconds=6)).isoformat()
+        for name in "ab":
+            await broker.publish("", "q", task(name, eta=eta))
+        await send(broker, *(f"later {number}" for number in range(20)))
+        return await work_off(await Consumer(1).start(broker, "q"), earlier + 22)
+
+    seen = run(work)
+    first = seen.index("a")
+    assert max(4, earlier) <= first <= max(8, earlier)
+    assert (seen[first + 1], len(set(seen))) == ("b", len(seen))
+
+
+@pytest.mark.parametrize(("exchange", "key"), [("jobs", "feed.new"), ("", "q")])
+def test_another_process_knows_the_direction_of_a_queues_priorities(run, exchange, key):
+    async def declare(broker):
+        broker.kinds["jobs"] = "topic"
+        await broker.declare("q", {"x-max-priority": 10}, exclusive=False, auto_delete=False)
+        await broker.bind("q", "jobs", "feed.#")
+
+    async def work(broker):
+        for number, priority in enumerate((1, 9, 1, 9)):
+            await broker.publish(exchange, key, task(f"{priority}-{number}", priority))
+        seen = await work_off(await Consumer(1).start(broker, "q"), 4)
+        await broker.bindings.all()
+        return seen, broker.bindings.highest("q")
+
+    run(declare)
+    # This worker has declared the queue without the option, which ends it.
+    assert run(work) == (["9-1", "9-3", "1-0", "1-2"], 0)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "priorities", "order"),
+    [
+        ("round_robin", (9, 0), "aaaazzzz"),
+        ("round_robin", (3, 9), "zzzzaaaa"),
+        ("priority", (0, 0), "zzzzaaaa"),
+        ("priority", (9, 0), "aaaazzzz"),
+        ("sorted", (0, 0), "aaaazzzz"),
+    ],
+)
+def test_the_order_across_queues_is_that_of_redis(run, strategy, priorities, order):
+    async def work(broker):
+        for queue, priority in zip("za", priorities, strict=True):
+            for _ in range(4):
+                await broker.publish("", queue, task(queue, priority))
+        busy, woken, seen = [], asyncio.Event(), ""
+        candidates = [
+            Candidate(queue, n, await broker.consume(queue, lambda: 1 - len(busy), woken.set, None))
+            for n, queue in enumerate("za")
+        ]
+        while len(seen) < len(order):
+            woken.clear()
+            if (chosen := choose(candidates, strategy)) is None:
+                await woken.wait()
+                continue
+            candidates.append(candidate := candidates.pop(chosen))
+            busy.append(candidate.source.take())
+            seen += candidate.queue
+            await asyncio.sleep(0.3)
+            candidate.source.settle(busy.pop(), requeue=False)
+            candidates[0].source.nudge()
+        return seen
+
+    assert run(work) == order
 
 
 def test_an_eta_waits_in_the_cluster_and_arrives_once(place, run):
@@ -153,8 +263,9 @@ def test_an_eta_waits_in_the_cluster_and_arrives_once(place, run):
         eta = from_ms(now_ms()) + timedelta(days=30)
         await broker.publish("", "q", task("aware", eta=eta.isoformat()))
         await broker.publish("", "q", task("naive", eta=eta.replace(tzinfo=None).isoformat()))
-        await broker.publish("", "q", task("past", eta="2001-01-01T00:00:00+02:00"))
         await broker.publish("", "q", task("never", eta="9999-01-01T00:00:00+00:00"))
+        await broker.publish("", "q", task("past", eta="2001-01-01T00:00:00+02:00"))
+        await broker.publish("", "q", task("in line", eta=eta.isoformat()))
 
     async def arrived(broker):
         consumer = await Consumer(9).start(broker, "q")
@@ -165,15 +276,15 @@ def test_an_eta_waits_in_the_cluster_and_arrives_once(place, run):
         return sorted(consumer.seen)
 
     run(schedule)
-    for days, names in (0, ["past"]), (29, []), (2, ["aware", "naive"]), (1, []):
+    for days, names in (0, ["past"]), (29, []), (2, ["aware", "in line", "naive"]), (1, []):
         place.world.scheduler.skip(days * 86_400 * SECOND)
         assert run(arrived) == names
 
 
 def test_a_purge_takes_delayed_tasks_and_spares_running_ones(run):
     async def work(broker):
-        await send(broker, *"abc")
         await broker.publish("", "q", task("d", eta="2999-01-01T00:00:00+00:00"))
+        await send(broker, *"abc")
         consumer = await Consumer(1).start(broker, "q")
         await asyncio.sleep(3)
         assert [await broker.size(name) for name in ("q", "other")] == [2, None]

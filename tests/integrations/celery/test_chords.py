@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from aegis_cluster.broker.delayed.space import Space
 from aegis_cluster.integrations.celery.chords import Chord
 from aegis_cluster.integrations.celery.results import Results
 
@@ -22,6 +23,10 @@ class Mortal:
 
     def __init__(self, values, chance):
         self.values, self.chance = values, chance
+
+    @property
+    def plain(self):
+        return Mortal(self.values.plain, self.chance)
 
     def __getattr__(self, name):
         async def call(*arguments, **options):
@@ -86,3 +91,38 @@ def test_a_frozen_chord_that_has_finished_can_be_sent_again(place):
         return [outcome.values for outcome in outcomes]
 
     assert place.run_with_engine(work) == [[b"first"] * 2, [b"second"] * 2]
+
+
+def test_a_finished_chord_leaves_the_disk(place, monkeypatch):
+    logs = set()
+    look = Space.look
+
+    def note_log(self, *arguments):
+        logs.add(self._partition.log)
+        look(self, *arguments)
+
+    monkeypatch.setattr(Space, "look", note_log)
+
+    def stored_bytes():
+        return max(sum(segment.end for segment in log.segments) for log in logs)
+
+    async def work(engine):
+        values = await Results(engine, "celery").values()
+        chord = Chord(values, "large", 30 * 86_400)
+        await values.store("neighbor", b"kept", ttl=30 * 86_400)
+        await chord.set_size(61)
+        for member in range(60):  # small ones share their records with other values
+            await chord.count(str(member), bytes(10_000 if member % 6 else 100_000))
+        await asyncio.sleep(5)
+        full = stored_bytes()
+        await chord.finish(await chord.count("last", b""))
+        await asyncio.sleep(30)
+        assert (await values.load("neighbor"), await values.load("chord large 2")) == (
+            b"kept",
+            None,
+        )
+        return full, stored_bytes()
+
+    full, left = place.run_with_engine(work)
+    assert full > 1_500_000
+    assert left < 400_000

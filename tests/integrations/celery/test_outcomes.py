@@ -6,6 +6,7 @@ from celery.app.trace import build_tracer
 from kombu.exceptions import EncodeError, OperationalError
 
 from aegis_cluster.errors import Unavailable
+from aegis_cluster.integrations.celery import large_values
 from aegis_cluster.integrations.celery.broker import Broker
 from tests.waiting import PATIENCE_S
 
@@ -74,7 +75,29 @@ def test_a_retry_with_a_large_error_is_no_failure(app):
     assert work(app).state == "RETRY"
 
 
-def test_a_task_with_too_many_children_fails(app):
+def test_large_results_reach_their_caller_and_their_callback(app, monkeypatch):
+    monkeypatch.setattr(large_values, "TASK_VALUE_BYTES_MAX", LIMIT)
+    monkeypatch.setattr(large_values, "CHUNK_BYTES", LIMIT // 2)
+
+    @app.task(shared=False)
+    def repeat(letter):
+        return letter * 2 * LIMIT
+
+    @app.task(shared=False)
+    def join(texts):
+        return "".join(texts)
+
+    callback = chord([repeat.s("a"), repeat.s("b")], join.s())()
+    assert [work(app).get(PATIENCE_S)[-1] for _ in range(3)] == ["a", "b", "b"]
+    assert callback.get(PATIENCE_S) == "a" * 2 * LIMIT + "b" * 2 * LIMIT
+    callback.forget()
+    assert app.AsyncResult(callback.id).state == "PENDING"
+
+
+def test_a_task_with_too_many_children_fails(app, monkeypatch):
+    monkeypatch.setattr(large_values, "TASK_VALUE_BYTES_MAX", LIMIT)
+    monkeypatch.setattr(large_values, "LARGE_BYTES_MAX", LIMIT)
+
     @app.task(shared=False, bind=True)
     def parent(self):
         self.add_trail(app.AsyncResult(LARGE))

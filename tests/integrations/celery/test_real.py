@@ -11,7 +11,6 @@ import psutil
 import pytest
 from celery import chord, exceptions, group
 from kombu import Connection
-from kombu.exceptions import EncodeError
 
 from aegis_cluster.integrations.celery import Transport
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
@@ -106,8 +105,7 @@ def test_an_application_on_a_directory(shop):
         failing.get(PATIENCE_S)
     with pytest.raises(exceptions.ChordError, match="KeyError"):
         app.AsyncResult(failing.id).get(PATIENCE_S)
-    with pytest.raises(EncodeError, match="cannot be stored"):
-        text.delay(5_000_000).get(PATIENCE_S)
+    assert len(text.delay(5_000_000).get(PATIENCE_S)) == 5_000_000
 
     seen = []
     with app.connection() as connection:
