@@ -3,12 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from decimal import Decimal
 
 import pytest
 
-from aegis_cluster import ConfigError, Misuse, TaskExpired, TaskNotFound, TopicNotFound
+from aegis_cluster import (
+    ConfigError,
+    Misuse,
+    OutcomeUnknown,
+    Refused,
+    StreamingEngine,
+    TaskExpired,
+    TaskNotFound,
+    TopicNotFound,
+    TransactionOutcome,
+)
+from aegis_cluster.broker.delayed.staged import Forwarder
+from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.client.tasks.staged import StagedTasks
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.world import FAULTS
 from tests.engine.test_tasks import Gate, until_state, working
 from tests.places import everywhere, in_simulated_time
 
@@ -137,3 +152,56 @@ def test_wrong_calls_fail_at_once_and_spare_the_transaction(engine_run, topic):
             assert (await task.status()).state == "waiting"
 
     engine_run(work)
+
+
+def outcomes_under_faults(seed):
+    """Return the numbers whose transactions have committed, and those that are tasks."""
+    committed = []
+
+    async def enqueue(engine, number):
+        async with engine.producer(transactional_id=f"shop-{number}") as producer:
+            tx = producer.transaction()
+            try:
+                async with tx:
+                    await tx.enqueue("jobs", number)
+                    await tx.drain()
+                    if number % 3 == 0:
+                        raise Rollback
+            except OutcomeUnknown:
+                if await outlast(tx.outcome) is not TransactionOutcome.COMMITTED:
+                    return
+            committed.append(number)
+
+    async def main(world):
+        async with StreamingEngine.connect(world.bootstrap, request_timeout=120) as engine:
+            await engine.create_topic("jobs", exist_ok=True)
+            for number in range(8):
+                with suppress(Rollback, Refused):
+                    await enqueue(engine, number)
+                await asyncio.sleep(0.5)
+            world.heal()
+            await asyncio.sleep(20)
+            return [status.payload for status in await engine.list_tasks("jobs")]
+
+    with simulated(seed, faults=dict.fromkeys(FAULTS, 1)) as world:
+        return committed, sorted(world.run(main(world)))
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.usefixtures("dies_at_the_commit")
+@pytest.mark.parametrize("seed", range(10))
+def test_exactly_the_committed_tasks_exist_whatever_fails(seed):
+    committed, stored = outcomes_under_faults(seed)
+    assert stored == committed != []
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("dies_at_the_commit")
+def test_that_check_notices_a_record_that_is_removed_unsent(monkeypatch):
+    def drop(self, entries):
+        self.forwarded.update(entry.id for entry in entries)
+
+    monkeypatch.setattr(Forwarder, "forward", drop)
+    committed, stored = outcomes_under_faults(0)
+    assert stored != committed
